@@ -5,7 +5,7 @@ transport's types come in here: a thin front of the server puts the registry on 
 """
 
 from kvstore.api.context import Context
-from kvstore.api.errors import ApiError, NoLeader, TimedOut, TooManyRequests
+from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.api.port import ConfiguredMember, HeaderFields, NodeStatus, ReplicaPort, SessionSink, StateCopy
 from kvstore.api.service import REQUEST_TIMEOUT_S
@@ -26,6 +26,7 @@ __all__ = [
     "Method",
     "NoLeader",
     "NodeStatus",
+    "NotReady",
     "ReplicaPort",
     "SessionSink",
     "StateCopy",

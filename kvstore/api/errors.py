@@ -7,7 +7,7 @@ may have been applied.
 
 from kvstore.mvcc.errors import Code, Refused
 
-__all__ = ["ApiError", "NoLeader", "TimedOut", "TooManyRequests"]
+__all__ = ["ApiError", "NoLeader", "NotReady", "TimedOut", "TooManyRequests"]
 
 
 class ApiError(Exception):
@@ -36,6 +36,13 @@ class NoLeader(ApiError):
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: no leader")
+
+
+class NotReady(ApiError):
+    """The node is alive but does not serve yet. The request had no effect, so any node may be asked again."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(Code.UNAVAILABLE, f"etcdserver: not proposed: {reason}; retry, or use another endpoint")
 
 
 class TooManyRequests(ApiError):

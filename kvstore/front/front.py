@@ -9,11 +9,12 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Mapping
-from typing import Final
+from dataclasses import replace
+from typing import Final, NoReturn
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.api import Method
+from kvstore.api import Context, Method, NotReady
 from kvstore.front.dispatcher import IN_FLIGHT_MAX, Dispatcher
 from kvstore.front.gateway import Converter, HttpClient, Pages, json_routes
 from kvstore.front.grpc_client import GrpcClient
@@ -53,6 +54,7 @@ class Front:
             # Clients of gRPC offer h2 alone. Who takes either, as curl does, wants JSON, which is not spoken over h2.
             tls.set_alpn_protocols(["http/1.1", "h2"])
         self._tls = tls
+        self._methods = methods
         self._health = Health({method.service for method in methods.values()})
         served = dict(methods) | {method.path: method for method in self._health.methods()}
         reflection = reflection_method(served.values())
@@ -107,10 +109,25 @@ class Front:
         """What the health service says; not serving at first. Requests are answered either way."""
         self._health.set_serving(serving)
 
-    def answer_with(self, methods: Mapping[str, Method], *, from_own_state: bool) -> None:
-        """From the next call on. The health service tells whether that is ``from_own_state``, as it is at first."""
-        self._dispatcher.methods.update(methods)
-        self._health.set_from_own_state(from_own_state)
+    def suspend(self, reason: str) -> None:
+        """Reject new API calls with `NotReady` until `resume`. Health checks, reflection and metrics keep working.
+
+        Args:
+            reason: Explanation that clients see in the error.
+        """
+
+        def reject(_request: object, _context: Context) -> NoReturn:
+            raise NotReady(reason)
+
+        for path, method in self._methods.items():
+            if method.handler is None:
+                self._dispatcher.methods[path] = replace(method, stream_handler=reject)
+            else:
+                self._dispatcher.methods[path] = replace(method, handler=reject, bunch=None)
+
+    def resume(self) -> None:
+        """Serve API calls again after `suspend`."""
+        self._dispatcher.methods.update(self._methods)
 
     async def stop(self, *, grace_s: float) -> None:
         """Takes no new requests and gives those in flight ``grace_s`` to end; streams end as if their clients had."""

@@ -1,7 +1,5 @@
 """The standard health service: whether this node can serve, to whoever asks or watches.
 
-Under the name ``OWN_STATE`` it tells whether the node answers from its own state, or lets another one answer.
-
 The messages are grpcio-health-checking's; the servicer is ours, because the library's asyncio one can only be changed
 from a coroutine, and where two watch one service and one of them leaves, the other never hears of a change again.
 """
@@ -15,9 +13,7 @@ from grpc_health.v1 import health_pb2
 from kvstore.api import ApiError, Context, Method, TooManyRequests
 from kvstore.mvcc.errors import Code
 
-__all__ = ["OWN_STATE", "WATCHERS_MAX", "Health"]
-
-OWN_STATE: Final = "kvstore.OwnState"
+__all__ = ["WATCHERS_MAX", "Health"]
 
 WATCHERS_MAX: Final = 1024
 
@@ -25,12 +21,11 @@ _Status = health_pb2.HealthCheckResponse
 
 
 class Health:
-    """All services but ``OWN_STATE`` share one state, which is NOT_SERVING at first. Belongs to one event loop."""
+    """All services share one state, which is NOT_SERVING at first. Belongs to one event loop."""
 
     def __init__(self, services: Collection[str]) -> None:
-        self._services = frozenset(services) | {"", OWN_STATE}  # "" is the server as a whole
+        self._services = frozenset(services) | {""}  # "" is the server as a whole
         self._serving = False
-        self._from_own_state = True
         self._closed = False
         self._watchers = 0
         self._changed = asyncio.Event()
@@ -38,11 +33,6 @@ class Health:
     def set_serving(self, serving: bool) -> None:
         if serving != self._serving:
             self._serving = serving
-            self._tell()
-
-    def set_from_own_state(self, from_own_state: bool) -> None:
-        if from_own_state != self._from_own_state:
-            self._from_own_state = from_own_state
             self._tell()
 
     def close(self) -> None:
@@ -87,8 +77,7 @@ class Health:
     def _response(self, service: str) -> Any:
         if service not in self._services:
             return _Status(status=_Status.SERVICE_UNKNOWN)
-        serving = self._from_own_state if service == OWN_STATE else self._serving
-        return _Status(status=_Status.SERVING if serving and not self._closed else _Status.NOT_SERVING)
+        return _Status(status=_Status.SERVING if self._serving and not self._closed else _Status.NOT_SERVING)
 
     def _tell(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()

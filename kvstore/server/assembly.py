@@ -2,7 +2,8 @@
 
 1. The ports are free, the log is this node's and whole (L11): until here nothing is touched and nobody has heard of us.
 2. The peers' port answers who we are; the cluster forms, or has formed before. Only now is there somebody to vote with.
-3. The replica recovers from log and state, its loop runs, the links dial, clients are served.
+3. The replica recovers from log and state. After an unclean shutdown the state is verified; clients get UNAVAILABLE.
+4. The node loop runs, the links dial, clients are served.
 
 It ends in the reverse order: leadership is handed over, requests in flight end, then links and disks are closed. Where
 the loop ends by an exception instead, nothing is ended gently: what this process believes may be wrong.
@@ -45,13 +46,10 @@ from kvstore.server.node import Node, WriteUndone
 from kvstore.server.node_port import NodePort
 from kvstore.server.ports import is_free
 from kvstore.server.recognition import disowned
-from kvstore.server.relay import Relay
 from kvstore.server.retreat import Retreat
-from kvstore.server.scrub import Scrub
+from kvstore.server.scrub import scrub, verify_state
 from kvstore.server.snapshot_exchange import SnapshotExchange
 from kvstore.server.state_copies import StateCopies
-from kvstore.server.trust import Trust, TrustInState
-from kvstore.server.trusted_peers import TrustedPeers, client_addresses
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogPutBack, StorageError
@@ -123,7 +121,7 @@ class Server:
         self._snapshots = SnapshotExchange()
         self._running: asyncio.Task[None] | None = None
         self._crashing = False
-        self._trust = TrustInState()
+        self._is_verified = False
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
@@ -138,8 +136,7 @@ class Server:
         await space.wait()
         log = open_log(config.data_dir, node_id=config.node_id, peers=peers, lease_ms=config.lease_ms)
         self._undo.callback(self._close, log)
-        if not take_clean_stop(log.directory.state):
-            self._trust.level = Trust.NONE
+        self._is_verified = take_clean_stop(log.directory.state)
         connection, store = open_store(log, has_others=len(peers) > 1)
         self._undo.callback(store.close)
         self._undo.callback(self._save, store)
@@ -166,34 +163,36 @@ class Server:
         self._snapshots.begin(log, store, node, mesh, copies)
         self._undo.push_async_callback(self._snapshots.close)
         node.on_full = space.release
-        front = self._front(node, log, store, NodePort(node, store, copies, cluster_id=formed.cluster_id))
+        port = NodePort(node, store, copies, cluster_id=formed.cluster_id)
+        front = Front(all_methods(port, watch_progress_s=config.watch_progress_s), metrics=metrics_of(node, log, store))
         self._undo.push_async_callback(Retreat(config, node, front, alarms=store.alarms, done=self._fail).close)
         node.watch_leadership(lambda change: front.set_serving(change.leader is not None))
         with _listening("--listen-client"):
             for _, address in clients:
                 front.listen(str(address))
-        running = self._running = asyncio.get_running_loop().create_task(node.run(), name="node")
-        running.add_done_callback(self._node_ended)
-        self._undo.push_async_callback(self._end_node, running)
+        self._undo.push_async_callback(self._end_node)
+        self._undo.push_async_callback(lambda: front.stop(grace_s=self._grace_s(_REQUESTS_END_S)))
+        front.suspend("this node is starting and verifying its data")
+        await front.start()
+        if not self._is_verified:
+            await self._verify(log, node)
+        self._running = asyncio.get_running_loop().create_task(node.run(), name="node")
+        self._running.add_done_callback(self._node_ended)
         mesh.join(cluster_id=formed.cluster_id, births=formed.births, addresses=peers)
         if has_formed_before:
             self._keep_running(self._recognize(log, peers), name="recognition")
-        self._undo.push_async_callback(lambda: front.stop(grace_s=self._grace_s(_REQUESTS_END_S)))
-        await front.start()
-        self._keep_running(publish(self._member(), node, store), name="publish")
-        is_within_quota = config.quota_bytes is None or store.size_in_use_bytes() <= config.quota_bytes
-        self._keep_running(
-            space.watch(node, store, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
-        )
-        self._keep_running(self._scrub(log), name="scrub")
+        if not self._is_verified:
+            return  # quarantined: the node has joined only to raise the CORRUPT alarm
+        front.resume()
+        self._start_maintenance(node, log, store, space)
         logger.info("ready to serve client requests on %s", config.listen_client)
 
     async def stop(self) -> None:
         """A leader hands over, requests in flight end, everything is closed. Again: nothing."""
-        if self._node is not None and not self.failure.done():
+        if self._running is not None and not self.failure.done():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_HANDOVER_S):
-                    await self._node.hand_over()
+                    await self._required_node().hand_over()
         await self._undo.aclose()
 
     async def crash(self) -> None:
@@ -211,6 +210,15 @@ class Server:
         return None if self._node is None else self._node.status()
 
     # Parts
+
+    def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpace) -> None:
+        config = self._config
+        self._keep_running(publish(self._member(), node, store), name="publish")
+        is_within_quota = config.quota_bytes is None or store.size_in_use_bytes() <= config.quota_bytes
+        self._keep_running(
+            space.watch(node, store, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
+        )
+        self._keep_running(self._scrub(log), name="scrub")
 
     def _keep_running(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
         """Until the node stops."""
@@ -324,15 +332,20 @@ class Server:
             log_bytes=log.stats().bytes_on_disk,
         )
 
-    def _front(self, node: Node, log: SqliteAcceptorLog, store: Store, port: NodePort) -> Front:
-        """The clients' port. Other nodes answer there as long as this one's state is in doubt."""
-        methods = all_methods(port, watch_progress_s=self._config.watch_progress_s)
-        front = Front(methods, metrics=metrics_of(node, log, store))
-        addresses = client_addresses(store.members(), but=self._config.node_id)
-        others = TrustedPeers(addresses, leader=lambda: node.status().leader)
-        self._undo.push_async_callback(others.close)
-        Relay(front, methods, self._trust, others)
-        return front
+    async def _verify(self, log: SqliteAcceptorLog, node: Node) -> None:
+        """Verify the whole state database, and quarantine the node if it is corrupt.
+
+        A corrupt page can hide rows without any read failing, so nothing less than a full pass is enough. The node
+        joins its peers only afterwards: as leader it would expire leases that its clients cannot renew.
+        """
+        logger.info("verifying state.db after an unclean shutdown")
+        try:
+            await verify_state(log.directory.state)
+        except StateDamaged as error:
+            node.fence(error)
+        else:
+            self._is_verified = True
+            logger.info("verified state.db")
 
     def _member(self) -> PublishMember:
         config = self._config
@@ -345,7 +358,7 @@ class Server:
 
     async def _scrub(self, log: SqliteAcceptorLog) -> None:
         try:
-            await Scrub(log.directory.state, log, self._trust).run()
+            await scrub(log)
         except StateDamaged as error:
             self._required_node().fence(error)
         except (StateUnusable, StorageError) as error:
@@ -373,9 +386,10 @@ class Server:
         if not running.cancelled() and (error := running.exception()) is not None:
             self._fail(error)
 
-    async def _end_node(self, running: asyncio.Task[None]) -> None:
-        self._required_node().stop()
-        await asyncio.wait([running])
+    async def _end_node(self) -> None:
+        if self._running is not None:
+            self._required_node().stop()
+            await asyncio.wait([self._running])
 
     def _grace_s(self, grace_s: float) -> float:
         return 0.0 if self._crashing else grace_s
@@ -389,7 +403,7 @@ class Server:
         if self._crashing:
             log.abandon()
             return
-        if self._trust.level is Trust.FULL and not self.failure.done():
+        if self._is_verified and not self.failure.done():
             note_clean_stop(log.directory.state)
         stats = log.stats()
         log.close()

@@ -12,11 +12,10 @@ from typing import TypeVar, cast
 
 import grpc
 import pytest
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 from kvclient import Client, KvError
 from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.etcd.rpc_pb2 import StatusRequest
 
-from kvstore.front import OWN_STATE
 from kvstore.server.local_cluster import LocalCluster
 from kvstore.server.ports import free_base_port
 from kvstore.server.processes import wait_until
@@ -108,15 +107,13 @@ def clients_of(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
 
 
 def answers_itself(endpoint: str) -> bool:
-    """From its own state. After a crash others answer for a node until it has verified that."""
+    """Return whether the node serves requests. After a crash it first verifies its state."""
     with grpc.insecure_channel(endpoint) as channel:
         try:
-            answer = health_pb2_grpc.HealthStub(channel).Check(
-                health_pb2.HealthCheckRequest(service=OWN_STATE), timeout=5
-            )
+            channel.unary_unary("/etcdserverpb.Maintenance/Status")(StatusRequest().SerializeToString(), timeout=5)
         except grpc.RpcError:
             return False
-        return bool(answer.status == answer.SERVING)
+        return True
 
 
 def unread_bytes(endpoint: str) -> int:

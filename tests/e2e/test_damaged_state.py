@@ -94,8 +94,8 @@ def rows(state: Path) -> int:
         return int(connection.execute("SELECT count(*) FROM revisions").fetchone()[0])
 
 
-def test_until_a_crashed_node_has_verified_its_state_the_others_answer_for_it(tmp_path: Path) -> None:
-    """A damaged page hides rows. The node is asked all the while: each answer has all of them."""
+def test_clients_fail_over_while_a_crashed_node_verifies_its_state(tmp_path: Path) -> None:
+    """A damaged page hides rows. Clients try that node first, and still see every row."""
     with running(tmp_path / "cluster", server_command=SLOW_TO_VERIFY) as cluster:
         write(cluster, keys=KEYS, round_=0)
         expected = [b"0"] * KEYS
@@ -110,9 +110,10 @@ def test_until_a_crashed_node_has_verified_its_state_the_others_answer_for_it(tm
         hold.touch()
 
         cluster.restart(hurt)
-        cluster.wait_serving(hurt, timeout_s=WAIT_S)
+        until_blocking(lambda: "verifying state.db" in cluster.log_path(hurt).read_text())
+        endpoints = ",".join(cluster.endpoint(node_id) for node_id in (hurt, *set(cluster.node_ids) - {hurt}))
         for pipelined in (True, False):
-            with Client(cluster.endpoint(hurt), timeout=WAIT_S, pipelined=pipelined) as client:
+            with Client(endpoints, timeout=WAIT_S, pipelined=pipelined) as client:
                 client.put("key/0", "0")
                 assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == expected
                 assert [kv.value for kv in client.get_prefix("key/")] == expected

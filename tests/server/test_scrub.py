@@ -10,8 +10,7 @@ import pytest
 from kvstore.mvcc.errors import StateDamaged
 from kvstore.server import scrub
 from kvstore.server.log_and_state import open_store
-from kvstore.server.scrub import Scrub
-from kvstore.server.trust import Trust, TrustInState
+from kvstore.server.scrub import verify_state
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until
 
@@ -26,22 +25,17 @@ def test_a_state_that_cannot_be_opened_for_a_while_is_not_damaged(
     connection, _ = open_store(log, has_others=False)
     connection.close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    trust = TrustInState()
-    trust.level = Trust.NONE
 
     async def story() -> None:
         await asyncio.to_thread(int)  # for which Python has to open a file once
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
         try:
-            scrubbing = asyncio.create_task(Scrub(state, log, trust).run())
+            scrubbing = asyncio.create_task(verify_state(state))
             await until(lambda: "cannot be verified now" in caplog.text)
-            assert trust.level is Trust.NONE
+            assert not scrubbing.done()
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        await until(lambda: trust.level is Trust.FULL or scrubbing.done())
-        assert not scrubbing.done()
-        scrubbing.cancel()
-        await asyncio.gather(scrubbing, return_exceptions=True)
+        await scrubbing
 
     asyncio.run(story())
     log.close()
@@ -67,5 +61,5 @@ def test_waiting_for_descriptors_is_no_work(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_state_that_is_gone_is_damaged(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     with pytest.raises(StateDamaged, match="unable to open"):
-        asyncio.run(Scrub(log.directory.state, log, TrustInState()).run())
+        asyncio.run(scrub.scrub(log))
     log.close()

@@ -12,7 +12,7 @@ from urllib.parse import parse_qs
 from kvproto.etcd.rpc_pb2 import AlarmRequest, AlarmResponse, AlarmType, RangeRequest
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
-from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method
+from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NotReady
 
 __all__ = ["Page", "Pages"]
 
@@ -44,7 +44,7 @@ class Pages:
                 told = {"health": "false" if reason else "true", "reason": reason}
                 return Page(503 if reason else 200, _JSON, _dumped(told))
             case "/livez":
-                return _probe(await self._unread(serializable=True))
+                return _probe(await self._unread(serializable=True, may_be_starting=True))
             case "/readyz":
                 return _probe(await self._ails(serializable=serializable))
             case "/metrics":
@@ -67,7 +67,7 @@ class Pages:
         assert isinstance(response, AlarmResponse), f"alarms were answered with {type(response).__name__}"
         return "".join(f"ALARM {AlarmType.Name(alarm.alarm)}" for alarm in response.alarms[:1])
 
-    async def _unread(self, *, serializable: bool) -> str:
+    async def _unread(self, *, serializable: bool, may_be_starting: bool = False) -> str:
         method = self._methods["/etcdserverpb.KV/Range"]
         assert method.handler is not None, "reads are answered"
         # Without a leader the answer need not take its time.
@@ -75,6 +75,8 @@ class Pages:
         try:
             request = RangeRequest(key=b"health", limit=1, keys_only=True, serializable=serializable)
             await method.handler(request, Context(_PROBE_TIMEOUT_S, metadata))
+        except NotReady as error:
+            return "" if may_be_starting else error.text
         except ApiError as error:
             return error.text
         return ""

@@ -16,8 +16,9 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from importlib import import_module
 from typing import Any, Final, Protocol, TypeVar
+
+import uvloop
 
 __all__ = ["Background", "Runner", "check_not_forked", "is_forked"]
 
@@ -141,11 +142,8 @@ def check_not_forked() -> None:
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """uvloop's where that is installed: it takes a sixth off a call's processor time."""
-    try:
-        loop: asyncio.AbstractEventLoop = import_module("uvloop").new_event_loop()
-    except ImportError:
-        loop = asyncio.new_event_loop()
+    """Create a uvloop event loop, which takes a sixth off a call's CPU time."""
+    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
     add_reader = loop.add_reader
 
     def share_and_add(fd: Any, *callback: Any) -> None:

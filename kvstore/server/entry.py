@@ -4,11 +4,11 @@ import asyncio
 import gc
 import resource
 import sys
-from collections.abc import Callable, Coroutine, Sequence
-from importlib import import_module
+from collections.abc import Coroutine, Sequence
 from typing import Any, Final, NoReturn
 
 import click
+import uvloop
 from click.core import ParameterSource
 
 from kvstore.mvcc.errors import StateUnusable
@@ -36,7 +36,7 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
 
 
 def run_node(node: Coroutine[Any, Any, None]) -> None:
-    """In a process made for many short calls and many connections, on uvloop where that is installed.
+    """In a process made for many short calls and many connections, on uvloop.
 
     Python looks for cycles among young objects every 700 of them, which is every few calls; what a call leaves dies
     without that, and looking less often saved a tenth of a put's processor time.
@@ -52,17 +52,8 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
         )
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(node)
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """None: asyncio's own."""
-    try:
-        factory: Callable[[], asyncio.AbstractEventLoop] = import_module("uvloop").new_event_loop
-    except ImportError:
-        return None
-    return factory
 
 
 def _origin(error: click.ClickException) -> str:

@@ -231,10 +231,9 @@ asyncio.run(story())
 """
 
 
-@pytest.mark.parametrize("before", ["", "import sys; sys.modules['uvloop'] = None"], ids=["uvloop", "without uvloop"])
-def test_both_clients_work_in_one_process_without_a_word_in_its_log(server, before):
+def test_both_clients_work_in_one_process_without_a_word_in_its_log(server):
     """grpc.aio wakes the program's loop and the one in the background for each event of either."""
-    done = python(before + BOTH, server.endpoint)
+    done = python(BOTH, server.endpoint)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 import grpc
 import pytest
+import uvloop
 from kvproto.etcd.rpc_pb2 import RangeRequest
 from prometheus_client import CollectorRegistry
 
@@ -107,7 +108,6 @@ def test_garbage_and_floods_end_their_own_connections():
 
 def test_who_dies_amid_a_call_leaves_no_trace(caplog):
     """On uvloop, whose transports refuse what is written after their end."""
-    uvloop = pytest.importorskip("uvloop")
     asked = frame(HEADERS, END_HEADERS, 1, block(*_headers("/etcdserverpb.KV/Range")))
     data = get(b"a").SerializeToString()
     asked += frame(DATA, END_STREAM, 1, b"\0" + len(data).to_bytes(4, "big") + data)

@@ -234,4 +234,4 @@ def test_text_logs_name_the_node(
     logger.warning("but this")
 
     (line,) = capsys.readouterr().err.splitlines()
-    assert line.endswith("WARNING node 2 kvstore.test: but this")
+    assert line.endswith("WARNING but this node=2 logger=kvstore.test")

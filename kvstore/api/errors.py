@@ -7,7 +7,18 @@ may have been applied.
 
 from kvstore.mvcc.errors import Code, Refused
 
-__all__ = ["ApiError", "NoLeader", "NotReady", "TimedOut", "TooManyRequests"]
+__all__ = [
+    "ApiError",
+    "LeaderNotMoved",
+    "NoLeader",
+    "NotProposed",
+    "NotReady",
+    "PossiblyLost",
+    "Quarantined",
+    "SnapshotFailed",
+    "TimedOut",
+    "TooManyRequests",
+]
 
 
 class ApiError(Exception):
@@ -50,3 +61,38 @@ class TooManyRequests(ApiError):
 
     def __init__(self) -> None:
         super().__init__(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+
+
+class NotProposed(ApiError):
+    """Nobody proposed the write, and nobody will: it may be sent again."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
+
+
+class PossiblyLost(ApiError):
+    """The leader that had the write lost its leadership. The fate of the write is unknown."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.UNAVAILABLE, "etcdserver: request timed out, possibly due to previous leader failure")
+
+
+class SnapshotFailed(ApiError):
+    """The state could not be copied, for want of space or another trouble of the disk."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(Code.UNAVAILABLE, f"etcdserver: no snapshot: {why}")
+
+
+class LeaderNotMoved(ApiError):
+    """The successor did not take over in time, and somebody else leads, perhaps this node again."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.UNAVAILABLE, "etcdserver: request timed out, leader transfer took too long")
+
+
+class Quarantined(ApiError):
+    """The node found its own data corrupt and stopped serving. A write that was under way may still be applied."""
+
+    def __init__(self) -> None:
+        super().__init__(Code.UNAVAILABLE, "kvstore: this node's data is corrupt; use another endpoint")

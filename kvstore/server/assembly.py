@@ -22,10 +22,10 @@ from typing import Any, Final
 
 from kvproto.command_pb2 import Entry, PublishMember
 
-from kvstore.api import all_methods
+from kvstore.api import ApiError, all_methods
 from kvstore.front import Front
 from kvstore.mvcc import Store
-from kvstore.mvcc.errors import StateDamaged, StateUnusable
+from kvstore.mvcc.errors import StateDamaged
 from kvstore.mvcc.restore import origin_of
 from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
@@ -34,7 +34,6 @@ from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
-from kvstore.replica.writes import Overloaded
 from kvstore.server.clean_stop import note_clean_stop, take_clean_stop
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpace
@@ -42,23 +41,23 @@ from kvstore.server.endings import begin_anew, die
 from kvstore.server.governing import encode_governing, governing
 from kvstore.server.log_and_state import cut_installed, join, mark_put_back, open_log, open_store
 from kvstore.server.metrics import metrics_of
-from kvstore.server.node import Node, WriteUndone
-from kvstore.server.node_port import NodePort
+from kvstore.server.node import Node
 from kvstore.server.ports import is_free
 from kvstore.server.recognition import disowned
-from kvstore.server.retreat import Retreat
+from kvstore.server.retreat import withdraw_when_quarantined
 from kvstore.server.scrub import scrub, verify_state
-from kvstore.server.snapshot_exchange import SnapshotExchange
+from kvstore.server.snapshot_fetcher import SnapshotFetcher
+from kvstore.server.snapshot_shelf import SnapshotShelf
 from kvstore.server.state_copies import StateCopies
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.errors import LogPutBack, StorageError
+from kvstore.storage.errors import LogPutBack
 from kvstore.storage.port import Formation as StoredFormation
 from kvstore.transport.formation import Formation, FormationRefused, Formed
 from kvstore.transport.handshake import Handshake, Lane, PeerMemory
 from kvstore.transport.hello import form
 from kvstore.transport.mesh import Mesh, Permits, permits_all
-from kvstore.transport.snapshots import SnapshotDestination, fetch_snapshot
+from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
 
 __all__ = ["FormationFailed", "Server", "publish", "serve"]
 
@@ -118,7 +117,7 @@ class Server:
         self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  jitter, no secret
         self._undo = contextlib.AsyncExitStack()
         self._node: Node | None = None
-        self._snapshots = SnapshotExchange()
+        self._snapshots: SnapshotShelf | None = None
         self._running: asyncio.Task[None] | None = None
         self._crashing = False
         self._is_verified = False
@@ -158,15 +157,17 @@ class Server:
         await join(log, store, partial(self._fetch_early, log, peers), [i for i in peers if i != config.node_id])
         configurations = governing(store, formed)
 
-        node = self._node = Node(self._replica(log, store, configurations), log, mesh, clock=time.monotonic)
-        copies = StateCopies(log.directory.state)
-        self._snapshots.begin(log, store, node, mesh, copies)
-        self._undo.push_async_callback(self._snapshots.close)
-        node.on_full = space.release
-        port = NodePort(node, store, copies, cluster_id=formed.cluster_id)
-        front = Front(all_methods(port, watch_progress_s=config.watch_progress_s), metrics=metrics_of(node, log, store))
-        self._undo.push_async_callback(Retreat(config, node, front, alarms=store.alarms, done=self._fail).close)
-        node.watch_leadership(lambda change: front.set_serving(change.leader is not None))
+        replica, copies = self._replica(log, store, configurations), StateCopies(log.directory.state)
+        node = self._node = Node(replica, log, mesh, copies, clock=time.monotonic, free_space=space.release)
+        snapshots = self._snapshots = SnapshotShelf(node)
+        self._undo.callback(snapshots.close)
+        fetcher = SnapshotFetcher(
+            log.directory.state, store, fetch=mesh.fetch_snapshot, between_turns=node.replace_state
+        )
+        self._keep_running(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
+        front = Front(all_methods(node, watch_progress_s=config.watch_progress_s), metrics=metrics_of(node, log, store))
+        self._keep_running(self._restart_when_quarantined(node, front, snapshots), name="quarantine")
+        node.watch_leadership(lambda: front.set_serving(replica.status().leader is not None))
         with _listening("--listen-client"):
             for _, address in clients:
                 front.listen(str(address))
@@ -176,8 +177,7 @@ class Server:
         await front.start()
         if not self._is_verified:
             await self._verify(log, node)
-        self._running = asyncio.get_running_loop().create_task(node.run(), name="node")
-        self._running.add_done_callback(self._node_ended)
+        self._running = self._spawn(node.run(), name="node")
         mesh.join(cluster_id=formed.cluster_id, births=formed.births, addresses=peers)
         if has_formed_before:
             self._keep_running(self._recognize(log, peers), name="recognition")
@@ -207,22 +207,43 @@ class Server:
 
     def status(self) -> Status | None:
         """What the replica says of itself; None before it has recovered."""
-        return None if self._node is None else self._node.status()
+        return None if self._node is None else self._node.replica.status()
 
     # Parts
 
     def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpace) -> None:
         config = self._config
-        self._keep_running(publish(self._member(), node, store), name="publish")
+        self._keep_running(publish(self._member(), node), name="publish")
         is_within_quota = config.quota_bytes is None or store.size_in_use_bytes() <= config.quota_bytes
         self._keep_running(
-            space.watch(node, store, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
+            space.watch(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
         )
-        self._keep_running(self._scrub(log), name="scrub")
+        self._keep_running(scrub(log), name="scrub")
 
     def _keep_running(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
-        """Until the node stops."""
-        self._undo.push_async_callback(_cancelled, asyncio.get_running_loop().create_task(work, name=name))
+        """Run `work` in a supervised task that is cancelled when the server stops."""
+        self._undo.push_async_callback(_cancelled, self._spawn(work, name=name))
+
+    def _spawn(self, work: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
+        """Start a supervised task: corruption that it raises quarantines the node, any other exception stops it."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        task.add_done_callback(self._task_ended)
+        return task
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if task.cancelling() and isinstance(error, ApiError):
+            return  # a cancelled write reports its outcome in place of the cancellation
+        if isinstance(error, StateDamaged) and task is not self._running:
+            self._required_node().quarantine(error)
+        else:
+            logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
+            self._fail(error)
+
+    def _supply_snapshot(self, snapshot_id: bytes) -> contextlib.AbstractAsyncContextManager[SnapshotSource]:
+        assert self._snapshots is not None, "peers are accepted only once the node runs"
+        return self._snapshots.take(snapshot_id)
 
     def _introduce(self, log: SqliteAcceptorLog, peer: NodeId, lane: Lane) -> Handshake:
         identity = log.identity
@@ -232,7 +253,7 @@ class Server:
             node_id=identity.node_id,
             birth_id=identity.birth_id,
             incarnation=identity.incarnation,
-            configuration_epoch=0 if self._node is None else self._node.status().configuration_epoch,
+            configuration_epoch=0 if self._node is None else self._node.replica.status().configuration_epoch,
             log_sequence=log.sequence,
             to_node_id=peer,
             lane=lane,
@@ -256,7 +277,7 @@ class Server:
             on_lost=lambda peer: self._required_node().link_lost(peer),
             on_forgotten=self._forgotten,
             on_outdated=self._outdated,
-            supply_snapshot=self._snapshots.supply,
+            supply_snapshot=self._supply_snapshot,
             permits=self._permits,
         )
 
@@ -342,7 +363,7 @@ class Server:
         try:
             await verify_state(log.directory.state)
         except StateDamaged as error:
-            node.fence(error)
+            node.quarantine(error)
         else:
             self._is_verified = True
             logger.info("verified state.db")
@@ -356,15 +377,10 @@ class Server:
             peer_urls=[f"http://{config.peers[config.node_id]}"],
         )
 
-    async def _scrub(self, log: SqliteAcceptorLog) -> None:
-        try:
-            await scrub(log)
-        except StateDamaged as error:
-            self._required_node().fence(error)
-        except (StateUnusable, StorageError) as error:
-            self._fail(error)
-
     # Ends
+
+    async def _restart_when_quarantined(self, node: Node, front: Front, snapshots: SnapshotShelf) -> None:
+        self._fail(await withdraw_when_quarantined(self._config, node, front, snapshots))
 
     def _outdated(self, why: str) -> None:
         """Not now: two processes of one node would take turns for ever."""
@@ -382,10 +398,6 @@ class Server:
         assert self._node is not None, "nobody is heard before the cluster has formed"
         return self._node
 
-    def _node_ended(self, running: asyncio.Task[None]) -> None:
-        if not running.cancelled() and (error := running.exception()) is not None:
-            self._fail(error)
-
     async def _end_node(self) -> None:
         if self._running is not None:
             self._required_node().stop()
@@ -394,29 +406,35 @@ class Server:
     def _grace_s(self, grace_s: float) -> float:
         return 0.0 if self._crashing else grace_s
 
+    @property
+    def _is_stopping_cleanly(self) -> bool:
+        is_quarantined = self._node is not None and self._node.corruption is not None
+        return not (self._crashing or self.failure.done() or is_quarantined)
+
     def _save(self, store: Store) -> None:
-        is_fenced = self._node is not None and self._node.is_fenced
-        if not (self._crashing or self.failure.done() or is_fenced):
+        if self._is_stopping_cleanly:
             store.commit()
 
     def _close(self, log: SqliteAcceptorLog) -> None:
         if self._crashing:
             log.abandon()
             return
-        if self._is_verified and not self.failure.done():
+        if self._is_verified and self._is_stopping_cleanly:
             note_clean_stop(log.directory.state)
         stats = log.stats()
         log.close()
         logger.info("stopped: %d commits since the start, %d records in the log", stats.commits, stats.records)
 
 
-async def publish(me: PublishMember, node: Node, store: Store) -> None:
+async def publish(me: PublishMember, node: Node) -> None:
     """Puts this node's name and addresses into the log, unless the state has them already."""
-    await node.linearizable()
-    while me not in store.members():
+    while True:
         try:
-            await node.write(Entry(publish_member=me))
-        except (Overloaded, WriteUndone) as error:
+            await node.linearizable()
+            if me in node.store.members():
+                return
+            await node.replicate(Entry(publish_member=me))
+        except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise  # the write said what became of it in place of the cancellation

@@ -1,6 +1,7 @@
 """Answers that somebody awaits, by the tickets under which they will come."""
 
 import asyncio
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 __all__ = ["Awaited"]
@@ -31,6 +32,10 @@ class Awaited(Generic[T]):
         future = self._futures.get(ticket)
         if future is not None and not future.done():
             future.set_exception(error)
+
+    def fail_all(self, make_error: Callable[[], Exception]) -> None:
+        for ticket in self._futures:
+            self.fail(ticket, make_error())
 
     def __len__(self) -> int:
         return len(self._futures)

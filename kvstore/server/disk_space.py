@@ -18,9 +18,8 @@ from typing import Final
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
 
-from kvstore.mvcc import Store
-from kvstore.replica.writes import Overloaded
-from kvstore.server.node import Node, WriteUndone
+from kvstore.api import ApiError
+from kvstore.server.node import Node
 
 __all__ = ["DiskSpace"]
 
@@ -67,7 +66,7 @@ class DiskSpace:
         )
         return True
 
-    async def watch(self, node: Node, store: Store, *, node_id: int, is_within_quota: bool) -> None:
+    async def watch(self, node: Node, *, node_id: int, is_within_quota: bool) -> None:
         """Raises the alarm and ends it, as long as it is not cancelled.
 
         ``is_within_quota``: an alarm from before this start was not about the state's own size.
@@ -75,7 +74,7 @@ class DiskSpace:
         alarm = AlarmMember(memberID=node_id, alarm=NOSPACE)
         is_ours = is_within_quota
         while True:
-            free_bytes, is_raised = self.free_bytes, alarm in store.alarms()
+            free_bytes, is_raised = self.free_bytes, alarm in node.store.alarms()
             is_ours = is_ours and is_raised  # the next one may be about the state's own size
             if free_bytes < self._free_min_bytes and not is_raised:
                 logger.warning("only %d bytes are free: the cluster refuses what grows (NOSPACE)", free_bytes)
@@ -92,7 +91,7 @@ class DiskSpace:
         """Or not: the next look tries again."""
         try:
             await node.write(Entry(alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE)))
-        except (Overloaded, WriteUndone) as error:
+        except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise  # the write said what became of it in place of the cancellation

@@ -28,7 +28,7 @@ class _NodeMetrics(Collector):
         self._store = store
 
     def collect(self) -> Iterator[Metric]:
-        status, log, store = self._node.status(), self._log.stats(), self._store
+        status, log, store = self._node.replica.status(), self._log.stats(), self._store
         for name, meaning, value in (
             ("kvstore_paxos_is_leader", "1 on the node that leads.", self._node.leads),
             ("kvstore_paxos_has_leader", "1 where a leader is known.", status.leader is not None),

@@ -14,18 +14,32 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from io import BufferedReader
 from typing import Protocol, assert_never
 
+from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
+from kvproto.session_pb2 import Leader
 
-from kvstore.api.port import SessionSink
+from kvstore.api.errors import (
+    ApiError,
+    LeaderNotMoved,
+    NoLeader,
+    NotProposed,
+    PossiblyLost,
+    Quarantined,
+    SnapshotFailed,
+    TooManyRequests,
+)
+from kvstore.api.port import ConfiguredMember, HeaderFields, NodeStatus, SessionSink
 from kvstore.mvcc.errors import StateDamaged
-from kvstore.mvcc.results import Result
-from kvstore.paxos.durable import GoverningConfiguration, Write
-from kvstore.paxos.effects import LeadershipChanged, Role, Status
+from kvstore.mvcc.results import PutsAnswered, Refusal, Result
+from kvstore.paxos.durable import Write
+from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -47,14 +61,16 @@ from kvstore.replica.steps import (
     Undone,
     WriteFailed,
 )
+from kvstore.replica.writes import Overloaded
 from kvstore.server.awaited import Awaited
 from kvstore.server.failpoints import failpoint
 from kvstore.server.governing import stored_governing
 from kvstore.server.listeners import Listeners
-from kvstore.storage.errors import DiskFull
+from kvstore.server.state_copies import OpenCopy, StateCopies
+from kvstore.storage.errors import DiskFull, StorageError
 from kvstore.storage.port import AcceptorLog
 
-__all__ = ["Node", "Peers", "WriteUndone"]
+__all__ = ["Node", "Peers"]
 
 logger = logging.getLogger(__name__)
 
@@ -70,15 +86,38 @@ class Peers(Protocol):
     def send(self, to: NodeId, message: Message | ReplicaMessage) -> None: ...
 
 
-class WriteUndone(Exception):
-    def __init__(self, why: Undone) -> None:
-        super().__init__(why.value)
-        self.why = why
-
-
 class Node:
-    def __init__(self, replica: Replica, log: AcceptorLog, peers: Peers, *, clock: Callable[[], float]) -> None:
+    """Run a replica on the event loop. The API calls it as a `ReplicaPort`, where those methods are documented.
+
+    Args:
+        replica: The recovered replica.
+        log: Its acceptor log, which belongs to a formed cluster.
+        peers: Carries messages to other nodes.
+        copies: Makes copies of the state database, for snapshots and backups.
+        clock: Returns monotonic time in seconds.
+        free_space: Called when the disk is full; returns whether it freed any space.
+
+    Attributes:
+        corruption: Why the node is quarantined, or None if it is not.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        log: AcceptorLog,
+        peers: Peers,
+        copies: StateCopies,
+        *,
+        clock: Callable[[], float],
+        free_space: Callable[[], bool],
+    ) -> None:
+        assert log.formation is not None, "a node runs only in a formed cluster"
         self._replica = replica
+        self.store = replica.store
+        self._cluster_id = int.from_bytes(log.formation.cluster_id, "big")
+        self._member_id = log.identity.node_id
+        self._copies = copies
+        self._free_space = free_space
         self._log = log
         self._peers = peers
         self._clock = clock
@@ -98,15 +137,17 @@ class Node:
         self._applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
-        self._on_leadership: Listeners[LeadershipChanged] = Listeners()
+        self._on_leadership: Listeners[()] = Listeners()
         self._on_applied: Listeners[()] = Listeners()
         self._room = asyncio.Event()
-        self.on_full: Callable[[], bool] = lambda: False
-        """Called when the disk is full; True where there is room now."""
-        self.on_behind: Callable[[NodeId], None] = lambda _source: None
-        """Called with a node that has a snapshot, as long as this one needs one."""
-        self.on_fenced: Callable[[Fenced], None] = lambda _step: None
-        """Called when the state must not be used any more, and once more when the others know."""
+        self._snapshot_offer: asyncio.Future[NodeId] | None = None
+        self.corruption: StateDamaged | None = None
+        self._quarantined = asyncio.Event()
+        self._alarm_decided = asyncio.Event()
+
+    @property
+    def replica(self) -> Replica:
+        return self._replica
 
     # From the network
 
@@ -126,19 +167,44 @@ class Node:
 
     # From clients
 
-    async def write(self, entry: Entry) -> Result:
-        """The reply, or the refusal, once the entry was applied here. Raises Overloaded or WriteUndone.
+    async def write(self, entry: Entry) -> Response:
+        result = await self.replicate(entry)
+        if isinstance(result, Refusal):
+            raise _api_error(result)
+        assert isinstance(result, Response), f"clients send no entries that are answered with {result}"
+        return result
 
-        Cancelled, it gives up waiting: ``WriteUndone(NOT_PROPOSED)`` replaces the cancellation where that is certain.
+    async def write_run(self, entry: Entry) -> Sequence[int | ApiError]:
+        result = await self.replicate(entry)
+        assert isinstance(result, PutsAnswered), f"a run of puts was answered with {result}"
+        if not result.refusals:
+            return result.revisions
+        refusals = {place: _api_error(refusal) for place, refusal in result.refusals.items()}
+        return [refusals.get(place, revision) for place, revision in enumerate(result.revisions)]
+
+    async def replicate(self, entry: Entry) -> Result:
+        """Return the result of `entry` once it is applied here.
+
+        Raises:
+            ApiError: If the node is overloaded or the write failed. Also raised in place of a cancellation if the
+                entry was certainly not proposed, so that a client that timed out knows it can retry.
         """
-        ticket = self._replica.write(entry)
+        try:
+            ticket = self._replica.write(entry)
+        except Overloaded:
+            raise TooManyRequests from None
         self._has_arrived(1)
         try:
             return await self._writes.answer_to(ticket)
         except asyncio.CancelledError:
             if self._replica.forget_write(ticket):
-                raise WriteUndone(Undone.NOT_PROPOSED) from None
+                raise self._write_error(Undone.NOT_PROPOSED) from None
             raise
+
+    def _write_error(self, why: Undone) -> ApiError:
+        if why is Undone.UNKNOWN:
+            return PossiblyLost()
+        return NoLeader() if self._replica.status().leader is None else NotProposed()
 
     async def open_session(self) -> int:
         """A new session, which is in the log and applied here."""
@@ -161,30 +227,29 @@ class Node:
         """Gives a submitted request up. True where it certainly was not proposed here, and never will be."""
         return self._replica.forget_request(session, sequence)
 
-    def watch_leadership(self, tell: Callable[[LeadershipChanged], None]) -> Callable[[], None]:
-        """``tell`` gets every change until the returned function is called."""
-        return self._on_leadership.add(tell)
+    def watch_leadership(self, changed: Callable[[], None]) -> Callable[[], None]:
+        return self._on_leadership.add(changed)
 
     def watch_applied(self, changed: Callable[[], None]) -> Callable[[], None]:
         """``changed`` is called after each turn that applied slots, until the returned function is."""
         return self._on_applied.add(changed)
 
-    async def room(self) -> None:
-        """Returns when some of what waits here has been answered."""
-        self._room.clear()
-        await self._room.wait()
-
-    def submit(self, session: int, entries: Sequence[Entry]) -> None:
-        """Requests of an attached session. Raises Overloaded; then none was taken."""
-        self._replica.submit(session, entries)
-        self._has_arrived(len(entries))
+    async def submit(self, session: int, entries: Sequence[Entry]) -> None:
+        while True:
+            try:
+                self._replica.submit(session, entries)
+            except Overloaded:
+                self._room.clear()
+                await self._room.wait()
+            else:
+                self._has_arrived(len(entries))
+                return
 
     async def linearizable(self) -> None:
-        """Returns once the local state may serve a linearizable read that began with this call (L7).
-
-        Raises Overloaded.
-        """
-        ticket = self._replica.read()
+        try:
+            ticket = self._replica.read()
+        except Overloaded:
+            raise TooManyRequests from None
         self._has_arrived(1)
         try:
             await self._reads.answer_to(ticket)
@@ -192,14 +257,16 @@ class Node:
             self._replica.forget_read(ticket)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
-        """Renews leases through whoever leads. Their TTLs in seconds; −1: there is no such lease. Raises Overloaded."""
-        return await self._about_leases(self._replica.keep_alive(lease_ids))
+        return await self._about_leases(lambda: self._replica.keep_alive(lease_ids))
 
     async def time_to_live(self, lease_id: int) -> int:
-        """How many whole seconds the lease has left; −1: there is no such lease. Raises Overloaded."""
-        return (await self._about_leases(self._replica.time_to_live(lease_id)))[lease_id]
+        return (await self._about_leases(lambda: self._replica.time_to_live(lease_id)))[lease_id]
 
-    async def _about_leases(self, ticket: int) -> Mapping[int, int]:
+    async def _about_leases(self, ask: Callable[[], int]) -> Mapping[int, int]:
+        try:
+            ticket = ask()
+        except Overloaded:
+            raise TooManyRequests from None
         self._has_arrived(1)
         try:
             return await self._leases.answer_to(ticket)
@@ -209,6 +276,99 @@ class Node:
     def _has_arrived(self, requests: int) -> None:
         self._arrived += requests
         self._work.set()
+
+    # Status
+
+    def leader(self) -> Leader:
+        status = self._replica.status()
+        leader = Leader(node_id=status.leader or 0, is_this_node=status.leader == status.node_id)
+        for member in self.store.members():
+            if member.node_id == status.leader:
+                leader.client_urls.extend(member.client_urls)
+        return leader
+
+    def header_fields(self) -> HeaderFields:
+        return HeaderFields(self._cluster_id, self._member_id, self._replica.promised.round)
+
+    def status(self) -> NodeStatus:
+        status = self._replica.status()
+        newest = self._replica.configurations()[-1].configuration
+        return NodeStatus(
+            leader=status.leader, decided_end=status.decided_end, is_learner=status.node_id in newest.learners
+        )
+
+    def configuration(self) -> list[ConfiguredMember]:
+        newest = self._replica.configurations()[-1].configuration
+        return [
+            ConfiguredMember(
+                node_id=member, peer_address=newest.addresses[member], is_learner=member in newest.learners
+            )
+            for member in sorted(newest.members)
+        ]
+
+    # Snapshots
+
+    @asynccontextmanager
+    async def snapshot(self) -> AsyncIterator[OpenCopy]:
+        self._check_not_quarantined()
+        self.store.commit()  # a copy has what was committed
+        try:
+            file = await self.copy_state()
+        except StorageError as error:
+            raise SnapshotFailed(str(error)) from error
+        with file:
+            yield OpenCopy(file)
+
+    async def copy_state(self) -> BufferedReader:
+        """Return a verified copy of the committed state, for a peer or a backup. The caller closes it.
+
+        Raises:
+            Quarantined: If the state is known to be corrupt, or turns out to be.
+            StorageError: If the copy cannot be written.
+        """
+        self._check_not_quarantined()
+        try:
+            file = await self._copies.make()
+        except StateDamaged as error:
+            self.quarantine(error)
+            raise Quarantined from error
+        if self.corruption is not None:
+            file.close()
+            raise Quarantined
+        return file
+
+    async def next_snapshot_offer(self) -> NodeId:
+        """Wait until a peer offers a snapshot that this node needs, and return that peer.
+
+        Offers that arrive while nobody waits are dropped; peers repeat them.
+        """
+        self._snapshot_offer = asyncio.get_running_loop().create_future()
+        return await self._snapshot_offer
+
+    # Quarantine
+
+    def quarantine(self, error: StateDamaged) -> None:
+        """Stop using the state because it is corrupt, and fail every waiting read. Later calls do nothing."""
+        if self.corruption is None:
+            self.corruption = error
+            self._reads.fail_all(Quarantined)
+            self._leases.fail_all(Quarantined)
+            self._quarantined.set()
+            self._post(lambda _now: self._replica.fence(error))
+
+    async def wait_quarantined(self) -> StateDamaged:
+        """Wait until the node is quarantined, and return the reason."""
+        await self._quarantined.wait()
+        assert self.corruption is not None
+        return self.corruption
+
+    async def wait_corrupt_alarm(self) -> None:
+        """Wait until the cluster has decided this node's CORRUPT alarm."""
+        await self._alarm_decided.wait()
+
+    def _check_not_quarantined(self) -> None:
+        if self.corruption is not None:
+            raise Quarantined
 
     # The loop
 
@@ -251,11 +411,12 @@ class Node:
         while self.leads:
             await self._next_leadership()
 
-    async def leader(self) -> NodeId:
-        """Who leads, once this node knows somebody who does."""
-        while (leader := self.status().leader) is None:
+    async def move_leader(self, target: int) -> None:
+        await self.hand_over(NodeId(target))
+        while (leader := self._replica.status().leader) is None:
             await self._next_leadership()
-        return leader
+        if leader != target:
+            raise LeaderNotMoved
 
     async def _next_leadership(self) -> None:
         self._leadership_changed.clear()
@@ -269,7 +430,7 @@ class Node:
         exchanged: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         def act(now: float) -> None:
-            done = not self._replica.has_decided and exchange()
+            done = self.corruption is None and not self._replica.has_decided and exchange()
             if done:
                 self._replica.installed(stored_governing(self._replica.store), now)
             if not exchanged.done():
@@ -277,30 +438,6 @@ class Node:
 
         self._post(act)
         return await exchanged
-
-    def hold_log(self, slot: Slot | None) -> None:
-        """Keeps what follows ``slot`` in the log for somebody who gets a snapshot; None: no longer."""
-        self._replica.hold_log(slot)
-
-    def fence(self, why: StateDamaged) -> None:
-        """The state must not be used any more."""
-        self._post(lambda _now: self._replica.fence(why))
-
-    @property
-    def is_fenced(self) -> bool:
-        return self._replica.is_fenced
-
-    @property
-    def promised_round(self) -> int:
-        """Of the highest ballot that is durably promised: it never falls."""
-        return self._replica.promised.round
-
-    def status(self) -> Status:
-        return self._replica.status()
-
-    def configurations(self) -> tuple[GoverningConfiguration, ...]:
-        """Those that govern an undecided slot, in slot order."""
-        return self._replica.configurations()
 
     @property
     def leads(self) -> bool:
@@ -344,7 +481,10 @@ class Node:
         if applied_end != self._applied_end:
             self._applied_end = applied_end
             failpoint("apply.after")
-            self._on_applied.tell()
+            try:
+                self._on_applied.tell()
+            except StateDamaged as error:  # watches read the new events here
+                self.quarantine(error)
 
     async def _gather(self) -> None:
         """Lets clients' requests that are ready come in before a turn begins; none ready, no delay.
@@ -386,9 +526,12 @@ class Node:
                 self._log.cut(first_slot=first_slot)
                 failpoint("cut.after")
             case FetchSnapshot(source):
-                self.on_behind(source)
+                if self._snapshot_offer is not None and not self._snapshot_offer.done():
+                    self._snapshot_offer.set_result(source)
             case Fenced():
-                self.on_fenced(step)
+                self.quarantine(step.why)
+                if step.is_known:
+                    self._alarm_decided.set()
             case _:
                 assert_never(step)
 
@@ -397,7 +540,7 @@ class Node:
         try:
             self._log.append(write)
         except DiskFull:
-            if not self.on_full():
+            if not self._free_space():
                 raise
             self._log.append(write)
 
@@ -412,7 +555,7 @@ class Node:
             case Answered(ticket, result):
                 self._writes.answer(ticket, result)
             case WriteFailed(ticket, why):
-                self._writes.fail(ticket, WriteUndone(why))
+                self._writes.fail(ticket, self._write_error(why))
             case ReadAllowed(ticket):
                 self._reads.answer(ticket, None)
             case LeasesTold(ticket, left_s):
@@ -439,4 +582,8 @@ class Node:
         else:
             logger.info("knows no leader; %s in ballot %s", change.role.value, change.ballot)
         self._leadership_changed.set()
-        self._on_leadership.tell(change)
+        self._on_leadership.tell()
+
+
+def _api_error(refusal: Refusal) -> ApiError:
+    return PossiblyLost() if refusal.fate_unknown else ApiError(refusal.code, refusal.text)

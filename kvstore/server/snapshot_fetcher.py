@@ -7,6 +7,7 @@ place between two turns, and is short, however large the state (``kvstore.storag
 import asyncio
 import itertools
 import logging
+import sqlite3
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -76,12 +77,14 @@ class SnapshotFetcher:
         self._fetch = fetch
         self._between_turns = between_turns
         self._incoming = IncomingState(state)
-        self._task: asyncio.Task[None] | None = None
 
-    def is_behind(self, source: NodeId) -> None:
-        """``source`` has a state that this node needs. While one is being fetched, another offer changes nothing."""
-        if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._catch_up(source), name="snapshot")
+    async def run(self, next_offer: Callable[[], Awaitable[NodeId]]) -> None:
+        """Fetch and install the snapshot of each peer that `next_offer` returns, until cancelled."""
+        try:
+            while True:
+                await self._catch_up(await next_offer())
+        finally:
+            self._incoming.forget()
 
     async def rebuild(self, sources: Sequence[NodeId], *, needed: Slot) -> None:
         """Asks one after the other until the state has every slot below ``needed``. Nobody uses the state meanwhile."""
@@ -90,12 +93,6 @@ class SnapshotFetcher:
             if self._store.applied_end >= needed:
                 return
             await asyncio.sleep(_RETRY_S)
-
-    async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-        self._incoming.forget()
 
     async def _catch_up(self, source: NodeId) -> None:
         logger.info("too far behind for the others' logs: fetches the state of node %s", source)
@@ -106,7 +103,7 @@ class SnapshotFetcher:
         except SnapshotBroken as error:
             logger.warning("the snapshot of node %s broke off at byte %d: %s", source, self._incoming.offset, error)
             return  # the next offer goes on with it
-        except (StorageError, StateUnusable) as error:
+        except (StorageError, StateUnusable, OSError, sqlite3.Error) as error:
             logger.warning("%s", error)
             self._incoming.forget()
             return

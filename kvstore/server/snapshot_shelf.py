@@ -8,13 +8,14 @@ import asyncio
 import hashlib
 import os
 import secrets
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from io import BufferedReader
 from typing import Final
 
+from kvstore.api.errors import Quarantined
 from kvstore.paxos.types import Slot
-from kvstore.server.state_copies import StateCopies
+from kvstore.server.node import Node
 from kvstore.transport.snapshots import DIGEST_BYTES, SnapshotHeader
 
 __all__ = ["ShelvedSnapshot", "SnapshotShelf"]
@@ -40,25 +41,10 @@ class ShelvedSnapshot:
 
 
 class SnapshotShelf:
-    """``committed_end``: of the state now; a copy that is begun then has at least as much.
+    """Keep one snapshot of `node` for its peers to fetch."""
 
-    ``hold_log`` keeps what follows a slot in the log, None ends that.
-
-    ``log_begins``: at which slot.
-    """
-
-    def __init__(
-        self,
-        copies: StateCopies,
-        *,
-        committed_end: Callable[[], Slot],
-        log_begins: Callable[[], Slot],
-        hold_log: Callable[[Slot | None], None],
-    ) -> None:
-        self._copies = copies
-        self._committed_end = committed_end
-        self._log_begins = log_begins
-        self._hold_log = hold_log
+    def __init__(self, node: Node) -> None:
+        self._node = node
         self._shelved: ShelvedSnapshot | None = None
         self._making = asyncio.Lock()
         self._clearing: asyncio.TimerHandle | None = None
@@ -67,10 +53,12 @@ class SnapshotShelf:
     async def take(self, snapshot_id: bytes) -> AsyncIterator[ShelvedSnapshot]:
         """The one with this id, if it is still there; else one that the log goes on from. Raises StorageError."""
         async with self._making:
-            snapshot = self._shelved
-            if snapshot is None or (snapshot.header.snapshot_id != snapshot_id and snapshot.end < self._log_begins()):
+            snapshot, first_slot = self._shelved, self._node.replica.status().first_slot
+            if snapshot is None or (snapshot.header.snapshot_id != snapshot_id and snapshot.end < first_slot):
                 self.clear()
                 snapshot = self._shelved = await self._make()
+            if self._node.corruption is not None:
+                raise Quarantined
             snapshot.users += 1
         try:
             yield snapshot
@@ -85,7 +73,7 @@ class SnapshotShelf:
         snapshot, self._shelved = self._shelved, None
         if snapshot is not None:
             snapshot.close()
-            self._hold_log(None)
+            self._node.replica.hold_log(None)
 
     def close(self) -> None:
         if self._clearing is not None:
@@ -93,12 +81,12 @@ class SnapshotShelf:
         self.clear()
 
     async def _make(self) -> ShelvedSnapshot:
-        end = self._committed_end()
-        self._hold_log(end)
+        end = Slot(self._node.store.committed_end)
+        self._node.replica.hold_log(end)
         try:
-            file = await self._copies.make()
+            file = await self._node.copy_state()
         except BaseException:
-            self._hold_log(None)
+            self._node.replica.hold_log(None)
             raise
         digest = await asyncio.to_thread(_digest, file)
         header = SnapshotHeader(secrets.token_bytes(_ID_BYTES), os.fstat(file.fileno()).st_size, digest)

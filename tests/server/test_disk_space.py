@@ -27,7 +27,7 @@ def test_an_alarm_about_the_states_size_is_left_to_people(tmp_path: Path) -> Non
         replica = FakeReplica()
         replica.apply(Entry(publish_member=PublishMember(node_id=1)))
         space = DiskSpace(tmp_path, free_min_bytes=FULL)
-        watching = asyncio.create_task(space.watch(replica, replica.store, node_id=1, is_within_quota=True))
+        watching = asyncio.create_task(space.watch(replica, node_id=1, is_within_quota=True))
         await until(replica.store.alarms)
         space._free_min_bytes = ROOMY
         await until(lambda: not replica.store.alarms())

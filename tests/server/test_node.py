@@ -7,14 +7,12 @@ import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
-from kvstore.mvcc import Refusal
-from kvstore.paxos.effects import Role
+from kvstore.api.errors import ApiError, NoLeader, NotProposed
 from kvstore.paxos.messages import Message
 from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import Forward, ReadIndexReply, ReplicaMessage
-from kvstore.replica.steps import Commit, Undone
+from kvstore.replica.steps import Commit
 from kvstore.server.assembly import publish
-from kvstore.server.node import WriteUndone
 from kvstore.storage.errors import DiskFull
 from tests.server.trio import trio
 from tests.waiting import underway, until
@@ -69,9 +67,8 @@ def test_a_linearizable_read_through_any_node_sees_what_was_acknowledged_before(
 def test_what_the_state_machine_refuses_is_answered_as_well() -> None:
     async def story() -> None:
         async with trio() as cluster:
-            result = await cluster.nodes[NodeId(2)].write(Entry(put=PutRequest(key=b"key", ignore_value=True)))
-            assert isinstance(result, Refusal)
-            assert result.text == "etcdserver: key not found"
+            with pytest.raises(ApiError, match="etcdserver: key not found"):
+                await cluster.nodes[NodeId(2)].write(Entry(put=PutRequest(key=b"key", ignore_value=True)))
 
     asyncio.run(story())
 
@@ -82,10 +79,9 @@ def test_a_write_that_nobody_took_is_certainly_not_done() -> None:
     async def story() -> None:
         async with trio(links_up=False) as cluster:
             cluster.cut = True
-            with pytest.raises(WriteUndone) as undone:
+            with pytest.raises(NoLeader):
                 async with asyncio.timeout(0.1):
                     await cluster.nodes[NodeId(1)].write(put(b"key"))
-            assert undone.value.why is Undone.NOT_PROPOSED
             assert not cluster.nodes[NodeId(1)].busy
 
     asyncio.run(story())
@@ -146,14 +142,14 @@ def test_changes_of_leadership_are_told() -> None:
         async with trio() as cluster:
             told: dict[NodeId, list[NodeId | None]] = {node_id: [] for node_id in cluster.nodes}
             for node_id, node in cluster.nodes.items():
-                node.watch_leadership(lambda change, seen=told[node_id]: seen.append(change.leader))  # type: ignore[misc]
+                node.watch_leadership(lambda node=node, seen=told[node_id]: seen.append(node.status().leader))  # type: ignore[misc]
             await until(lambda: all(seen and seen[-1] is not None for seen in told.values()))
             assert {seen[-1] for seen in told.values()} == {cluster.leader}
 
             cluster.cut = True
 
             await until(lambda: all(seen[-1] is None for seen in told.values()))
-            assert not any(node.status().role is Role.LEADER for node in cluster.nodes.values())
+            assert not any(node.leads for node in cluster.nodes.values())
 
     asyncio.run(story())
 
@@ -182,11 +178,11 @@ def test_a_member_is_published_once() -> None:
     async def story() -> None:
         async with trio() as cluster:
             store = cluster.stores[NodeId(1)]
-            await publish(ME, cluster.nodes[NodeId(1)], store)
+            await publish(ME, cluster.nodes[NodeId(1)])
             assert list(store.members()) == [ME]
             applied_end = store.applied_end
 
-            await publish(ME, cluster.nodes[NodeId(1)], store)
+            await publish(ME, cluster.nodes[NodeId(1)])
 
             assert store.applied_end == applied_end, "what is there already costs no slot"
 
@@ -208,7 +204,7 @@ def test_publishing_can_be_stopped_while_nobody_leads() -> None:
                     cluster.nodes[follower].link_lost(leader)
 
             cluster.on_message = cut_after_the_read
-            publishing = asyncio.ensure_future(publish(ME, cluster.nodes[follower], cluster.stores[follower]))
+            publishing = asyncio.ensure_future(publish(ME, cluster.nodes[follower]))
             await until(lambda: cluster.cut and bool(cluster.nodes[follower]._writes))
 
             publishing.cancel()
@@ -216,7 +212,7 @@ def test_publishing_can_be_stopped_while_nobody_leads() -> None:
             done, _ = await asyncio.wait([publishing], timeout=30)
             assert done, "it goes on for ever"
             (ended,) = await asyncio.gather(publishing, return_exceptions=True)
-            assert isinstance(ended, WriteUndone)
+            assert isinstance(ended, NoLeader | NotProposed)
             assert not cluster.nodes[follower].busy
 
     asyncio.run(story())
@@ -231,7 +227,7 @@ def test_a_snapshot_waits_for_what_is_decided_and_not_yet_applied() -> None:
             await node.write(put(b"key"))
             node.stop()
             await cluster.running[NodeId(1)]
-            replica, now = node._replica, time.monotonic()
+            replica, now = node.replica, time.monotonic()
             replica.write(put(b"key"))
             (commit,) = (step for step in replica.turn(now) if isinstance(step, Commit))
             replica.persisted(commit.write.write_id, now)

@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from random import Random
 
 from kvstore.mvcc import Store
@@ -18,6 +19,7 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.server.node import Node
+from kvstore.server.state_copies import StateCopies
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 
 __all__ = ["Trio", "trio"]
@@ -69,6 +71,10 @@ async def trio(*, size: int = 3, links_up: bool = True) -> AsyncIterator[Trio]:
         store = Store(connections[-1])
         disk = MemoryDisk()
         log = MemoryAcceptorLog.open(disk, node_id=node_id, rng=Random(node_id))
+        births = dict.fromkeys(ids, log.identity.birth_id)
+        log.form(
+            cluster_id=b"trio", births=births, peers=configuration.addresses, alpha=PaxosConfig(node_id=node_id).alpha
+        )
         recovered = log.recover(from_slot=Slot(0))
         durable = DurableState(
             configurations=(GoverningConfiguration(Slot(0), configuration),),
@@ -84,7 +90,14 @@ async def trio(*, size: int = 3, links_up: bool = True) -> AsyncIterator[Trio]:
             store,
             encode_configurations=lambda governing: [(one.from_slot, b"") for one in governing],
         )
-        made.nodes[node_id] = Node(replica, log, _Links(made, node_id), clock=time.monotonic)
+        made.nodes[node_id] = Node(
+            replica,
+            log,
+            _Links(made, node_id),
+            StateCopies(Path("unused")),
+            clock=time.monotonic,
+            free_space=lambda: False,
+        )
         made.stores[node_id] = store
         made.disks[node_id] = disk
     if links_up:

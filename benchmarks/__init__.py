@@ -11,5 +11,5 @@ How a figure comes about, and why it may be believed:
 - **Raw results are kept** in ``results``, with what the machine and the versions were; what the page says is written
   from these files, by ``page`` and ``charts``, and never by hand.
 
-``measures`` has what is measured, ``sizes`` how much of it. Linux only: processor time and memory come from /proc.
+``measures`` has what is measured, ``sizes`` how much of it. Linux only: the machine is described from /proc.
 """

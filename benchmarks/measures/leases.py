@@ -13,7 +13,7 @@ from benchmarks.errors import BenchmarkError
 from benchmarks.figures import Bench
 from benchmarks.stats import percentile
 from benchmarks.stores import Store
-from benchmarks.usage import cpu_s
+from benchmarks.stores.port import cpu_s
 
 __all__ = ["many_leases"]
 

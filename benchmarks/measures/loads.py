@@ -9,7 +9,7 @@ from benchmarks.drivers.load import Outcome
 from benchmarks.sizes import Sizes
 from benchmarks.steps import Steps
 from benchmarks.stores import Store
-from benchmarks.usage import cpu_s
+from benchmarks.stores.port import cpu_s
 
 __all__ = ["Rounds", "alternate", "processor_time", "rotated", "steady"]
 

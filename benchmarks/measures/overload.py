@@ -17,7 +17,7 @@ from benchmarks.measures.loads import steady
 from benchmarks.sizes import Sizes
 from benchmarks.steps import Steps
 from benchmarks.stores import Store
-from benchmarks.usage import memory
+from benchmarks.stores.port import resident_bytes
 
 __all__ = ["overload", "saturating"]
 
@@ -66,7 +66,7 @@ def _load(calls: int, sizes: Sizes) -> Load:
 
 
 def _resident(store: Store) -> dict[str, int]:
-    return {str(i): memory(store.pid(i)).resident for i in store.node_ids}
+    return {str(i): resident_bytes(store.pid(i)) for i in store.node_ids}
 
 
 @contextmanager
@@ -79,7 +79,7 @@ def _watched(store: Store) -> Iterator[dict[str, int]]:
     def watch() -> None:
         while not over.wait(_SAMPLE_S):
             for node_id, pid in pids.items():
-                worst[node_id] = max(worst[node_id], memory(pid).resident)
+                worst[node_id] = max(worst[node_id], resident_bytes(pid))
 
     watcher = threading.Thread(target=watch)
     watcher.start()

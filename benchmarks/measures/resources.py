@@ -10,7 +10,7 @@ from benchmarks.measures.loads import steady
 from benchmarks.sizes import Sizes
 from benchmarks.stores import KvStore
 from benchmarks.stores.etcd_api import revision_of
-from benchmarks.usage import cpu_s
+from benchmarks.stores.port import cpu_s
 
 __all__ = ["commits_per_put", "idle_percent", "logged_commits"]
 

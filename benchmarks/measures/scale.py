@@ -9,8 +9,7 @@ from benchmarks.sizes import Sizes
 from benchmarks.steps import Steps
 from benchmarks.stores import Store
 from benchmarks.stores.etcd_api import answers
-from benchmarks.stores.port import wait_until
-from benchmarks.usage import disk_bytes, memory
+from benchmarks.stores.port import disk_bytes, resident_bytes, wait_until
 
 __all__ = ["footprint", "restart_all", "restart_one", "restarts"]
 
@@ -27,7 +26,7 @@ def footprint(store: Store, driver: Driver, sizes: Sizes) -> dict[str, Any]:
     return {
         "keys": sizes.keys_many,
         "filled_per_second": per_second,
-        "memory": {str(i): memory(store.pid(i)).as_dict() for i in store.node_ids},
+        "memory": {str(i): {"resident": resident_bytes(store.pid(i))} for i in store.node_ids},
         "disk_bytes": {str(i): disk_bytes(store.node_dir(i)) for i in store.node_ids},
     }
 
@@ -49,7 +48,7 @@ def restarts(store: Store, sizes: Sizes, *, steps: Steps) -> dict[str, Any]:
     return {
         "one_s": one,
         "all_s": every,
-        "memory_after": {str(i): memory(store.pid(i)).as_dict() for i in store.node_ids},
+        "memory_after": {str(i): {"resident": resident_bytes(store.pid(i))} for i in store.node_ids},
     }
 
 

@@ -6,7 +6,7 @@ from benchmarks.errors import BenchmarkError
 from benchmarks.figures import Bench
 from benchmarks.stores import Store
 from benchmarks.stores.etcd_api import leader_of
-from benchmarks.usage import cpu_s, memory
+from benchmarks.stores.port import cpu_s, resident_bytes
 
 __all__ = ["many_watches"]
 
@@ -28,13 +28,13 @@ def many_watches(store: Store, bench: Bench) -> dict[str, Any]:
         pid = store.pid(leader)
 
         bench.steps.step(f"{watches:,} watches of as many keys")
-        before = memory(pid).resident
+        before = resident_bytes(pid)
         with bench.driver("watchers", endpoints) as watchers:
             watchers.watch(streams=_STREAMS, each=each, kind="distinct")
             puts = int(200 * sizes.seconds)
             writer.stamp(count=puts, per_second=200, keys=watches, value_bytes=sizes.value_bytes)
             events = watchers.events(puts)
-            found["distinct"] = {"events": events, "grown": memory(pid).resident - before}
+            found["distinct"] = {"events": events, "grown": resident_bytes(pid) - before}
 
         bench.steps.step(f"{watches:,} watches of one key")
         quiet = {"count": int(200 * sizes.seconds), "per_second": 200, "keys": 100, "first": _OTHER_KEYS}
@@ -48,7 +48,7 @@ def many_watches(store: Store, bench: Bench) -> dict[str, Any]:
                 writer.stamp(count=1, per_second=1, keys=1, value_bytes=sizes.value_bytes)
                 events = watchers.events(watches)
                 rounds.append({"events": events, "before": undisturbed, "puts": others.end_stamp()})
-            found["one"] = {"rounds": rounds, "grown": memory(pid).resident - before}
+            found["one"] = {"rounds": rounds, "grown": resident_bytes(pid) - before}
 
         bench.steps.step(f"{_STREAMS} watches of all keys")
         with bench.driver("watchers", endpoints) as watchers:

@@ -7,14 +7,17 @@ import subprocess
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+import psutil
+
 from benchmarks.errors import BenchmarkError
 
-__all__ = ["ForeignStore", "Store", "ask", "wait_until"]
+__all__ = ["ForeignStore", "Store", "ask", "cpu_s", "disk_bytes", "resident_bytes", "wait_until"]
 
 _STARTS_S: Final = 120.0
 _ENDS_S: Final = 15.0
@@ -160,6 +163,27 @@ class ForeignStore(Store):
             return
         lines = self.log_path(node_id).read_text(errors="replace").splitlines()[-8:]
         raise BenchmarkError("\n".join([f"{self.name}'s node {node_id} has died; its log ends:", *lines]))
+
+
+def cpu_s(pid: int) -> float:
+    """Return the user and system CPU time of a process, in seconds."""
+    times = psutil.Process(pid).cpu_times()
+    return times.user + times.system
+
+
+def resident_bytes(pid: int) -> int:
+    """Return the resident set size of a process."""
+    return psutil.Process(pid).memory_info().rss
+
+
+def disk_bytes(directory: Path) -> int:
+    """Return the space allocated to the files under a directory, not counting holes in sparse files."""
+    total = 0
+    for root, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):
+                total += Path(root, name).lstat().st_blocks * 512
+    return total
 
 
 def wait_until(condition: Callable[[], bool], complaint: str, *, timeout_s: float = _STARTS_S) -> None:

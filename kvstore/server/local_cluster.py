@@ -352,10 +352,13 @@ class LocalCluster:
         return node.process
 
     def _lives(self, process: Process) -> bool:
+        if is_alive(process):
+            return True
+        # Reap after the check, so that the exit code is known whenever a child is reported dead.
         code = reap(process)
         if code is not None:
             self._exit_codes[process] = code
-        return is_alive(process)
+        return False
 
     def _runs(self, node: NodeState) -> bool:
         return node.process is not None and self._lives(node.process)

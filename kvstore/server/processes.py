@@ -9,25 +9,22 @@ threads, though: they are on their way out, and until the last has gone the proc
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 __all__ = ["Process", "is_alive", "is_paused", "look_at", "reap", "send", "spawn", "wait_until"]
 
 _POLL_S: Final = 0.02
-_PROC: Final = Path("/proc")
-_DEAD: Final = frozenset({"Z", "X"})
-_ENDING: Final = "E"
-"""Our letter for a zombie with threads."""
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One process and no later one: ``birth`` is when it began, in whatever words the system has for that."""
+    """A process identity that can be saved to a file. ``birth`` distinguishes processes that reuse a pid."""
 
     pid: int
     birth: str
@@ -50,24 +47,25 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) 
         setsigmask=[],
         setsigdef=[signal.SIGINT, signal.SIGTERM],
     )
-    looked = _look(pid)
-    assert looked is not None, f"process {pid} is our child and was not reaped: it exists"
-    return Process(pid=pid, birth=looked[1])
+    process = look_at(pid)
+    assert process is not None, f"process {pid} is our child and was not reaped: it exists"
+    return process
 
 
 def look_at(pid: int) -> Process | None:
-    """The process that has this number now, or None."""
-    looked = _look(pid)
-    return None if looked is None else Process(pid=pid, birth=looked[1])
+    """Return the identity of the process that currently has this pid, or None if there is none."""
+    try:
+        return _identity(psutil.Process(pid))
+    except psutil.NoSuchProcess:
+        return None
 
 
 def is_alive(process: Process) -> bool:
-    state = _state(process)
-    return state is not None and state not in _DEAD
+    return _status(process) not in {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
 
 
 def is_paused(process: Process) -> bool:
-    return _state(process) in {"T", "t"}
+    return _status(process) in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP}
 
 
 def send(process: Process, number: signal.Signals) -> bool:
@@ -103,23 +101,17 @@ def wait_until(condition: Callable[[], bool], *, timeout_s: float) -> bool:
     return True
 
 
-def _state(process: Process) -> str | None:
-    looked = _look(process.pid)
-    return looked[0] if looked is not None and looked[1] == process.birth else None
+def _identity(found: psutil.Process) -> Process:
+    # psutil hashes the pid and a start time that, unlike create_time(), does not move when the system clock is set.
+    return Process(pid=found.pid, birth=str(hash(found)))
 
 
-def _look(pid: int) -> tuple[str, str] | None:
-    """(state, birth) of the process that has this number now. Linux tells in /proc, other systems through ps."""
-    if (_PROC / "self").exists():
-        try:
-            stat = (_PROC / str(pid) / "stat").read_text()
-        except (FileNotFoundError, ProcessLookupError):
-            return None
-        # The second field is the program's name in parentheses and may hold anything: count from its end.
-        fields = stat.rpartition(")")[2].split()
-        state, threads, birth = fields[0], int(fields[17]), fields[19]
-        return _ENDING if state == "Z" and threads > 1 else state, birth
-    told = subprocess.run(  # noqa: S603 - the arguments are ours
-        ["/bin/ps", "-o", "state=,lstart=", "-p", str(pid)], capture_output=True, text=True, check=False
-    ).stdout.split(maxsplit=1)
-    return (told[0][0], told[1].strip()) if len(told) == 2 else None
+def _status(process: Process) -> str:
+    try:
+        found = psutil.Process(process.pid)
+        if _identity(found) != process:
+            return psutil.STATUS_DEAD
+        status = found.status()
+        return psutil.STATUS_RUNNING if status == psutil.STATUS_ZOMBIE and found.num_threads() > 1 else status
+    except psutil.NoSuchProcess:
+        return psutil.STATUS_DEAD

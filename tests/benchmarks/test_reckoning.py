@@ -71,7 +71,7 @@ def rounds(*per_second: float) -> list[dict[str, float]]:
 
 
 def keys_data(megabytes: int, seconds: float) -> dict[str, Any]:
-    memory = {"1": {"resident": megabytes * 10**6, "anonymous": 1}, "2": {"resident": 1, "anonymous": 1}}
+    memory = {"1": {"resident": megabytes * 10**6}, "2": {"resident": 1}}
     return {"memory": memory, "one_s": [seconds] * 3, "all_s": [2 * seconds] * 3}
 
 

@@ -7,6 +7,7 @@ import socket
 from contextlib import asynccontextmanager, suppress
 
 import grpc
+import psutil
 import pytest
 import uvloop
 from kvproto.etcd.rpc_pb2 import RangeRequest
@@ -219,8 +220,7 @@ def test_thousands_of_idle_connections_cost_little():
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2 * idle_max + 200), hard))
 
     def resident_bytes() -> int:
-        with open("/proc/self/statm", encoding="ascii") as file:
-            return int(file.read().split()[1]) * resource.getpagesize()
+        return psutil.Process().memory_info().rss
 
     async def story() -> None:
         async with fronted() as served:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from kvstore.server.cluster_state import ClusterError
@@ -291,14 +292,14 @@ ctypes.CDLL(None).pthread_exit(None)
 """
 
 
-@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="only Linux shows such a process as a zombie")
+@pytest.mark.skipif(not psutil.LINUX, reason="only Linux shows such a process as a zombie")
 def test_a_zombie_is_not_dead_as_long_as_it_has_threads_which_hold_its_ports(tmp_path: Path) -> None:
     """So it is for a moment with every process of many threads that is killed."""
     port = free_base_port(nodes=1)
     process = spawn([sys.executable, "-c", LEADERLESS, str(port)], log=tmp_path / "log", environment=os.environ)
-    stat = Path(f"/proc/{process.pid}/stat")
+    status = psutil.Process(process.pid).status
     try:
-        assert wait_until(lambda: ") Z " in stat.read_text(), timeout_s=30), (tmp_path / "log").read_text()
+        assert wait_until(lambda: status() == psutil.STATUS_ZOMBIE, timeout_s=30), (tmp_path / "log").read_text()
         assert is_alive(process)
         assert not is_free(f"127.0.0.1:{port}")
     finally:

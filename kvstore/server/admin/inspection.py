@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from kvstore.mvcc.errors import StateDamaged, StateFormatError, StateUnusable, unreadable
 from kvstore.mvcc.progress import read_progress
 from kvstore.mvcc.schema import check_format
@@ -158,4 +160,4 @@ def _proved(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:
 def _is_running(data_dir: Path) -> bool:
     """Whether a process holds the directory."""
     pid = (data_dir / "lock").read_text(errors="replace").strip() if (data_dir / "lock").exists() else ""
-    return pid.isdigit() and Path("/proc", pid).exists()
+    return pid.isdecimal() and 0 < int(pid) < 1 << 31 and psutil.pid_exists(int(pid))

@@ -27,13 +27,13 @@ __all__ = [
     "answers_itself",
     "clients_of",
     "eventually",
+    "followers_of",
     "installed",
     "leader_of",
     "preloaded",
     "running",
     "status_of",
     "statuses",
-    "unread_bytes",
 ]
 
 WAIT_S = 60.0
@@ -46,7 +46,6 @@ WHOLE_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000
 """For nodes whose logs are read from the first slot on afterwards."""
 
 _KV_SERVER = (sys.executable, "-m", "kvstore.server.main")
-_ESTABLISHED = "01"
 
 T = TypeVar("T")
 
@@ -116,17 +115,6 @@ def answers_itself(endpoint: str) -> bool:
         return True
 
 
-def unread_bytes(endpoint: str) -> int:
-    """What has reached the sockets of whoever listens there, and waits to be read. Linux only."""
-    port = int(endpoint.rpartition(":")[2])
-    unread = 0
-    for line in (line for table in ("tcp", "tcp6") for line in Path("/proc/net", table).read_text().splitlines()[1:]):
-        _number, local, _remote, state, queues, *_ = line.split()
-        if state == _ESTABLISHED and int(local.rpartition(":")[2], 16) == port:
-            unread += int(queues.rpartition(":")[2], 16)
-    return unread
-
-
 def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
     """What each node says of itself, by its id; those that do not answer are left out."""
     with ExitStack() as channels:
@@ -156,6 +144,12 @@ def leader_of(cluster: LocalCluster) -> int:
 
     assert wait_until(look, timeout_s=WAIT_S), "no leader is elected"
     return found[-1]
+
+
+def followers_of(cluster: LocalCluster) -> list[int]:
+    """Wait for a leader and return the ids of all other nodes."""
+    leader = leader_of(cluster)
+    return [node_id for node_id in cluster.node_ids if node_id != leader]
 
 
 def eventually(act: Callable[[], T]) -> T:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
-from tests.e2e.clusters import WAIT_S, installed, leader_of, running
+from tests.e2e.clusters import WAIT_S, followers_of, installed, running
 from tests.e2e.test_snapshots import SHORT_LOG, check_alike, forget_what_waits, write
 
 pytestmark = pytest.mark.e2e
@@ -44,7 +44,7 @@ def test_a_node_without_a_state_gets_that_of_another(tmp_path: Path) -> None:
     with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         for round_ in range(6):
             write(cluster, keys=50, round_=round_)
-        hurt = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        hurt = followers_of(cluster)[0]
         cluster.kill(hurt)
         admin("rebuild", cluster.node_dir(hurt))
         forget_what_waits(cluster, but=[hurt])

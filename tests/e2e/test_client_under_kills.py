@@ -7,7 +7,7 @@ import pytest
 from kvclient import Client, Event, LeaseLost, Lock
 
 from kvstore.server.local_cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, leader_of
+from tests.e2e.clusters import WAIT_S, followers_of, leader_of
 from tests.waiting import until_blocking
 
 pytestmark = pytest.mark.e2e
@@ -61,7 +61,10 @@ def test_a_watch_sees_every_change_once_and_in_order_while_leaders_are_killed(cl
         writing.result(WAIT_S)
         watching.result(WAIT_S)
 
-    with Client(cluster.endpoints) as client, client.watch("n/", prefix=True, start_revision=1) as events:
+    with (
+        Client(cluster.endpoints, timeout=WAIT_S) as client,
+        client.watch("n/", prefix=True, start_revision=1) as events,
+    ):
         history = [next(events) for _ in seen]
     assert seen == history
     assert [event.value for event in seen[:-1]] == [b"%d" % number for number in range(len(seen) - 1)]
@@ -69,7 +72,7 @@ def test_a_watch_sees_every_change_once_and_in_order_while_leaders_are_killed(cl
 
 def test_a_watch_leaves_a_node_that_fell_silent(cluster):
     """Its connection looks alive for ever: only unanswered pings tell."""
-    followers = [node_id for node_id in cluster.node_ids if node_id != leader_of(cluster)]
+    followers = followers_of(cluster)
     silent, other = map(cluster.endpoint, followers)
     with Client([silent, other], timeout=WAIT_S) as client, Client(other, timeout=WAIT_S) as writer:
         with client.watch("a") as events:
@@ -90,7 +93,7 @@ def test_a_lock_is_never_held_by_two_while_leaders_are_killed(cluster):
             while not is_over.is_set():
                 try:
                     with client.lock("job", ttl=3) as lock:
-                        assert not [other for other, held in locks.items() if other != number and held.is_held]
+                        assert not [other for other, held in locks.copy().items() if other != number and held.is_held]
                         locks[number] = lock
                         assert not tokens or lock.fencing_token > tokens[-1]
                         tokens.append(lock.fencing_token)

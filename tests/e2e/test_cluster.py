@@ -145,7 +145,7 @@ def test_a_node_that_is_told_to_stop_hands_over_and_no_write_is_lost_or_left_in_
             cluster.terminate(node_id, timeout_s=WAIT_S)
             assert cluster.exit_code(node_id) == 0
             if node_id == leader:
-                assert "handing leadership over to node" in cluster.log_tail(node_id)
+                assert "handing leadership over to node" in cluster.log_path(node_id).read_text()
                 assert leader_of(cluster) != leader
             _await_writes(load, 200)
             cluster.restart(node_id)

@@ -7,10 +7,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from kvclient import Client
 
 from kvstore.server.local_cluster import LocalCluster
 from kvstore.server.processes import wait_until
-from tests.e2e.clusters import WAIT_S, clients_of, eventually, installed, leader_of, running
+from tests.e2e.clusters import WAIT_S, clients_of, eventually, followers_of, installed, leader_of, running
 from tests.storage.helpers import flip
 
 pytestmark = pytest.mark.e2e
@@ -46,6 +47,12 @@ def healings(cluster: LocalCluster, node_id: int) -> int:
     return cluster.log_path(node_id).read_text().count(HEALED)
 
 
+def wait_caught_up(cluster: LocalCluster, node_id: int) -> None:
+    """Wait until the node has reached the leader and applied every acknowledged write."""
+    with Client(cluster.endpoint(node_id), timeout=WAIT_S, pipelined=False) as client:
+        eventually(lambda: client.get("key/0"))
+
+
 def put(cluster: LocalCluster, node_id: int, round_: int) -> None:
     """Through that node."""
     with clients_of(cluster) as clients:
@@ -71,6 +78,7 @@ def test_a_node_whose_log_is_damaged_serves_reads_and_votes_again(tmp_path: Path
             cluster.restart(hurt)
             cluster.wait_ready(hurt)
             put(cluster, hurt, round_)
+            wait_caught_up(cluster, hurt)
             cluster.terminate(hurt)
             healed = {node_id: healings(cluster, node_id) for node_id in cluster.node_ids}
             damage(cluster.node_dir(hurt), older)
@@ -92,7 +100,7 @@ def test_an_old_copy_of_the_whole_directory_is_found_out_and_heals(tmp_path: Pat
     taught it enough to look well again."""
     with running(tmp_path / "cluster") as cluster:
         put(cluster, 1, 0)
-        hurt = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        hurt = followers_of(cluster)[0]
         cluster.terminate(hurt)
         shutil.copytree(cluster.node_dir(hurt), tmp_path / "older")
         cluster.restart(hurt)
@@ -106,7 +114,7 @@ def test_an_old_copy_of_the_whole_directory_is_found_out_and_heals(tmp_path: Pat
         cluster.restart(hurt)
         wait(lambda: "an old copy of the acceptor log was put back" in cluster.log_path(hurt).read_text())
         wait(lambda: healings(cluster, hurt))
-        cluster.terminate(next(node_id for node_id in cluster.node_ids if node_id not in (hurt, leader_of(cluster))))
+        cluster.terminate(next(node_id for node_id in followers_of(cluster) if node_id != hurt))
         put(cluster, hurt, 2)
 
 
@@ -123,8 +131,9 @@ def test_an_old_copy_of_a_node_that_was_started_since_is_refused_and(how: str, t
         cluster.restart(hurt)
         cluster.wait_ready(hurt)
         put(cluster, leader, 1)
+        wait_caught_up(cluster, hurt)
         cluster.restart(hurt)  # with its handshake it shows how long its log is
-        cluster.wait_ready(hurt)
+        wait_caught_up(cluster, hurt)
         cluster.terminate(hurt)
         shutil.rmtree(cluster.node_dir(hurt))
         shutil.copytree(tmp_path / "older", cluster.node_dir(hurt))
@@ -151,6 +160,7 @@ def test_without_one_of_the_others_it_stays_without_a_vote(tmp_path: Path) -> No
         put(cluster, 1, 0)
         leader = leader_of(cluster)
         hurt, away = (node_id for node_id in cluster.node_ids if node_id != leader)
+        wait_caught_up(cluster, hurt)
         cluster.terminate(hurt)
         put(cluster, leader, 1)
         delete_the_log(cluster.node_dir(hurt), tmp_path)

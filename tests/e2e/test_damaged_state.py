@@ -14,7 +14,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest
 from kvstore.mvcc.progress import read_progress, write_progress
 from kvstore.replica.agreement import COMPARED_EVERY_SLOTS
 from kvstore.server.local_cluster import LocalCluster
-from tests.e2e.clusters import WHOLE_LOG, answers_itself, installed, leader_of, running
+from tests.e2e.clusters import WHOLE_LOG, answers_itself, followers_of, installed, leader_of, running
 from tests.e2e.test_snapshots import SHORT_LOG, write
 from tests.storage.helpers import flip, hide_rows
 from tests.waiting import WAIT_S, until_blocking
@@ -61,7 +61,7 @@ def test_a_flipped_bit_in_a_value_is_found_and_mended(tmp_path: Path) -> None:
     with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         for round_ in range(ROUNDS):
             write(cluster, keys=KEYS, round_=round_)
-        hurt = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        hurt = followers_of(cluster)[0]
         expected = [str(ROUNDS - 1).encode()] * KEYS
         until_blocking(lambda: values(cluster, hurt) == expected)
         cluster.terminate(hurt)
@@ -99,7 +99,7 @@ def test_clients_fail_over_while_a_crashed_node_verifies_its_state(tmp_path: Pat
     with running(tmp_path / "cluster", server_command=SLOW_TO_VERIFY) as cluster:
         write(cluster, keys=KEYS, round_=0)
         expected = [b"0"] * KEYS
-        hurt = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        hurt = followers_of(cluster)[0]
         state = cluster.node_dir(hurt) / "state.db"
         until_blocking(lambda: rows(state) == KEYS)
         cluster.kill(hurt)

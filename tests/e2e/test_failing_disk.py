@@ -8,7 +8,7 @@ import pytest
 from kvclient import Client, KvError
 
 from kvstore.server.local_cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, answers_itself, eventually, leader_of, preloaded, running
+from tests.e2e.clusters import WAIT_S, answers_itself, eventually, followers_of, leader_of, preloaded, running
 from tests.e2e.test_snapshots import SHORT_LOG, check_alike, leave_behind, snapshots_taken, write
 from tests.waiting import until_blocking
 
@@ -23,7 +23,9 @@ class FailingDisk:
         self.environment: Mapping[str, str] = {"LD_PRELOAD": str(library), "FAILING_DISK": str(control)}
 
     def fail(self, how: str) -> None:
-        self._control.write_text(how)
+        draft = self._control.with_suffix(".new")
+        draft.write_text(how)
+        draft.replace(self._control)  # a running node must never see an empty control file
 
     def mend(self) -> None:
         self._control.unlink()
@@ -118,9 +120,11 @@ def test_what_is_made_anew_on_a_disk_that_fails_is_made_anew_again(tmp_path: Pat
     """First the log, then the state. A start that breaks off anywhere costs the node neither its name nor its data."""
     with running(tmp_path / "cluster") as cluster:
         write(cluster, keys=50, round_=0)
-        hurt = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        hurt = followers_of(cluster)[0]
         cluster.kill(hurt)
         (cluster.node_dir(hurt) / "high-water").unlink()
+        # Until its first checkpoint the WAL holds every page, and SQLite would never read the overwritten file.
+        (cluster.node_dir(hurt) / "state.db-wal").unlink()
         (cluster.node_dir(hurt) / "state.db").write_bytes(b"this is no database" * 1000)
         for failure in ("high-water", "acceptor.db-wal", "acceptor.db.new", "state.db"):
             disk.fail(f"rename {failure}")

@@ -7,9 +7,9 @@ import pytest
 from kvstore.server.local_cluster import LocalCluster
 from kvstore.server.processes import wait_until
 from kvstore.testing.checking import check, write_history
-from tests.e2e.clusters import WAIT_S, leader_of, statuses
+from tests.e2e.clusters import WAIT_S, followers_of, leader_of
 from tests.e2e.mixed_load import MixedLoad, logged
-from tests.e2e.verify import check_disks_agree, read_disk
+from tests.e2e.verify import check_disks_agree, kill_and_read_disks
 
 pytestmark = pytest.mark.e2e
 
@@ -30,7 +30,7 @@ def test_histories_recorded_under_kills_and_pauses_are_linearizable(cluster: Loc
             _await_answers(load)
             cluster.resume(paused)
             _await_answers(load)
-            follower = next(i for i in cluster.node_ids if i != leader_of(cluster))
+            follower = followers_of(cluster)[0]
             cluster.kill(follower)
             _await_answers(load)
             cluster.restart(follower)
@@ -39,10 +39,7 @@ def test_histories_recorded_under_kills_and_pauses_are_linearizable(cluster: Loc
     history = load.history()
     with (tmp_path / "history.jsonl").open("w") as file:
         write_history(history, file)
-    assert wait_until(lambda: len({s.raftAppliedIndex for s in statuses(cluster).values()}) == 1, timeout_s=WAIT_S)
-    for node_id in cluster.node_ids:
-        cluster.kill(node_id)
-    disks = [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
+    disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
 
     verdict = check(history, {disk.node_id: logged(disk.decided) for disk in disks})

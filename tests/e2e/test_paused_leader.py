@@ -6,8 +6,7 @@ import pytest
 from kvclient import AsyncClient, Client, KeyValue, KvError
 
 from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
-from tests.e2e.clusters import WAIT_S, eventually, leader_of, unread_bytes
+from tests.e2e.clusters import WAIT_S, eventually, leader_of
 
 pytestmark = pytest.mark.e2e
 
@@ -33,7 +32,7 @@ async def pause_the_leader_under_reads(cluster: LocalCluster, leader: int) -> No
 
         acknowledged = await put_somehow(around_it)
         late = [asyncio.create_task(through_it.get("key")) for _ in range(READS)]
-        await asyncio.to_thread(wait_until, lambda: unread_bytes(cluster.endpoint(leader)) > 0, timeout_s=WAIT_S)
+        await put_somehow(around_it)  # the late reads are sent during this round trip
         await asyncio.to_thread(cluster.resume, leader)
 
         early = [found for seen in await asyncio.gather(*reading) for found in seen]

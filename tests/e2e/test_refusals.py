@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
+from kvstore.server.local_cluster import LocalCluster
 from kvstore.server.ports import free_base_port
 from kvstore.server.processes import wait_until
 from tests.e2e.clusters import WAIT_S, running
@@ -59,6 +60,8 @@ class Formed:
 
     peers: str
     directories: dict[int, Path]
+    cluster: LocalCluster
+    """Keeps the ports reserved, so that no concurrent test takes them."""
 
     def flags(self, node_id: int, directory: Path) -> tuple[str, ...]:
         return ("--id", str(node_id), "--peers", self.peers, "--data-dir", str(directory))
@@ -78,6 +81,7 @@ def form(directory: Path, *, nodes: int) -> Formed:
     return Formed(
         peers=command[command.index("--peers") + 1],
         directories={node_id: cluster.node_dir(node_id) for node_id in cluster.node_ids},
+        cluster=cluster,
     )
 
 
@@ -88,7 +92,7 @@ def copies(formed: Formed, tmp_path: Path) -> Formed:
     for node_id, directory in formed.directories.items():
         directories[node_id] = tmp_path / str(node_id)
         shutil.copytree(directory, directories[node_id])
-    return Formed(formed.peers, directories)
+    return Formed(formed.peers, directories, formed.cluster)
 
 
 @contextmanager
@@ -163,7 +167,8 @@ def test_a_data_directory_that_is_none(tmp_path: Path, there: str) -> None:
     file.write_text("something else")
     directory = file if there == "a file" else file / "data"
 
-    assert str(directory) in refusal("--data-dir", str(directory), *alone(free_base_port(nodes=1)))
+    base = free_base_port(nodes=1)
+    assert str(directory) in refusal("--data-dir", str(directory), *alone(base))
 
     assert file.read_text() == "something else"
 

@@ -9,7 +9,7 @@ import pytest
 from kvclient import Client
 
 from kvstore.server.local_cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, answers_itself, leader_of, running, statuses
+from tests.e2e.clusters import WAIT_S, answers_itself, followers_of, leader_of, running, statuses
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_order, check_read_back
 from tests.waiting import until_blocking
@@ -49,7 +49,7 @@ def forget_what_waits(cluster: LocalCluster, *, but: Collection[int]) -> None:
 def leave_behind(cluster: LocalCluster) -> int:
     """Kills a follower, and writes until the logs of the others reach back to it no more. The last round is 6."""
     write(cluster, keys=50, round_=0)
-    away = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+    away = followers_of(cluster)[0]
     cluster.kill(away)
     for round_ in range(1, 6):
         write(cluster, keys=50, round_=round_)
@@ -71,7 +71,7 @@ def test_a_node_that_was_away_for_too_long_gets_a_snapshot(tmp_path: Path) -> No
     """And then takes part as before: with another one gone, it is needed for every quorum."""
     with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         write(cluster, keys=50, round_=0)
-        away = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        away = followers_of(cluster)[0]
         cluster.kill(away)
         for round_ in range(1, 10):
             write(cluster, keys=50, round_=round_)
@@ -108,7 +108,7 @@ def test_a_snapshot_whose_source_dies_comes_from_another_node(tmp_path: Path) ->
     """It is large enough to take seconds."""
     with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         write(cluster, keys=50, round_=0)
-        away = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        away = followers_of(cluster)[0]
         cluster.kill(away)
         with Client(",".join(cluster.endpoints), timeout=WAIT_S) as client:
             for number in range(300):
@@ -167,7 +167,7 @@ def test_a_crash_while_a_snapshot_takes_effect_leaves_the_old_state_or_the_new_o
 @pytest.mark.parametrize("point", ["cut.before", "cut.after"])
 def test_a_crash_while_the_log_is_cut_loses_nothing(tmp_path: Path, point: str) -> None:
     with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
-        node_id = next(node_id for node_id in cluster.node_ids if node_id != leader_of(cluster))
+        node_id = followers_of(cluster)[0]
         cluster.kill(node_id)
         cluster.restart(node_id, environment={"KV_FAILPOINTS": f"{point}=2"})
         cluster.wait_serving(node_id, timeout_s=WAIT_S)  # or all slots come at once, and are cut at once

@@ -8,19 +8,22 @@ import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
+from kvclient import Client
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.mvcc import Store, open_state
+from kvstore.mvcc.progress import read_progress
 from kvstore.paxos.types import Application, NodeId, Slot, Value
 from kvstore.server.local_cluster import LocalCluster
 from kvstore.server.processes import wait_until
 from kvstore.storage import SqliteAcceptorLog
-from tests.e2e.clusters import WAIT_S, answers_itself, statuses
+from tests.e2e.clusters import WAIT_S, answers_itself, eventually, status_of
 from tests.e2e.load import Fate, Write
 
 __all__ = [
@@ -30,6 +33,7 @@ __all__ = [
     "check_order",
     "check_read_back",
     "check_rows",
+    "kill_and_read_disks",
     "read_disk",
 ]
 
@@ -49,19 +53,11 @@ def check_cluster(cluster: LocalCluster, writes: Sequence[Write]) -> tuple[int, 
     with ThreadPoolExecutor() as pool:
         shares = [writes[place :: len(cluster.endpoints)] for place in range(len(cluster.endpoints))]
         read_back = sum(pool.map(check_read_back, cluster.endpoints, shares))
-
-    def quiet() -> bool:
-        applied = [status.raftAppliedIndex for status in statuses(cluster).values()]
-        return len(applied) == len(cluster.node_ids) and len(set(applied)) == 1
-
-    assert wait_until(quiet, timeout_s=WAIT_S), "nobody writes any more, and yet the nodes do not come to the same slot"
-    for node_id in cluster.node_ids:
-        cluster.kill(node_id)
-    disks = [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
+    disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
     for disk in disks:
         check_rows(disk, writes)
-    return read_back, disks[0].applied_end
+    return read_back, min(disk.applied_end for disk in disks)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +69,30 @@ class NodeDisk:
     state_hash: bytes
     decided: list[Value]
     rows: list[tuple[int, bytes, bytes]]
+
+
+def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
+    """Kill all nodes once they have committed everything decided so far, and return the contents of their disks.
+
+    A node reports a slot as applied before it commits state.db, so this waits on the files. Slots can still be decided
+    after the clients have stopped (by an election, for example), so the disks may end at different slots.
+    """
+    with Client(cluster.endpoints, timeout=WAIT_S) as client:
+        eventually(lambda: client.get("linearizable read barrier"))
+    applied = max(status_of(cluster, node_id).raftAppliedIndex for node_id in cluster.node_ids)
+
+    def committed() -> list[int]:
+        return [_committed_end(cluster.node_dir(node_id)) for node_id in cluster.node_ids]
+
+    assert wait_until(lambda: min(committed()) >= applied, timeout_s=WAIT_S), f"committed {committed()} of {applied}"
+    for node_id in cluster.node_ids:
+        cluster.kill(node_id)
+    return [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
+
+
+def _committed_end(directory: Path) -> int:
+    with closing(sqlite3.connect(f"{(directory / 'state.db').as_uri()}?mode=ro", uri=True)) as connection:
+        return read_progress(connection).applied_end
 
 
 def read_disk(directory: Path, node_id: int) -> NodeDisk:
@@ -104,14 +124,11 @@ def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
             assert one == other, (
                 f"slot {slot}: node {reference.node_id} decided {one}, node {disk.node_id} {other} (L5)"
             )
-    applied = {disk.node_id: disk.applied_end for disk in disks}
-    assert len(set(applied.values())) == 1, f"nobody writes, and yet some lag behind: {applied}"
-    hashes = {disk.node_id: disk.state_hash.hex() for disk in disks}
-    assert len(set(hashes.values())) == 1, f"the states differ at slot {reference.applied_end}: {hashes}"
-    replayed = _replayed(reference.decided)
-    assert replayed == reference.state_hash, (
-        f"the log makes the state {replayed.hex()}, the nodes have {reference.state_hash.hex()}"
-    )
+    replayed = {end: _replayed(reference.decided[:end]) for end in {disk.applied_end for disk in disks}}
+    for disk in disks:
+        assert disk.state_hash == replayed[disk.applied_end], (
+            f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_end} slots"
+        )
 
 
 def _replayed(decided: Sequence[Value]) -> bytes:

@@ -15,12 +15,11 @@ from typing import Final, TypeAlias
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.messages import CatchUp, Decided, SnapshotOffer
 from kvstore.paxos.types import NodeId
-from kvstore.replica.messages import Forward, ForwardRefused
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.handshake import Expectation, Handshake, Lane, PeerMemory, Refusal, refusal
 from kvstore.transport.link import LinkStats, PeerLink
+from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.outbound import OutboundQueue
 from kvstore.transport.snapshots import SnapshotBroken, SnapshotDestination, SnapshotSupply, fetch_snapshot
@@ -29,7 +28,6 @@ __all__ = ["Mesh", "Permits", "permits_all"]
 
 logger = logging.getLogger(__name__)
 
-_BULK: Final = (Forward, ForwardRefused, CatchUp, Decided, SnapshotOffer)
 _QUEUE_MESSAGES_MAX: Final = 8192
 _QUEUE_BYTES_MAX: Final = 64 << 20
 
@@ -44,7 +42,7 @@ def permits_all(_sender: NodeId, _receiver: NodeId) -> bool:
 class Mesh:
     """``introduce`` makes this node's handshake for a lane to a peer; the callbacks run in the loop, must not raise.
 
-    ``on_up`` comes when both lanes to a peer are up, ``on_lost`` when either breaks or its own stream to us ends.
+    ``on_up`` and ``on_lost`` report whether a peer is usable, as defined by ``LinkState``.
     ``permits`` is asked for every message, out and in: one that it does not permit is lost, as on a network that
     swallows packets, and the connections stay.
 
@@ -76,8 +74,7 @@ class Mesh:
         self._memory = memory
         self._introduce = introduce
         self._on_messages = on_messages
-        self._on_up = on_up
-        self._on_lost = on_lost
+        self._state = LinkState(on_up=on_up, on_lost=on_lost)
         self._on_forgotten = on_forgotten
         self._on_outdated = on_outdated
         self._told: dict[NodeId, int] = {}
@@ -96,7 +93,7 @@ class Mesh:
             answer_hello=answer_hello,
             on_introduced=self._on_introduced,
             on_messages=self._heard,
-            on_lost=on_lost,
+            on_lost=lambda peer: self._state.closed(peer, Direction.INBOUND, Lane.PROTOCOL),
             supply_snapshot=supply_snapshot,
         )
 
@@ -127,7 +124,7 @@ class Mesh:
         if known is not message:
             encoded = encode(message)
             self._encoded = (message, encoded)
-        lanes[Lane.BULK if isinstance(message, _BULK) else Lane.PROTOCOL].send(encoded)
+        lanes[Lane.BULK if isinstance(message, BULK_MESSAGES) else Lane.PROTOCOL].send(encoded)
 
     async def fetch_snapshot(self, source: NodeId, into: SnapshotDestination) -> None:
         """Returns when ``into`` has a whole snapshot of ``source``. Raises SnapshotBroken."""
@@ -152,8 +149,8 @@ class Mesh:
             introduce=lambda: self._introduction(peer, lane),
             queue=OutboundQueue(lane, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
             rng=self._rng,
-            on_up=self._link_up,
-            on_lost=self._on_lost,
+            on_up=lambda _: self._state.opened(peer, Direction.OUTBOUND, lane),
+            on_lost=lambda _: self._state.closed(peer, Direction.OUTBOUND, lane),
             on_refused=self._refused,
         )
 
@@ -174,12 +171,9 @@ class Mesh:
         if self._permits(sender, self._me):
             self._on_messages(sender, messages)
 
-    def _link_up(self, peer: NodeId) -> None:
-        if all(link.up for link in self._links[peer].values()):
-            self._on_up(peer)
-
     def _on_introduced(self, handshake: Handshake) -> None:
         self._memory.remember(handshake)
+        self._state.opened(handshake.node_id, Direction.INBOUND, handshake.lane)
         for link in self._links.get(handshake.node_id, {}).values():
             link.nudge()
 

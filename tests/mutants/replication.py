@@ -15,6 +15,7 @@ from kvstore.replica.queue import Queue
 from kvstore.replica.reads import Reads
 from kvstore.replica.unary import UnarySession
 from kvstore.replica.writes import Writes
+from kvstore.transport.link_state import LinkState
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["REPLICATION"]
@@ -219,4 +220,11 @@ _DATA: Final = (
     ),
 )
 
-REPLICATION: Final[tuple[Mutant, ...]] = _APPLYING + _SESSIONS + _WRITES + _READS + _DATA
+_LINKS: Final = (
+    Mutant(
+        "keeps a peer unusable after only its inbound stream reconnects",
+        Edit(LinkState.opened, "if not missing:", "if direction is Direction.OUTBOUND and missing <= {_HEARTBEATS}:"),
+    ),
+)
+
+REPLICATION: Final[tuple[Mutant, ...]] = _APPLYING + _SESSIONS + _WRITES + _READS + _DATA + _LINKS

@@ -1,8 +1,12 @@
 """Bugs that seeds found in the production code, each told as a story: seeds drift, stories stay."""
 
-from kvproto.etcd.rpc_pb2 import PutResponse
+from itertools import combinations
 
-from kvstore.testing.checking.model import Put
+import pytest
+from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
+
+from kvstore.testing.checking.model import Put, Range
+from kvstore.testing.sim import World
 
 from .stories import ask, elect, started
 
@@ -25,3 +29,43 @@ def test_followers_with_a_small_cache_take_the_next_slot_at_once() -> None:
     asked = [ask(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
     assert world.run_until(lambda: all(one.replies for one in asked), within_s=0.25)
     assert all(isinstance(one.reply, PutResponse) for one in asked)
+
+
+def _assert_every_node_serves(world: World, *, within_s: float) -> None:
+    asked = [ask(world, node, action) for node in world.node_ids for action in (Put(b"k", b"v"), Range(b"k"))]
+    assert world.run_until(lambda: all(one.replies for one in asked), within_s=within_s)
+    assert all(isinstance(one.reply, PutResponse | RangeResponse) for one in asked)
+
+
+def test_follower_serves_after_only_the_leaders_protocol_stream_is_reset() -> None:
+    """The loss of the inbound stream marked the leader unusable, and only an outbound redial cleared the mark."""
+    world = started()
+    leader = elect(world)
+    follower = next(node for node in world.node_ids if node != leader)
+    _assert_every_node_serves(world, within_s=2.0)
+    world.network.reset([world.network.connection(leader, follower, bulk=False)], hint_after_s=0.0)
+    _assert_every_node_serves(world, within_s=2.0)
+    assert world.leader() == leader
+
+
+@pytest.mark.parametrize("fault", ["reset", "half-close", "stall", "black hole", "stalled handshake"])
+def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: str) -> None:
+    world = started()
+    network = world.network
+    for subset in (subset for size in range(1, 5) for subset in combinations(range(4), size)):
+        leader = elect(world)
+        follower = next(node for node in world.node_ids if node != leader)
+        for index in subset:
+            connection = network.connections(leader, follower)[index]
+            if fault in ("reset", "stalled handshake"):
+                network.reset([connection], hint_after_s=0.0)
+            if fault in ("black hole", "stalled handshake"):
+                network.stall(connection, detected_after_s=0.8)
+            if fault == "stall":
+                network.stall(connection, detected_after_s=0.8, duration_s=0.4)
+            if fault == "half-close":
+                network.half_close(connection, detected_after_s=0.8)
+        _assert_every_node_serves(world, within_s=2.0)
+        world.run_for(1.0)
+        assert network.is_connected(leader, follower)
+    world.check_histories()

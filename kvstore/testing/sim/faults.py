@@ -35,6 +35,10 @@ class FaultKind(enum.Enum):
     FLAPPING = "flapping"
     # Connections
     RESET = "reset"
+    STREAM_RESET = "stream reset"
+    HALF_CLOSE = "half-close"
+    STREAM_STALL = "stream stall"
+    BLACK_HOLE = "black hole"
     CLIENT_LOSS = "client loss"
     # Processes
     CRASH = "crash"
@@ -81,7 +85,14 @@ _ON_LANES: Final = (
     FaultKind.FLAPPING,
 )
 
-_WEIGHTS: Final = {FaultKind.BLACKOUT: 0.3, FaultKind.CLIENT_LOSS: 0.5, FaultKind.KILL_POINT: 3.0}
+_WEIGHTS: Final = {
+    FaultKind.BLACKOUT: 0.3,
+    FaultKind.CLIENT_LOSS: 0.5,
+    FaultKind.KILL_POINT: 3.0,
+    FaultKind.HALF_CLOSE: 0.5,
+    FaultKind.STREAM_STALL: 0.5,
+    FaultKind.BLACK_HOLE: 0.5,
+}
 """How often a kind comes up against the others, where that is not 1."""
 
 

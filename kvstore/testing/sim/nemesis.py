@@ -95,6 +95,8 @@ class Nemesis:
                 return self._flap(fault, node)
             case FaultKind.RESET:
                 return self._reset(fault, node)
+            case FaultKind.STREAM_RESET | FaultKind.HALF_CLOSE | FaultKind.STREAM_STALL | FaultKind.BLACK_HOLE:
+                return self._fail_connections(fault, node)
             case FaultKind.CLIENT_LOSS:
                 self._world.client_link.loss[fault.number] = amount
                 return lambda: self._forget(self._world.client_link.loss, fault.number)
@@ -194,6 +196,23 @@ class Nemesis:
         for one, other in connected:
             self._world.network.break_connection(one, other, hint_after_s=fault.hint_s)
         return _nothing if connected else None
+
+    def _fail_connections(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
+        """Fail some of the four connections between ``node`` and one peer. The nodes must recover unaided."""
+        network, rng, lanes = self._world.network, self._rng(fault), self._lanes(fault, node)
+        if not lanes:
+            return None
+        for connection in rng.sample(network.connections(*rng.choice(lanes)), rng.choice((1, 1, 1, 2, 3, 4))):
+            detected_after_s = self._world.config.election_timeout_s * rng.uniform(0.5, 1.0)
+            if fault.kind is FaultKind.STREAM_RESET:
+                network.reset([connection], hint_after_s=rng.choice((0.0, fault.hint_s)))
+            elif fault.kind is FaultKind.HALF_CLOSE:
+                network.half_close(connection, detected_after_s=detected_after_s)
+            elif fault.kind is FaultKind.STREAM_STALL:
+                network.stall(connection, detected_after_s=detected_after_s, duration_s=fault.until - fault.at)
+            else:
+                network.stall(connection, detected_after_s=detected_after_s)
+        return _nothing
 
     # Processes
 

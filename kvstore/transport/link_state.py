@@ -1,0 +1,64 @@
+"""Connection state of a node's peers. Free of I/O, so that the simulator runs it too.
+
+Each node dials each peer once per lane, so a pair of nodes has four connections, which fail independently. The replica
+only needs to know whether a peer is usable. This module derives that from the individual connections.
+"""
+
+import enum
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final
+
+from kvstore.paxos.messages import CatchUp, Decided, SnapshotOffer
+from kvstore.paxos.types import NodeId
+from kvstore.replica.messages import Forward, ForwardRefused
+from kvstore.transport.handshake import Lane
+
+__all__ = ["BULK_MESSAGES", "Direction", "LinkState"]
+
+BULK_MESSAGES: Final = (Forward, ForwardRefused, CatchUp, Decided, SnapshotOffer)
+"""Message types sent on the bulk lane. All others use the protocol lane."""
+
+
+class Direction(enum.Enum):
+    """Which way messages flow on a connection, seen from this node. The sender is the one that dials."""
+
+    INBOUND = "inbound"
+    OUTBOUND = "outbound"
+
+
+_HEARTBEATS: Final = (Direction.INBOUND, Lane.PROTOCOL)
+_REQUIRED: Final = frozenset({_HEARTBEATS, (Direction.OUTBOUND, Lane.PROTOCOL), (Direction.OUTBOUND, Lane.BULK)})
+
+
+class LinkState:
+    """Tracks which peers are usable: both outbound connections and the inbound protocol connection are open.
+
+    The inbound bulk connection is not required, because everything it carries is retried or available from other peers.
+
+    Args:
+        on_up: Called when a peer becomes usable.
+        on_lost: Called when a peer stops being usable, and whenever its inbound protocol connection closes.
+    """
+
+    def __init__(self, *, on_up: Callable[[NodeId], None], on_lost: Callable[[NodeId], None]) -> None:
+        self._on_up = on_up
+        self._on_lost = on_lost
+        self._missing: defaultdict[NodeId, set[tuple[Direction, Lane]]] = defaultdict(lambda: set(_REQUIRED))
+
+    def opened(self, peer: NodeId, direction: Direction, lane: Lane) -> None:
+        """Record an accepted handshake. Does nothing if the connection already counts as open."""
+        missing = self._missing[peer]
+        if (direction, lane) in missing:
+            missing.remove((direction, lane))
+            if not missing:
+                self._on_up(peer)
+
+    def closed(self, peer: NodeId, direction: Direction, lane: Lane) -> None:
+        """Record the end of a connection. Does nothing if it already counts as closed."""
+        missing, connection = self._missing[peer], (direction, lane)
+        if connection in _REQUIRED - missing:
+            missing.add(connection)
+            # A dead leader's last heartbeat can arrive after the first report and cancel the early election.
+            if len(missing) == 1 or connection == _HEARTBEATS:
+                self._on_lost(peer)

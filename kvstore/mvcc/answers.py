@@ -14,12 +14,10 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.mvcc.errors import Code
+from kvstore.mvcc.limits import ITEM_BYTES, RESPONSE_BYTES_MAX
 from kvstore.mvcc.results import Answer, LeasesExpired, MemberPublished, Refusal, SessionOpened, SessionsExpired
 
 __all__ = ["decode_answer", "encode_answer", "weight"]
-
-_KEY_VALUE_WEIGHT = 32
-"""For the integers of a KeyValue."""
 
 
 def weight(result: Answer) -> int:
@@ -34,6 +32,8 @@ def weight(result: Answer) -> int:
             return sum(_weight_of(kv) for kv in result.prev_kvs)
         case TxnResponse():
             return sum(_operation_weight(operation) for operation in result.responses)
+        case Refusal(fate_unknown=True):
+            return RESPONSE_BYTES_MAX  # a dropped response must move the session's floor as the full one did
         case _:
             return 0
 
@@ -41,19 +41,19 @@ def weight(result: Answer) -> int:
 def _operation_weight(operation: ResponseOp) -> int:
     match operation.WhichOneof("response"):
         case "response_range":
-            return sum(_weight_of(kv) for kv in operation.response_range.kvs) + _KEY_VALUE_WEIGHT
+            return sum(_weight_of(kv) for kv in operation.response_range.kvs) + ITEM_BYTES
         case "response_put":
-            return weight(operation.response_put) + _KEY_VALUE_WEIGHT
+            return weight(operation.response_put) + ITEM_BYTES
         case "response_delete_range":
-            return weight(operation.response_delete_range) + _KEY_VALUE_WEIGHT
+            return weight(operation.response_delete_range) + ITEM_BYTES
         case "response_txn":
-            return weight(operation.response_txn) + _KEY_VALUE_WEIGHT
+            return weight(operation.response_txn) + ITEM_BYTES
         case other:
             raise AssertionError(f"a transaction answered an operation with {other}")
 
 
 def _weight_of(kv: KeyValue) -> int:
-    return len(kv.key) + len(kv.value) + _KEY_VALUE_WEIGHT
+    return len(kv.key) + len(kv.value) + ITEM_BYTES
 
 
 def encode_answer(result: Answer) -> tuple[str, int, bytes]:
@@ -83,7 +83,7 @@ def encode_answer(result: Answer) -> tuple[str, int, bytes]:
         case MemberPublished():
             return "member_published", result.node_id, b""
         case Refusal():
-            return f"refused {result.code.name}", 0, result.text.encode()
+            return f"refused {result.code.name}", int(result.fate_unknown), result.text.encode()
 
 
 def decode_answer(kind: str, number: int, body: bytes) -> Answer:
@@ -114,6 +114,6 @@ def decode_answer(kind: str, number: int, body: bytes) -> Answer:
         case ["member_published"]:
             return MemberPublished(number)
         case ["refused", code]:
-            return Refusal(Code[code], body.decode())
+            return Refusal(Code[code], body.decode(), fate_unknown=bool(number))
         case _:
             raise AssertionError(f"the answers table holds an answer of kind {kind!r}")

@@ -24,7 +24,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.mvcc.alarms import Alarms
-from kvstore.mvcc.errors import LeaseNotFound, Refused, UnknownCommand
+from kvstore.mvcc.answers import weight
+from kvstore.mvcc.budget import Budget
+from kvstore.mvcc.errors import LeaseNotFound, Refused, ResponseDropped, UnknownCommand
 from kvstore.mvcc.limits import Limits
 from kvstore.mvcc.members import Members
 from kvstore.mvcc.results import Answer, LeasesExpired, PutsAnswered, Refusal, Reply, Result
@@ -40,13 +42,21 @@ class Commands:
     """Dispatches entries to the parts of the state that they change."""
 
     def __init__(
-        self, revisions: Revisions, members: Members, alarms: Alarms, sessions: Sessions, limits: Limits
+        self,
+        revisions: Revisions,
+        members: Members,
+        alarms: Alarms,
+        sessions: Sessions,
+        limits: Limits,
+        *,
+        budget: Budget,
     ) -> None:
         self._revisions = revisions
         self._members = members
         self._alarms = alarms
         self._sessions = sessions
         self._limits = limits
+        self._budget = budget
 
     def apply(self, slot: int, entry: Entry) -> Result:
         """Applies one decided entry."""
@@ -64,6 +74,11 @@ class Commands:
         if answer is None:
             answer = self._once(slot, entry)
             self._sessions.remember(session, sequence, answer)
+            if not self._budget.enforced:
+                try:
+                    self._budget.admit_unmeasured(weight(answer))
+                except ResponseDropped as dropped:
+                    return Refusal.of(dropped)
         return answer
 
     def _put_run(self, slot: int, entry: Entry) -> PutsAnswered:
@@ -124,22 +139,31 @@ class Commands:
         check_put(request)
         check_put_lease(self._revisions, request)
         check_put_key(self._revisions, request)
+        if request.prev_kv or request.ignore_value:
+            self._budget.begin_command()
+            self._budget.charge_put(request)
         response = PutResponse()
-        execute_put(self._revisions, request, response)
+        execute_put(self._revisions, request, response, self._budget)
         self._revisions.end_write()
         return response
 
     def _delete_range(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
         check_delete_range(request)
+        self._budget.begin_command()
+        for _ in self._budget.charge_delete(request):
+            pass
         response = DeleteRangeResponse()
-        execute_delete_range(self._revisions, request, response)
+        execute_delete_range(self._revisions, request, response, self._budget)
         self._revisions.end_write()
+        self._budget.check_response()
         return response
 
     def _txn(self, request: TxnRequest) -> TxnResponse:
-        check_txn(request, self._limits)
-        response = execute_txn(self._revisions, request)
+        check_txn(request, self._limits, limit_total=self._budget.enforced)
+        self._budget.begin_command()
+        response = execute_txn(self._revisions, request, self._budget)
         self._revisions.end_write()
+        self._budget.check_response()
         return response
 
     def _lease_grant(self, slot: int, request: LeaseGrantRequest) -> LeaseGrantResponse:

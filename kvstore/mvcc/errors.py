@@ -25,10 +25,12 @@ __all__ = [
     "LeaseNotFound",
     "LeaseProvided",
     "LeaseTtlTooLarge",
+    "LimitExceeded",
     "MemberNotFound",
     "NoSpace",
     "Refused",
     "RequestTooLarge",
+    "ResponseDropped",
     "SequenceInvalid",
     "SessionExpired",
     "StateDamaged",
@@ -140,6 +142,23 @@ class NoSpace(Refused):
 
     code = Code.RESOURCE_EXHAUSTED
     text = "etcdserver: mvcc: database space exceeded"
+
+
+class LimitExceeded(Refused):
+    """The request would read or return too much. The prefix tells clients that the server, not gRPC, rejected it."""
+
+    code = Code.RESOURCE_EXHAUSTED
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        self.text = f"etcdserver: request is too expensive: {reason}; nothing was changed; {remedy}"
+        super().__init__()
+
+
+class ResponseDropped(Refused):
+    """The command was applied, but its response is not available. Clients see an unknown outcome."""
+
+    code = Code.FAILED_PRECONDITION
+    text = "kvstore: the request was applied, but its response was too large to keep; read the keys to see the result"
 
 
 class CorruptCluster(Refused):

@@ -5,8 +5,50 @@ made, and refuses to be opened under others (``schema``).
 """
 
 from dataclasses import dataclass
+from typing import Final
 
-__all__ = ["Limits"]
+__all__ = [
+    "BUFFER_BYTES_MAX",
+    "CACHED_BYTES_MAX",
+    "ITEM_BYTES",
+    "LIMITS_VERSION",
+    "RANGE_BYTES_MAX",
+    "READ_BYTES_MAX",
+    "READ_KEYS_MAX",
+    "RESPONSE_BYTES_MAX",
+    "SMALL_BYTES",
+    "TXN_TOTAL_MAX",
+    "Limits",
+]
+
+LIMITS_VERSION: Final = 1
+"""Names the limits below and the way `budget` counts. The leader records it in every batch that it proposes."""
+
+READ_KEYS_MAX: Final = 100_000
+"""Keys that one command may read. A key that is only counted or skipped costs a fraction."""
+
+READ_BYTES_MAX: Final = 64 << 20
+"""Bytes of keys and values that one command may read, whether or not it returns them."""
+
+RESPONSE_BYTES_MAX: Final = 16 << 20
+"""Logical size of one command's response: its keys and values, plus `ITEM_BYTES` per pair and per operation."""
+
+ITEM_BYTES: Final = 32
+
+TXN_TOTAL_MAX: Final = 40_000
+"""Compares and operations in one transaction, counting all branches and nested transactions."""
+
+SMALL_BYTES: Final = 64 << 10
+"""Reads and responses up to this size are exempt from the limits that commands share."""
+
+CACHED_BYTES_MAX: Final = 256 << 20
+"""Logical size of the responses cached by all sessions, beyond which a large response evicts the oldest ones."""
+
+BUFFER_BYTES_MAX: Final = 8 << 20
+"""Size at which a buffer that grows during a slot is flushed to SQLite."""
+
+RANGE_BYTES_MAX: Final = 256 << 20
+"""Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,18 +8,22 @@ sort comes first in every case.
 The statements are built from a closed set of fragments and cached by shape; values only ever travel as parameters.
 """
 
+import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
 from functools import lru_cache
+from operator import attrgetter
 from typing import NamedTuple
 
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.mvcc.checksums import CHECKSUM, check_row
+from kvstore.mvcc.errors import LimitExceeded
 from kvstore.mvcc.interval import interval
+from kvstore.mvcc.limits import ITEM_BYTES, RANGE_BYTES_MAX
 from kvstore.mvcc.revisions import Revisions
 
-__all__ = ["RangeScan", "execute_range"]
+__all__ = ["RangeScan", "execute_range", "select_sizes"]
 
 # SQLite's integers end at 2^63 - 1, and one more row than the limit is asked for.
 _LIMIT_MAX = 2**62
@@ -27,6 +31,8 @@ _LIMIT_MAX = 2**62
 _PAGE_ROWS = 1000
 _PAGE_BYTES = 1 << 20
 _PAGE_COUNTED = 20_000
+_PAGE_EXAMINED = 4000
+_SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 
 # The key's newest row at the bound, found by walking back from its head (see `revisions`). Ids only fall along the
 # walk, and a key without a row at the bound ends at 0, which is no row's id.
@@ -56,10 +62,11 @@ class RangeScan:
     """One request, read a page at a time, all of it at one revision however the state moves on between pages.
 
     Whoever owns the store may so let others work in between: no page takes long. Raises ``FutureRevision`` or
-    ``Compacted`` at the beginning; the request passed ``validate``.
+    ``Compacted`` at the beginning; the request passed ``validate``. If `limited`, a step raises `LimitExceeded` once
+    the scan holds more than `RANGE_BYTES_MAX`.
     """
 
-    def __init__(self, revisions: Revisions, request: RangeRequest) -> None:
+    def __init__(self, revisions: Revisions, request: RangeRequest, *, limited: bool = True) -> None:
         current = revisions.visible_revision
         revisions.check_readable(request.revision, current=current)
         self.response = RangeResponse()
@@ -77,44 +84,78 @@ class RangeScan:
         self._by_key = request.sort_target == RangeRequest.KEY
         self._descending = request.sort_order == RangeRequest.DESCEND
         self._left = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
+        self._limited = limited
+        self.response_bytes = 0
+        self._window: tuple[bytes | None] | None = None  # the edge of the keys being examined, once it is known
         self._rows: list[_Row] = []
+        self._rows_bytes = 0
+        self._is_sorted = False
         self._rows_wanted = not request.count_only
         self._count_from: bytes | None = None if self._rows_wanted else self._start
 
     def step(self) -> bool:
         """Reads a page. True once the response is whole."""
         if self._is_point:
-            _point(self._revisions, self._request, self.response)
+            self.response_bytes = _point(self._revisions, self._request, self.response)
             return True
         self._revisions.flush()
-        if self._rows_wanted:
+        if self._is_sorted:
+            self._add_sorted_page()
+        elif self._rows_wanted:
             self._read_page()
         elif self._count_from is not None:
             self._count_page(self._count_from)
+        if self._limited and self.held_bytes > RANGE_BYTES_MAX:
+            raise LimitExceeded(
+                f"the range would exceed the limit of {RANGE_BYTES_MAX >> 20} MiB",
+                "set a limit and read it in pages, or use keys_only or count_only",
+            )
         return not self._rows_wanted and self._count_from is None
 
+    @property
+    def held_bytes(self) -> int:
+        """The logical size of the response so far and of the rows that wait to be sorted."""
+        return self.response_bytes + self._rows_bytes
+
     def _read_page(self) -> None:
-        page, whole = self._page()
+        backwards = self._by_key and self._descending
+        if self._window is None:
+            self._window = (self._edge(self._start, self._end, _PAGE_EXAMINED, backwards=backwards),)
+        (edge,) = self._window
+        start, end = (edge or self._start, self._end) if backwards else (self._start, edge or self._end)
+        page, window_ended = self._page(start, end)
+        whole = window_ended and edge is None
         if self._by_key:
             self._add(page)
+            if whole or self.response.more:
+                self._finish_rows()
         else:
-            self._rows += page
-            if whole:
-                self._sort_and_add()
-        if whole or self.response.more:
-            self._finish_rows()
-        elif self._by_key and self._descending:
-            self._end = page[-1].key
-        else:
+            self._collect(page, whole=whole)
+        if window_ended:
+            self._window = None
+        if backwards:
+            self._end = start if window_ended else page[-1].key
+        elif not window_ended:
             self._start = page[-1].key + b"\0"
+        elif edge is not None:
+            self._start = edge
 
-    def _page(self) -> tuple[list["_Row"], bool]:
+    def _edge(self, start: bytes, end: bytes | None, entries: int, *, backwards: bool = False) -> bytes | None:
+        """Return the key that lies `entries` index entries into an interval, or None if it has fewer.
+
+        Stopping there keeps a step short even if all the keys are deleted or filtered out.
+        """
+        parameters = {"start": start, "end": end, "entries": entries}
+        found = self._revisions.connection.execute(_edge_sql(end is not None, backwards), parameters).fetchone()
+        return None if found is None else bytes(found[0])
+
+    def _page(self, start: bytes, end: bytes | None) -> tuple[list["_Row"], bool]:
         """The next rows in the order of their keys, and whether they are the last."""
-        parameters = self._parameters(self._start, self._end)
+        parameters = self._parameters(start, end)
         wanted = min(_PAGE_ROWS, self._left + 1) if self._by_key else _PAGE_ROWS
         parameters["limit"] = wanted
         shape = _Shape(
-            bounded=self._end is not None,
+            bounded=end is not None,
             past=self._is_past,
             with_values=not self._request.keys_only or self._request.sort_target == RangeRequest.VALUE,
             filters=self._filters,
@@ -137,7 +178,7 @@ class RangeScan:
                         row.checksum,
                     )
                 page.append(row)
-                size += len(row.value)
+                size += len(row.key) + len(row.value)
                 if size >= _PAGE_BYTES:
                     return page, False
         return page, len(page) < wanted
@@ -151,6 +192,7 @@ class RangeScan:
         keys_only = self._request.keys_only
         add = self.response.kvs.add
         for row in rows:
+            self.response_bytes += len(row.key) + ITEM_BYTES + (0 if keys_only else len(row.value))
             add(
                 key=row.key,
                 create_revision=row.create_revision,
@@ -160,12 +202,26 @@ class RangeScan:
                 lease=row.lease,
             )
 
-    def _sort_and_add(self) -> None:
-        """By the target and then by key: the rows came in the order of their keys, which sorting keeps either way."""
-        target = _SORT_FIELDS[self._request.sort_target]
-        rows = sorted(self._rows, key=lambda row: getattr(row, target), reverse=self._descending)
-        self._rows.clear()
-        self._add(rows)
+    def _collect(self, page: list["_Row"], *, whole: bool) -> None:
+        """Keep the rows that can still be within the limit. They arrive in key order, which the stable sort keeps."""
+        rows = self._rows
+        rows += page
+        self._rows_bytes += _held_bytes(page)
+        if whole or len(rows) > 2 * self._left or self._rows_bytes > RANGE_BYTES_MAX:
+            rows.sort(key=attrgetter(_SORT_FIELDS[self._request.sort_target]), reverse=self._descending)
+            self._rows_bytes -= _held_bytes(rows[self._left + 1 :])
+            del rows[self._left + 1 :]
+        if whole:
+            self._add_sorted_page()
+
+    def _add_sorted_page(self) -> None:
+        page = self._rows[:_PAGE_ROWS]
+        del self._rows[:_PAGE_ROWS]
+        self._rows_bytes -= _held_bytes(page)
+        self._add(page)
+        self._is_sorted = bool(self._rows)
+        if not self._rows:
+            self._finish_rows()
 
     def _finish_rows(self) -> None:
         self._rows_wanted = False
@@ -176,12 +232,11 @@ class RangeScan:
 
     def _count_page(self, start: bytes) -> None:
         end = interval(self._request.key, self._request.range_end).end
-        parameters = self._parameters(start, end)
-        parameters["limit"] = _PAGE_COUNTED
+        self._count_from = self._edge(start, end, _PAGE_EXAMINED if self._is_past else _PAGE_COUNTED)
+        end = self._count_from or end
         sql = _count_sql(end is not None, self._is_past)
-        count, last = self._revisions.connection.execute(sql, parameters).fetchone()
+        (count,) = self._revisions.connection.execute(sql, self._parameters(start, end)).fetchone()
         self.response.count += count
-        self._count_from = last + b"\0" if count == _PAGE_COUNTED else None
 
     @property
     def _is_past(self) -> bool:
@@ -206,21 +261,48 @@ def execute_range(revisions: Revisions, request: RangeRequest) -> RangeResponse:
     return scan.response
 
 
-def _point(revisions: Revisions, request: RangeRequest, response: RangeResponse) -> None:
-    """One key, now: the commonest read."""
-    head = revisions.live_head(request.key)
+def select_sizes(revisions: Revisions, request: RangeRequest, bound: int | None) -> sqlite3.Cursor:
+    """Select the key length, the value length and whether the filters match for each key, without loading values.
+
+    Args:
+        revisions: The history, already flushed.
+        request: The range. Keys come in the direction of its sort order.
+        bound: The last row of the revision to read, or None for the current revision.
+    """
+    keys = interval(request.key, request.range_end)
+    filters = {name: value for name in _FILTERS if (value := getattr(request, name))}
+    matches = " AND ".join(_FILTERS[name] for name in filters) or "1"
+    source = _source(keys.end is not None, bound is not None)
+    direction = "DESC" if request.sort_order == RangeRequest.DESCEND else "ASC"
+    return revisions.connection.execute(
+        f"SELECT length(h.key), length(r.value), {matches} {source} ORDER BY h.key {direction}",
+        {**filters, **keys._asdict(), "bound": bound},
+    )
+
+
+def _point(revisions: Revisions, request: RangeRequest, response: RangeResponse) -> int:
+    """Read one current key, the commonest read, and return the logical size of the response."""
+    key = request.key
+    head = revisions.live_head(key)
     if head is None:
-        return
+        return 0
     response.count = 1
-    if not request.count_only:
-        response.kvs.add(
-            key=request.key,
-            create_revision=head.create_revision,
-            mod_revision=head.revision,
-            version=head.version,
-            value=b"" if request.keys_only else revisions.value(head.row),
-            lease=head.lease,
-        )
+    if request.count_only:
+        return 0
+    value = b"" if request.keys_only else revisions.value(head.row)
+    response.kvs.add(
+        key=key,
+        create_revision=head.create_revision,
+        mod_revision=head.revision,
+        version=head.version,
+        value=value,
+        lease=head.lease,
+    )
+    return len(key) + len(value) + ITEM_BYTES
+
+
+def _held_bytes(rows: Sequence["_Row"]) -> int:
+    return sum(len(row.key) + len(row.value) + _SORTED_ROW_BYTES for row in rows)
 
 
 class _Row(NamedTuple):
@@ -256,7 +338,14 @@ def _count_sql(bounded: bool, past: bool) -> str:
     source = _source(bounded, past)
     if not past:
         source = source.replace("FROM head h JOIN revisions r ON r.id = h.row", "FROM head h")  # knows which keys exist
-    return f"SELECT count(*), max(key) FROM (SELECT h.key AS key {source} ORDER BY h.key LIMIT :limit)"  # noqa: S608
+    return f"SELECT count(*) {source}"
+
+
+@lru_cache(maxsize=4)
+def _edge_sql(bounded: bool, backwards: bool) -> str:
+    end = " AND key < :end" if bounded else ""
+    direction = "DESC" if backwards else "ASC"
+    return f"SELECT key FROM head WHERE key >= :start{end} ORDER BY key {direction} LIMIT 1 OFFSET :entries"  # noqa: S608
 
 
 @lru_cache(maxsize=512)

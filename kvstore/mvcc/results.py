@@ -18,7 +18,7 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.mvcc.errors import AnswerForgotten, Code, Refused, SessionExpired
+from kvstore.mvcc.errors import AnswerForgotten, Code, Refused, ResponseDropped, SessionExpired
 
 __all__ = [
     "Answer",
@@ -78,7 +78,7 @@ class Refusal:
             refused.code,
             refused.text,
             session_expired=isinstance(refused, SessionExpired),
-            fate_unknown=isinstance(refused, AnswerForgotten),
+            fate_unknown=isinstance(refused, AnswerForgotten | ResponseDropped),
         )
 
 

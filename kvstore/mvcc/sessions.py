@@ -17,15 +17,16 @@ other answers since the last commit.
 """
 
 import sqlite3
-from bisect import insort
+from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 from itertools import takewhile
 
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.mvcc.answers import decode_answer, encode_answer, weight
+from kvstore.mvcc.budget import Budget
 from kvstore.mvcc.errors import AnswerForgotten, SequenceInvalid, SessionExpired, StateDamaged
-from kvstore.mvcc.limits import Limits
+from kvstore.mvcc.limits import BUFFER_BYTES_MAX, CACHED_BYTES_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES, Limits
 from kvstore.mvcc.put_answers import PutAnswers
 from kvstore.mvcc.results import Answer, SessionOpened, SessionsExpired
 from kvstore.mvcc.seals import ANSWERS, SESSIONS
@@ -55,11 +56,15 @@ class _Session:
 class Sessions:
     """``opened`` counts all sessions that ever were: the last one's id."""
 
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, limits: Limits, *, opened: int) -> None:
+    def __init__(
+        self, connection: sqlite3.Connection, state_hash: StateHash, limits: Limits, budget: Budget, *, opened: int
+    ) -> None:
         self.opened = opened
         self._connection = connection
         self._hash = state_hash
         self._limits = limits
+        self._budget = budget
+        self._unflushed_bytes = 0
         # In the order of last_slot, so that the one to drop is found at the front.
         self._sessions: dict[int, _Session] = {
             id_: _Session(id_, last_slot, highest, floor, PutAnswers.unpack(puts))
@@ -122,6 +127,9 @@ class Sessions:
             answered = PutResponse()
             answered.header.revision = revision
             return answered
+        place = bisect_left(session.weighty, (sequence,))
+        if place < len(session.weighty) and session.weighty[place][0] == sequence:
+            self._budget.admit_unmeasured(session.weighty[place][1])
         answer = self._answers.get((session_id, sequence))
         if answer is not None:
             kind, number, _, body = answer
@@ -154,6 +162,23 @@ class Sessions:
             insort(session.weighty, (sequence, answer_weight))
             session.weight += answer_weight
         self._answered(session, sequence, 1)
+        if answer_weight:
+            if answer_weight > SMALL_BYTES and self._budget.enforced:
+                self._evict_large_responses()
+            self._unflushed_bytes += answer_weight
+            if self._unflushed_bytes > BUFFER_BYTES_MAX:
+                self.flush()
+
+    def _evict_large_responses(self) -> None:
+        """Keep the large responses of the most recently used sessions, up to `CACHED_BYTES_MAX` in total."""
+        large = [session for session in self._sessions.values() if session.weight > SMALL_BYTES]
+        total = 0
+        for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
+            total += min(session.weight, RESPONSE_BYTES_MAX)  # the same whether or not a response was dropped
+            if total > CACHED_BYTES_MAX:
+                session.floor = max(session.floor, session.weighty[-1][0])
+                self._shed(session)
+                self._changed[session.id] = session
 
     def remember_puts(self, session_id: int, sequence: int, revisions: range) -> None:
         """The same for plain puts that ``are_new``, and for their revisions."""
@@ -167,6 +192,8 @@ class Sessions:
             session.last_slot = slot
             self._sessions[session.id] = self._sessions.pop(session.id)
         session.floor = max(session.floor, min(unanswered_from, sequence) - 1)  # it never falls: answers are gone
+        while session.weighty and session.weighty[0][0] <= session.floor:  # a restart would not count these either
+            session.weight -= session.weighty.pop(0)[1]
 
     def _answered(self, session: _Session, sequence: int, count: int) -> None:
         self._hash.answered(session.id, sequence, count)
@@ -225,3 +252,4 @@ class Sessions:
         self._changed.clear()
         self._dropped.clear()
         self._answers.clear()
+        self._unflushed_bytes = 0

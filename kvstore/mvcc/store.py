@@ -20,12 +20,13 @@ from kvproto.command_pb2 import CommandBatch, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmMember, KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse
 
 from kvstore.mvcc.alarms import Alarms
+from kvstore.mvcc.budget import Budget
 from kvstore.mvcc.changes import Change, Changes
 from kvstore.mvcc.commands import Commands
-from kvstore.mvcc.errors import KeyNotProvided, StateReplaced, unreadable, unusable
+from kvstore.mvcc.errors import KeyNotProvided, StateReplaced, UnknownCommand, unreadable, unusable
 from kvstore.mvcc.kv_hash import KvHash
 from kvstore.mvcc.leases import Lease, Leases
-from kvstore.mvcc.limits import Limits
+from kvstore.mvcc.limits import LIMITS_VERSION, Limits
 from kvstore.mvcc.members import Members
 from kvstore.mvcc.pages import Pages
 from kvstore.mvcc.progress import Progress, read_progress, write_progress
@@ -61,6 +62,7 @@ class Store:
     _sessions: Sessions
     _members: Members
     _alarms: Alarms
+    _budget: Budget
     _commands: Commands
 
     def __init__(self, connection: sqlite3.Connection, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
@@ -143,6 +145,7 @@ class Store:
         assert batch is None or configuration is None, f"slot {slot} decided two values"
         try:
             if batch is not None:
+                self._select_limits(slot, batch)
                 self._leases.led_by((batch.origin.round, batch.origin.node_id))
             apply = self._commands.apply
             results = [] if batch is None else [apply(slot, entry) for entry in batch.entries]
@@ -153,6 +156,13 @@ class Store:
         self._hash.end_slot(slot)
         self._applied_end = slot + 1
         return results
+
+    def _select_limits(self, slot: int, batch: CommandBatch) -> None:
+        """Apply a batch under the limits that it was proposed under, so that replaying it gives the same state."""
+        version = batch.origin.limits_version if batch.HasField("origin") else LIMITS_VERSION
+        if version > LIMITS_VERSION:
+            raise UnknownCommand(f"slot {slot} needs limits version {version}, not {LIMITS_VERSION}: upgrade this node")
+        self._budget.begin_slot(enforced=version > 0)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
         """Replaces the live configurations, as (from_slot, encoded). Not hashed: which ones live differs by node."""
@@ -258,10 +268,13 @@ class Store:
         self._pages = Pages(self._connection)
         self._sweep = Sweep(self._revisions, swept_revision=found.swept_revision)
         self._changes = Changes(self._revisions, self._sweep)
-        self._sessions = Sessions(self._connection, self._hash, self.limits, opened=found.sessions_opened)
+        self._budget = Budget(self._revisions)
+        self._sessions = Sessions(self._connection, self._hash, self.limits, self._budget, opened=found.sessions_opened)
         self._members = Members(self._connection, self._hash)
         self._alarms = Alarms(self._connection, self._hash, self._members)
-        self._commands = Commands(self._revisions, self._members, self._alarms, self._sessions, self.limits)
+        self._commands = Commands(
+            self._revisions, self._members, self._alarms, self._sessions, self.limits, budget=self._budget
+        )
         self._committed()
 
     def _committed(self) -> None:
@@ -371,7 +384,7 @@ class Store:
         check_txn(request, self.limits)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
         try:
-            return execute_txn(self._revisions, request)
+            return execute_txn(self._revisions, request, Budget(self._revisions))
         except sqlite3.Error as error:
             raise unusable(error) from error
 

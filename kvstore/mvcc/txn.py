@@ -15,17 +15,22 @@ from kvproto.etcd.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
+    KeyValue,
     PutRequest,
     PutResponse,
+    RangeRequest,
+    RangeResponse,
     RequestOp,
     ResponseOp,
     TxnRequest,
     TxnResponse,
 )
 
+from kvstore.mvcc.budget import Budget
 from kvstore.mvcc.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.mvcc.interval import interval
-from kvstore.mvcc.ranges import execute_range
+from kvstore.mvcc.limits import ITEM_BYTES
+from kvstore.mvcc.ranges import RangeScan
 from kvstore.mvcc.revisions import Head, Revisions
 
 __all__ = ["check_put_key", "check_put_lease", "execute_delete_range", "execute_put", "execute_txn", "txn_is_readonly"]
@@ -53,13 +58,15 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
             return False
 
 
-def execute_txn(revisions: Revisions, request: TxnRequest) -> TxnResponse:
+def execute_txn(revisions: Revisions, request: TxnRequest, budget: Budget) -> TxnResponse:
     """Runs a transaction that ``validate`` let pass, as part of the write transaction in progress."""
-    plan = _plan(revisions, request)
+    plan = _plan(revisions, request, budget)
     _check_puts(revisions, plan)
     _check_ranges(revisions, plan)
+    for _ in budget.charge_operations(_operations(plan)):
+        pass
     response = TxnResponse()
-    _execute(revisions, plan, response)
+    _execute(revisions, plan, response, budget)
     response.header.revision = revisions.visible_revision
     return response
 
@@ -79,14 +86,14 @@ def check_put_key(revisions: Revisions, request: PutRequest) -> None:
         raise KeyNotFound
 
 
-def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse) -> None:
+def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse, budget: Budget) -> None:
     """A put that passed both checks."""
     key = request.key
     head = revisions.head(key)
     value, lease = request.value, request.lease
     if head is not None and head.version:
-        if request.prev_kv:
-            response.prev_kv.CopyFrom(revisions.key_value(key, head))
+        if request.prev_kv and budget.response_room_bytes >= 0:
+            response.prev_kv.CopyFrom(_previous(revisions, key, head, budget))
         if request.ignore_value:
             value = revisions.value(head.row)
         if request.ignore_lease:
@@ -95,13 +102,30 @@ def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse
     response.header.revision = revisions.visible_revision
 
 
-def execute_delete_range(revisions: Revisions, request: DeleteRangeRequest, response: DeleteRangeResponse) -> None:
+def execute_delete_range(
+    revisions: Revisions, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: Budget
+) -> None:
     for key, head in _live(revisions, request.key, request.range_end):
-        if request.prev_kv:
-            response.prev_kvs.append(revisions.key_value(key, head))
+        if request.prev_kv and budget.response_room_bytes >= 0:
+            response.prev_kvs.append(_previous(revisions, key, head, budget))
         revisions.delete(key, head)
         response.deleted += 1
     response.header.revision = revisions.visible_revision
+
+
+def _previous(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> KeyValue:
+    previous = revisions.key_value(key, head)
+    budget.add_to_response(len(key) + len(previous.value) + ITEM_BYTES)
+    return previous
+
+
+def _execute_range(revisions: Revisions, request: RangeRequest, response: RangeResponse, budget: Budget) -> None:
+    """Read a range, or stop early once the command's response is certain to be dropped."""
+    scan = RangeScan(revisions, request, limited=False)
+    while scan.response_bytes <= budget.response_room_bytes and not scan.step():
+        pass
+    budget.add_to_response(scan.response_bytes)
+    response.CopyFrom(scan.response)
 
 
 def _live(revisions: Revisions, key: bytes, range_end: bytes) -> Iterator[tuple[bytes, Head]]:
@@ -120,11 +144,22 @@ class _Plan:
     nested: tuple["_Plan", ...]
 
 
-def _plan(revisions: Revisions, request: TxnRequest) -> _Plan:
+def _plan(revisions: Revisions, request: TxnRequest, budget: Budget) -> _Plan:
+    for _ in budget.charge_compares(request):
+        pass
     succeeded = all(_holds(revisions, compare) for compare in request.compare)
     operations = tuple(request.success if succeeded else request.failure)
-    nested = (_plan(revisions, one.request_txn) for one in operations if one.HasField("request_txn"))
+    nested = (_plan(revisions, one.request_txn, budget) for one in operations if one.HasField("request_txn"))
     return _Plan(succeeded, operations, tuple(nested))
+
+
+def _operations(plan: _Plan) -> Iterator[RequestOp]:
+    """Yield the operations that will run, in order. A nested transaction is followed by its own operations."""
+    nested = iter(plan.nested)
+    for operation in plan.operations:
+        yield operation
+        if plan.nested and operation.HasField("request_txn"):
+            yield from _operations(next(nested))
 
 
 def _check_puts(revisions: Revisions, plan: _Plan) -> None:
@@ -154,7 +189,7 @@ def _check_revision(revisions: Revisions, revision: int) -> None:
     revisions.check_readable(revision, current=revisions.revision)
 
 
-def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse) -> None:
+def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: Budget) -> None:
     response.header.SetInParent()  # that of a nested transaction stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
@@ -162,13 +197,13 @@ def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse) -> None:
         answer: ResponseOp = response.responses.add()
         match operation.WhichOneof("request"):
             case "request_range":
-                answer.response_range.CopyFrom(execute_range(revisions, operation.request_range))
+                _execute_range(revisions, operation.request_range, answer.response_range, budget)
             case "request_put":
-                execute_put(revisions, operation.request_put, answer.response_put)
+                execute_put(revisions, operation.request_put, answer.response_put, budget)
             case "request_delete_range":
-                execute_delete_range(revisions, operation.request_delete_range, answer.response_delete_range)
+                execute_delete_range(revisions, operation.request_delete_range, answer.response_delete_range, budget)
             case "request_txn":
-                _execute(revisions, next(nested), answer.response_txn)
+                _execute(revisions, next(nested), answer.response_txn, budget)
             case other:
                 raise AssertionError(f"validate let a transaction's operation {other} pass")
 

@@ -6,6 +6,7 @@ etcd's answer.
 """
 
 from collections.abc import Iterable
+from math import inf
 
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -17,12 +18,13 @@ from kvstore.mvcc.errors import (
     KeyNotFound,
     KeyNotProvided,
     LeaseProvided,
+    LimitExceeded,
     RequestTooLarge,
     TooManyOperations,
     ValueProvided,
 )
 from kvstore.mvcc.interval import Interval, interval
-from kvstore.mvcc.limits import Limits
+from kvstore.mvcc.limits import TXN_TOTAL_MAX, Limits
 
 __all__ = [
     "REQUEST_BYTES_MAX",
@@ -74,18 +76,26 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
         raise KeyNotProvided
 
 
-def check_txn(request: TxnRequest, limits: Limits) -> None:
+def check_txn(request: TxnRequest, limits: Limits, *, limit_total: bool = True) -> None:
     """Shapes and counts first, all the way down; then keys written twice, which is then cheap to find."""
-    _check_shape(request, limits.txn_operations_max, limits.txn_depth_max)
+    _check_shape(request, limits.txn_operations_max, limits.txn_depth_max, TXN_TOTAL_MAX if limit_total else inf)
     _check_writes(request.success)
     _check_writes(request.failure)
 
 
-def _check_shape(request: TxnRequest, operations_max: int, depth_max: int) -> None:
-    operations = max(len(request.compare), len(request.success), len(request.failure))
+def _check_shape(request: TxnRequest, operations_max: int, depth_max: int, room: float) -> float:
+    """Return what is left of `room`, the number of compares and operations that the request may still hold."""
+    lengths = len(request.compare), len(request.success), len(request.failure)
+    operations = max(lengths)
     # depth_max has no counterpart in etcd, so no text of its own.
     if operations > operations_max or depth_max == 0:
         raise TooManyOperations
+    room -= sum(lengths)
+    if room < 0:
+        raise LimitExceeded(
+            f"it has more than the limit of {TXN_TOTAL_MAX} compares and operations, nested ones included",
+            "split it into several transactions",
+        )
     for compare in request.compare:
         if not compare.key:
             raise KeyNotProvided
@@ -93,10 +103,11 @@ def _check_shape(request: TxnRequest, operations_max: int, depth_max: int) -> No
             raise InvalidCompare
     for branch in (request.success, request.failure):
         for operation in branch:
-            _check_operation(operation, operations_max - operations, depth_max - 1)
+            room = _check_operation(operation, operations_max - operations, depth_max - 1, room)
+    return room
 
 
-def _check_operation(operation: RequestOp, operations_max: int, depth_max: int) -> None:
+def _check_operation(operation: RequestOp, operations_max: int, depth_max: int, room: float) -> float:
     match operation.WhichOneof("request"):
         case "request_range":
             check_range(operation.request_range)
@@ -105,9 +116,10 @@ def _check_operation(operation: RequestOp, operations_max: int, depth_max: int) 
         case "request_delete_range":
             check_delete_range(operation.request_delete_range)
         case "request_txn":
-            _check_shape(operation.request_txn, operations_max, depth_max)
+            return _check_shape(operation.request_txn, operations_max, depth_max, room)
         case _:
             raise KeyNotFound  # etcd's answer to an operation without a request
+    return room
 
 
 def _check_writes(branch: Iterable[RequestOp]) -> tuple[list[bytes], list[Interval]]:

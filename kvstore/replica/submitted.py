@@ -28,6 +28,8 @@ class Submitted(NamedTuple):
 
     @classmethod
     def of(cls, entry: Entry) -> Self:
+        # Unknown fields can nest so deeply that a request parses on its own, but no longer inside a batch.
+        entry.DiscardUnknownFields()
         return cls(entry, entry.session, entry.sequence, requests_in(entry), entry.ByteSize())
 
 

@@ -18,6 +18,7 @@ from typing import NamedTuple, Self
 
 from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 
+from kvstore.mvcc.limits import LIMITS_VERSION
 from kvstore.mvcc.results import PutsAnswered, Result, SessionOpened
 from kvstore.paxos.types import NodeId
 from kvstore.replica.queue import Queue, total
@@ -317,6 +318,7 @@ class Writes:
         origin = proposal.batch.origin
         origin.node_id = self._me
         origin.incarnation = self._incarnation
+        origin.limits_version = LIMITS_VERSION
         origin.number = self._next_batch
         self._next_batch += 1
         return proposal

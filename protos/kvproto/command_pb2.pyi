@@ -15,16 +15,18 @@ class CommandBatch(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("node_id", "incarnation", "number", "round")
+    __slots__ = ("node_id", "incarnation", "number", "round", "limits_version")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
+    LIMITS_VERSION_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     incarnation: int
     number: int
     round: int
-    def __init__(self, node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
+    limits_version: int
+    def __init__(self, node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., limits_version: _Optional[int] = ...) -> None: ...
 
 class Entry(_message.Message):
     __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_run", "unanswered_from")

@@ -6,7 +6,6 @@ elsewhere.
 """
 
 import asyncio
-import socket
 import ssl
 from collections.abc import Mapping
 from dataclasses import replace
@@ -20,9 +19,9 @@ from kvstore.front.gateway import Converter, HttpClient, Pages, json_routes
 from kvstore.front.grpc_client import GrpcClient
 from kvstore.front.health import Health
 from kvstore.front.metrics import FrontMetrics
-from kvstore.front.newcomer import FIRST_BYTES_S, Connections, Newcomer
+from kvstore.front.newcomer import Connections, Newcomer
 from kvstore.front.reflection import reflection_method
-from kvstore.sockets import BACKLOG, close_port, open_port
+from kvstore.sockets import Listener, connection_limits
 
 __all__ = ["SILENCE_S", "Front"]
 
@@ -39,7 +38,8 @@ _LINGER_S: Final = 0.2
 class Front:
     """Make it, and use it, within the event loop that it shall run on.
 
-    With ``tls``, which brings the certificate, its ports speak nothing else.
+    With ``tls``, which brings the certificate, its ports speak nothing else. `connections_max` defaults to the
+    clients' share of the file descriptor limit.
     """
 
     def __init__(
@@ -48,12 +48,12 @@ class Front:
         *,
         metrics: CollectorRegistry | None = None,
         in_flight_max: int = IN_FLIGHT_MAX,
+        connections_max: int | None = None,
         tls: ssl.SSLContext | None = None,
     ) -> None:
         if tls is not None:
             # Clients of gRPC offer h2 alone. Who takes either, as curl does, wants JSON, which is not spoken over h2.
             tls.set_alpn_protocols(["http/1.1", "h2"])
-        self._tls = tls
         self._methods = methods
         self._health = Health({method.service for method in methods.values()})
         served = dict(methods) | {method.path: method for method in self._health.methods()}
@@ -67,8 +67,12 @@ class Front:
             make_http=lambda gone: HttpClient(dispatcher, routes, pages, converter, gone),
         )
         metrics.register(FrontMetrics(dispatcher, lambda: self.connections))
-        self._sockets: list[socket.socket] = []
-        self._servers: list[asyncio.Server] = []
+        self._listener = Listener(
+            lambda release: Newcomer(self._connections, release),
+            limit=connections_max or connection_limits().clients,
+            silence_s=SILENCE_S,
+            tls=tls,
+        )
 
     @property
     def in_flight(self) -> int:
@@ -77,7 +81,7 @@ class Front:
 
     @property
     def connections(self) -> int:
-        return len(self._connections)
+        return self._listener.connections
 
     @property
     def streams(self) -> int:
@@ -87,23 +91,12 @@ class Front:
     def listen(self, address: str) -> int:
         """Takes ``HOST:PORT`` before ``start``; returns the port, which is a free one for port 0. Raises OSError."""
         try:
-            listening = open_port(address, silence_s=SILENCE_S)
+            return self._listener.listen(address)
         except OSError as error:
             raise OSError(f"cannot listen on {address}: {error}") from error
-        self._sockets.append(listening)
-        return int(listening.getsockname()[1])
 
     async def start(self) -> None:
-        loop = asyncio.get_running_loop()
-        while self._sockets:
-            server = await loop.create_server(
-                lambda: Newcomer(self._connections),
-                sock=self._sockets.pop(),
-                backlog=BACKLOG,
-                ssl=self._tls,
-                ssl_handshake_timeout=FIRST_BYTES_S if self._tls else None,
-            )
-            self._servers.append(server)
+        self._listener.start()
 
     def set_serving(self, serving: bool) -> None:
         """What the health service says; not serving at first. Requests are answered either way."""
@@ -145,10 +138,7 @@ class Front:
             await asyncio.sleep(_QUIET_S)
             busy = dispatcher.came_late or dispatcher.requests.taken or dispatcher.streams.taken
             quiet_looks = 0 if busy else quiet_looks + 1
-        for listening in self._sockets:
-            listening.close()
-        for server in self._servers:
-            await close_port(server)
+        await self._listener.close()
         for newcomer in list(self._connections.newcomers):
             newcomer.abort()
         clients = list(self._connections.clients)

@@ -3,7 +3,7 @@
 What it leaves unread is counted, and what is large waits until it has room.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final, assert_never
 
 from kvstore.api import ApiError, Method
@@ -29,6 +29,8 @@ from kvstore.sockets import Http2Socket
 __all__ = ["UNREAD_BYTES_MAX", "GrpcClient"]
 
 UNREAD_BYTES_MAX: Final = 64 << 20
+STALL_CHECK_S: Final = 30.0
+"""A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
 _LARGE_BYTES: Final = 64 << 10
 
 _STATUS: Final = {code: Status[code.name] for code in Code}
@@ -46,6 +48,14 @@ class GrpcClient(Http2Socket[StreamCall]):
         self._unary = UnaryCalls(
             dispatcher, self._admission, self._tasks, answer=self._answer, refuse=self._refuse, has_room=self._has_room
         )
+        self._last_request_at = 0.0
+        self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, self._connection.incomplete())
+
+    def idle_since(self) -> float | None:
+        """Return the loop time of the last request, or None while a call is running or a response is unsent."""
+        assert self._transport is not None
+        is_busy = self._tasks or self._connection.queued_bytes or self._transport.get_write_buffer_size()
+        return None if is_busy else self._last_request_at
 
     def end_streams(self) -> None:
         """As if the client had ended its side of each."""
@@ -59,7 +69,10 @@ class GrpcClient(Http2Socket[StreamCall]):
     # The socket
 
     def data_received(self, data: bytes) -> None:
-        for event in self._connection.receive(data, self._loop.time()):
+        now = self._loop.time()
+        if events := self._connection.receive(data, now):
+            self._last_request_at = now
+        for event in events:
             match event:
                 case CallReceived(stream_id, head, message):
                     self._answer_whole(stream_id, head, message)
@@ -87,11 +100,19 @@ class GrpcClient(Http2Socket[StreamCall]):
         self._count_unread()
 
     def connection_lost(self, error: Exception | None) -> None:
+        self._stall_timer.cancel()
         self._connection.close()
         self._count_unread()
         self._streams.clear()
         self._tasks.cancel_all()
         super().connection_lost(error)
+
+    def _check_stalled(self, before: set[Hashable]) -> None:
+        incomplete = set() if self._paused else self._connection.incomplete()  # while paused, we do not read
+        if incomplete & before:
+            self.close()
+        else:
+            self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, incomplete)
 
     def _flush(self) -> None:
         super()._flush()

@@ -16,6 +16,9 @@ class Tasks:
     def __contains__(self, what: object) -> bool:
         return what in self._running
 
+    def __len__(self) -> int:
+        return len(self._running)
+
     def start(self, what: object, answering: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """``what`` it answers: a call's stream id, or a bunch. ``answering`` calls ``remove`` last."""
         task = self._running[what] = self._loop.create_task(answering)

@@ -127,6 +127,7 @@ class Calls:
             stream.is_new, stream.half_closed = False, True
             self.events.append(CallReceived(stream_id, stream.head, messages[0]))
             return
+        stream.messages_received += len(messages)
         for message in messages:
             self._announce(stream_id, stream)
             stream.untaken_bytes += len(message)

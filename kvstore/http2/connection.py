@@ -15,7 +15,7 @@ a window, at which all calls could wait for the rest of one another's messages.
 **Errors.** What breaks a call resets that call. What breaks the connection says GOAWAY, and nothing is read any more.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 from kvstore.http2.calls import STREAMS_MAX, Calls
@@ -68,6 +68,7 @@ class Connection:
         self.calls = Calls(self._outbox, self._patience, self._held, message_bytes_max=message_bytes_max)
         self._window = _WINDOW
         self._rest = b""
+        self._received_bytes = 0
         self._greeted = False
         self._settled = False
         self._block: tuple[int, int, bytearray] | None = None
@@ -82,6 +83,7 @@ class Connection:
         if self.closed:
             return []
         self._patience.now, self._patience.steps = now, self._outbox.steps
+        self._received_bytes += len(data)
         if self._rest:
             data = self._rest + data
         try:
@@ -109,6 +111,25 @@ class Connection:
             self.calls.cancel(stream_id)
         last = self.calls.last_id.to_bytes(4, "big")
         self._outbox.put(frame(GOAWAY, 0, 0, last + code.to_bytes(4, "big") + text.encode("utf-8")))
+
+    def incomplete(self) -> set[Hashable]:
+        """Identify everything that the client has begun to send and is free to finish.
+
+        An identifier stays the same while more bytes arrive, so comparing two results detects a slow sender.
+        """
+        parts: set[Hashable] = {
+            ("message", stream_id, stream.messages_received)
+            for stream_id, stream in self.calls.open.items()
+            # Behind unprocessed messages, the client may be waiting for flow control.
+            if stream.reader is not None and stream.reader.incomplete_bytes and not stream.untaken_bytes
+        }
+        if not self._settled:
+            parts.add("preface")
+        if self._rest:
+            parts.add(("frame", self._received_bytes - len(self._rest)))
+        if self._block is not None:
+            parts.add(("headers", self._block[0]))
+        return parts
 
     def trust(self) -> None:
         """The client is known to mean well: frames that cost it little are no flood."""

@@ -17,6 +17,7 @@ class Stream:
     half_closed = False
     """The client has ended its side."""
     reader: MessageReader | None = None
+    messages_received = 0
     receive_window = 0
     """What the client may still send; counted from the first reading on."""
     untaken_bytes = 0

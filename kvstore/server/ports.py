@@ -5,6 +5,8 @@ import random
 import socket
 from typing import Final
 
+from kvstore.sockets import bind_socket
+
 __all__ = ["HOST", "PORTS_A_NODE", "BasePort", "free_base_port", "is_free"]
 
 HOST: Final = "127.0.0.1"
@@ -51,13 +53,8 @@ def free_base_port(*, nodes: int = 3) -> BasePort:
 
 def is_free(address: str) -> bool:
     """Whether a server could listen on ``HOST:PORT`` now. False too where this machine does not have the address."""
-    host, _, port = address.rpartition(":")
     try:
-        family, kind, _, _, place = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as probe:
-            # As servers do: connections of a former process that still linger do not count.
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(place)
+        bind_socket(address).close()
     except OSError:
         return False
     return True

@@ -55,6 +55,11 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._connection.close()
         self._transport.abort()
 
+    def evict(self) -> None:
+        """Close at once, after a GOAWAY that tells the other side which calls are safe to retry."""
+        self.close()
+        self.cut_off()
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's are none by descent
         self._flush()

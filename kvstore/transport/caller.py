@@ -62,7 +62,7 @@ OpenCall = Callable[[str, Reply], Call | None]
 
 
 class Caller(Http2Socket[Reply]):
-    """``enter`` says whether there is room for the connection, ``gone`` is called when it has ended."""
+    """``gone`` is called when it has ended."""
 
     def __init__(
         self,
@@ -70,11 +70,9 @@ class Caller(Http2Socket[Reply]):
         *,
         held: Held,
         introduction_timeout_s: float,
-        enter: Callable[["Caller"], bool],
         gone: Callable[["Caller"], None],
     ) -> None:
         super().__init__(Connection(message_bytes_max=FRAME_BYTES_MAX, held=held), lambda: gone(self))
-        self._enter = enter
         self.calls = self._calls
         self.flush_soon = self._flush_soon
         self._open_call = open_call
@@ -91,6 +89,10 @@ class Caller(Http2Socket[Reply]):
         host, port, *_ = self._transport.get_extra_info("peername") or ("somewhere", 0)
         return f"{host}:{port}"
 
+    def idle_since(self) -> float | None:
+        """Return None while a call is open whose handshake was accepted: only that protects against eviction."""
+        return None if self._open else 0.0
+
     def trust(self) -> None:
         """It is a node of this cluster: however small its frames are, they lead somewhere."""
         self._connection.trust()
@@ -104,9 +106,6 @@ class Caller(Http2Socket[Reply]):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        if not self._enter(self):
-            self.cut_off()
-            return
         self._looking = self._loop.call_later(self._introduction_timeout_s, self._look)
 
     def data_received(self, data: bytes) -> None:

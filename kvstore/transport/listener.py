@@ -13,7 +13,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.http2 import CallRefused, Held, Status
 from kvstore.paxos.types import NodeId
-from kvstore.sockets import BACKLOG, close_port, open_port
+from kvstore.sockets import Listener, connection_limits
 from kvstore.transport import wire
 from kvstore.transport.caller import Call, Caller, Reply
 from kvstore.transport.codec import PeerMessage
@@ -25,7 +25,6 @@ __all__ = ["PeerListener"]
 
 logger = logging.getLogger(__name__)
 
-_CONNECTIONS_MAX: Final = 256
 _INTRODUCTION_TIMEOUT_S: Final = 5.0
 
 
@@ -65,17 +64,16 @@ class PeerListener:
         self._snapshots = SnapshotSender(supply_snapshot, verify=self._streams.refusal)
         self._held = Held()
         self._callers: set[Caller] = set()
-        self._server: asyncio.Server | None = None
+        self._listener = Listener(self._meet, limit=connection_limits().peers, silence_s=wire.SILENCE_S)
 
     async def start(self) -> int:
         """Binds the port and returns it. OSError where it cannot be had."""
-        assert self._server is None, "a listener starts once"
         try:
-            port = open_port(self._address, silence_s=wire.SILENCE_S)
+            port = self._listener.listen(self._address)
         except OSError as error:
             raise OSError(f"cannot listen for peers on {self._address}: {error}") from error
-        self._server = await asyncio.get_running_loop().create_server(self._meet, sock=port, backlog=BACKLOG)
-        return int(port.getsockname()[1])
+        self._listener.start()
+        return port
 
     def take_streams(self) -> None:
         """From now on; before, this node belongs to no cluster, and whoever dials comes again."""
@@ -84,30 +82,21 @@ class PeerListener:
     async def close(self, grace_s: float) -> None:
         """Whoever speaks is told why, and has ``grace_s`` to hear it."""
         self._streams.close()
-        if self._server is not None:
-            await close_port(self._server)
+        await self._listener.close()
         callers = list(self._callers)
         for caller in callers:
             caller.close()
         await asyncio.gather(*(caller.closed(timeout_s=grace_s) for caller in callers))
         await self._snapshots.close()
 
-    def _meet(self) -> Caller:
-        return Caller(
-            self._open,
-            held=self._held,
-            introduction_timeout_s=self._introduction_timeout_s,
-            enter=self._enter,
-            gone=self._callers.discard,
-        )
+    def _meet(self, release: Callable[[], None]) -> Caller:
+        def gone(caller: Caller) -> None:
+            self._callers.discard(caller)
+            release()
 
-    def _enter(self, caller: Caller) -> bool:
-        """Whether there is room for one more."""
-        if len(self._callers) >= _CONNECTIONS_MAX:
-            logger.warning("a connection from %s is refused: there are %d already", caller, len(self._callers))
-            return False
+        caller = Caller(self._open, held=self._held, introduction_timeout_s=self._introduction_timeout_s, gone=gone)
         self._callers.add(caller)
-        return True
+        return caller
 
     def _open(self, path: str, reply: Reply) -> Call | None:
         match path:

@@ -57,28 +57,8 @@ def test_who_leaves_without_a_word_is_noticed_by_the_kernel():
             (transport,) = served.front._connections.newcomers
             accepted = transport.get_extra_info("socket")
             assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
             assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == SILENCE_S * 1000
-
-    asyncio.run(story())
-
-
-@pytest.mark.parametrize("limit", ["CONNECTIONS_MAX", "CONNECTIONS_PER_ADDRESS_MAX"])
-def test_one_connection_too_many_is_closed_and_those_that_end_make_room(monkeypatch, caplog, limit):
-    monkeypatch.setattr(newcomer, limit, 2)
-
-    async def story() -> None:
-        async with fronted() as served:
-            await still_answers(served)
-            async with connected(served):
-                for _ in range(3):
-                    async with connected(served) as (reader, _):
-                        assert await reader.read() == b"", "the first is the channel's, the second waits"
-            assert len(caplog.messages) == 1, "nobody can fill the log"
-            await until(lambda: served.front.connections == 1)
-            async with connected(served) as (reader, writer):
-                writer.write(HELLO)
-                assert await reader.readexactly(9)
-            await still_answers(served)
 
     asyncio.run(story())
 

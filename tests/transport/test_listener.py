@@ -9,6 +9,7 @@ import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
+from kvstore.sockets.listener import ConnectionLimits
 from kvstore.transport import listener as listener_module
 from kvstore.transport.codec import encode
 from kvstore.transport.frames import encode_frame
@@ -254,7 +255,7 @@ def test_connections_beyond_the_bound_are_closed_at_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Those that are there are heard on, and there is room again once they have left."""
-    monkeypatch.setattr(listener_module, "_CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(listener_module, "connection_limits", lambda: ConnectionLimits(clients=1, peers=1))
 
     async def story() -> None:
         async with listening(introduction_timeout_s=0.5) as (heard, address):
@@ -268,7 +269,7 @@ def test_connections_beyond_the_bound_are_closed_at_once(
             await still_hears(heard, address)
 
     asyncio.run(story())
-    assert "is refused: there are 1 already" in caplog.text
+    assert "refusing a connection" in caplog.text
 
 
 def test_who_leaves_without_a_word_leaves_nothing_behind() -> None:

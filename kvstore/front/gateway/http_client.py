@@ -6,6 +6,7 @@ the JSON values of the body as their requests, and answer in chunks, each one JS
 """
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import aclosing
 from functools import lru_cache
@@ -30,6 +31,8 @@ from kvstore.mvcc.errors import Code
 
 __all__ = ["BODY_BYTES_MAX", "HEAD_BYTES_MAX", "IDLE_S", "REQUEST_S", "HttpClient"]
 
+logger = logging.getLogger(__name__)
+
 BODY_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX
 """The largest message, and what base64 and names add to it."""
 
@@ -46,6 +49,7 @@ _NOT_FOUND: Final = Page(404, _TEXT, b"Not Found\n")
 _POST_ONLY: Final = Page(405, _TEXT, b"Method Not Allowed\n")
 _HEAD_TOO_LARGE: Final = Page(431, _TEXT, b"Request Header Fields Too Large\n")
 _TOO_LARGE: Final = Page(413, _TEXT, b"etcdserver: request is too large\n")
+_INTERNAL_ERROR: Final = Page(500, _TEXT, b"Internal Server Error; see the server's log\n")
 _AMBIGUOUS: Final = Page(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
 
@@ -75,6 +79,8 @@ class HttpClient(asyncio.Protocol):
         self._answering: asyncio.Task[None] | None = None
         self._streams = False
         self._timer = self._loop.call_later(REQUEST_S, self._give_up)
+        self._is_between_requests = False
+        self._last_request_at = 0.0
         self._can_write = asyncio.Event()
         self._can_write.set()
         self._gone: asyncio.Future[None] = self._loop.create_future()
@@ -101,6 +107,13 @@ class HttpClient(asyncio.Protocol):
         assert self._transport is not None
         self._transport.abort()
 
+    evict = cut_off
+
+    def idle_since(self) -> float | None:
+        """Return the loop time of the last request, or None while one is being answered."""
+        assert self._transport is not None
+        return None if self._answering or self._transport.get_write_buffer_size() else self._last_request_at
+
     # The socket
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -114,7 +127,9 @@ class HttpClient(asyncio.Protocol):
         assert self._transport is not None
         if self._transport.is_closing():
             return
-        if self._answering is None and self._http.their_state is h11.IDLE:
+        if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
+            self._is_between_requests = False
+            self._last_request_at = self._loop.time()
             self._wait_at_most(REQUEST_S)
         self._http.receive_data(data)
         self._read()
@@ -227,6 +242,10 @@ class HttpClient(asyncio.Protocol):
             else:
                 await self._answer_stream(method, body, _context(request, self._dispatcher))
             await self._can_write.wait()
+        except Exception:
+            logger.exception("HTTP request failed", extra={"path": target[:200]})
+            self._refuse(_INTERNAL_ERROR)
+            return
         finally:
             self._answering, self._streams = None, False
         self._go_on()
@@ -239,7 +258,10 @@ class HttpClient(asyncio.Protocol):
         self._http.start_next_cycle()
         self._held.change(len(self._http.trailing_data[0]) - self._held.bytes)
         self._count()
-        self._wait_at_most(IDLE_S)
+        self._request = None
+        self._last_request_at = self._loop.time()
+        self._is_between_requests = not self._held.bytes
+        self._wait_at_most(IDLE_S if self._is_between_requests else REQUEST_S)
         self._read()
 
     async def _answer_one(self, method: Method, body: bytes, context: Context) -> Page:
@@ -282,12 +304,17 @@ class HttpClient(asyncio.Protocol):
 
     def _send_page(self, page: Page) -> None:
         head = _head(page.status, page.content_type, len(page.body))
-        self._send(head, h11.Data(data=page.body), h11.EndOfMessage())
+        if self._request is not None and self._request.method == b"HEAD":
+            self._send(head, h11.EndOfMessage())
+        else:
+            self._send(head, h11.Data(data=page.body), h11.EndOfMessage())
 
     def _send(self, *events: h11.Event) -> None:
         """In one piece."""
         assert self._transport is not None
-        self._transport.write(b"".join(self._http.send(event) or b"" for event in events))
+        data = b"".join(self._http.send(event) or b"" for event in events)
+        if not self._transport.is_closing():  # uvloop raises otherwise
+            self._transport.write(data)
 
 
 @lru_cache(maxsize=256)

@@ -1,0 +1,296 @@
+"""Listening sockets that keep their connections within a share of the process's file descriptors.
+
+A connection counts from the moment it is accepted, before any TLS handshake. `loop.create_server` cannot do that, and
+may accept a whole backlog before any of our code runs, so the accept loop is our own. At the limit, a new connection
+replaces an idle one, and is closed if all others are in use.
+"""
+
+import asyncio
+import contextlib
+import ipaddress
+import logging
+import resource
+import socket
+import ssl
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple, Protocol, cast
+
+__all__ = ["ConnectionLimits", "Evictable", "Listener", "bind_socket", "connection_limits", "is_wildcard"]
+
+logger = logging.getLogger(__name__)
+
+_BACKLOG: Final = 1024
+_TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
+_ACCEPT_RETRY_S: Final = 0.1
+_ACCEPT_BATCH: Final = 8
+"""Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
+_EVICTION_SAMPLE: Final = 256
+_IDLE_MIN_S: Final = 0.1
+"""A connection that was accepted or used more recently is not evicted."""
+
+
+class ConnectionLimits(NamedTuple):
+    """Maximum numbers of incoming connections."""
+
+    clients: int
+    peers: int
+
+
+def connection_limits() -> ConnectionLimits:
+    """Divide `RLIMIT_NOFILE` among the client port, the peer port, and a reserve.
+
+    The reserve covers databases, snapshots, outgoing peer connections and the runtime.
+    """
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if descriptors == resource.RLIM_INFINITY:
+        descriptors = 1 << 20
+    peers = min(max(descriptors // 8, 32), 256)
+    reserve = min(max(descriptors // 8, 80), 512)
+    return ConnectionLimits(clients=min(max(descriptors - peers - reserve, 1), 16384), peers=peers)
+
+
+def is_wildcard(host: str) -> bool:
+    """Return whether `host` is any spelling of `0.0.0.0` or `[::]`."""
+    with contextlib.suppress(ValueError):
+        address = ipaddress.IPv6Address(host.strip("[]"))
+        return (address.ipv4_mapped or address).is_unspecified
+    with contextlib.suppress(OSError, ValueError):
+        return not any(socket.inet_aton(host))
+    return not host
+
+
+def bind_socket(address: str) -> socket.socket:
+    """Bind a TCP socket to `HOST:PORT`.
+
+    As in etcd, a wildcard host covers both IPv4 and IPv6, and a name with addresses of both families means IPv4.
+
+    Raises:
+        OSError: If the address is in use or does not belong to this machine.
+    """
+    host, _, port = address.rpartition(":")
+    if is_wildcard(host):
+        host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104 - the operator asked for it
+    candidates = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+    family, kind, protocol, _, local = min(candidates, key=lambda candidate: candidate[0] != socket.AF_INET)
+    bound = socket.socket(family, kind, protocol)
+    try:
+        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if host == "::":
+            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        bound.bind(local)
+    except OSError:
+        bound.close()
+        raise
+    return bound
+
+
+class Evictable(Protocol):
+    """What a `Listener` needs from the asyncio protocol of each connection."""
+
+    def idle_since(self) -> float | None:
+        """Return the loop time of the last request (0 if there was none), or None while one is being served."""
+
+    def evict(self) -> None:
+        """Close the connection without waiting for the other side."""
+
+
+@dataclass(eq=False, slots=True)
+class _Accepted:
+    sock: socket.socket
+    host: str
+    accepted_at: float
+    transport: asyncio.BaseTransport | None = None
+    """None until the TLS handshake, if any, is complete."""
+
+    def idle_since(self) -> float | None:
+        since = 0.0 if (protocol := self._protocol()) is None else protocol.idle_since()
+        return None if since is None else max(since, self.accepted_at)
+
+    def evict(self) -> None:
+        if (protocol := self._protocol()) is not None:
+            protocol.evict()
+            return
+        with contextlib.suppress(OSError):  # the event loop owns the socket, and closes it on end of file
+            self.sock.shutdown(socket.SHUT_RDWR)
+
+    def _protocol(self) -> Evictable | None:
+        if self.transport is None or self.transport.is_closing():
+            return None
+        return cast("Evictable", self.transport.get_protocol())
+
+
+class Listener:
+    """Accepts connections on one or more addresses, up to a common limit.
+
+    Args:
+        make_protocol: Creates the `Evictable` protocol of a connection. It receives a function to call once the
+            connection has ended.
+        limit: Maximum number of connections.
+        limit_per_host: Maximum number of connections from one IP address.
+        silence_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
+        tls: Server context, if connections use TLS.
+    """
+
+    def __init__(
+        self,
+        make_protocol: Callable[[Callable[[], None]], asyncio.Protocol],
+        *,
+        limit: int,
+        limit_per_host: int = 8192,
+        silence_s: int,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._make_protocol = make_protocol
+        self._limit = limit
+        self._limit_per_host = limit_per_host
+        self._silence_s = silence_s
+        self._tls = tls
+        self._sockets: list[socket.socket] = []
+        self._accept_loops: list[asyncio.Task[None]] = []
+        self._handshakes: dict[_Accepted, asyncio.Task[None]] = {}
+        self._connections: OrderedDict[_Accepted, None] = OrderedDict()
+        self._by_host: dict[str, OrderedDict[_Accepted, None]] = {}
+
+    @property
+    def connections(self) -> int:
+        """Number of open connections."""
+        return len(self._connections)
+
+    def listen(self, address: str) -> int:
+        """Listen on `HOST:PORT`. Connections wait in the kernel until `start`.
+
+        Returns:
+            The port number, which the system chooses if `address` has port 0.
+
+        Raises:
+            OSError: If the address cannot be bound.
+        """
+        listening = bind_socket(address)
+        try:
+            for level, option, value in (  # accepted sockets inherit these
+                (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
+                (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+                (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, self._silence_s // 2)),
+                (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, max(1, self._silence_s // 6)),
+                (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
+                (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._silence_s * 1000),
+            ):
+                listening.setsockopt(level, option, value)
+            listening.setblocking(False)
+            listening.listen(_BACKLOG)
+        except OSError:
+            listening.close()
+            raise
+        self._sockets.append(listening)
+        return int(listening.getsockname()[1])
+
+    def start(self) -> None:
+        """Begin to accept connections on every address given to `listen`."""
+        assert not self._accept_loops, "a listener starts once"
+        self._accept_loops = [asyncio.create_task(self._accept_loop(sock), name="accept") for sock in self._sockets]
+
+    async def close(self) -> None:
+        """Stop accepting and abort unfinished handshakes. The caller closes the established connections."""
+        for task in self._accept_loops:
+            task.cancel()
+        await asyncio.gather(*self._accept_loops, return_exceptions=True)
+        for listening in self._sockets:
+            listening.close()
+        for connection in self._handshakes:
+            connection.evict()
+        await asyncio.gather(*self._handshakes.values())
+
+    async def _accept_loop(self, listening: socket.socket) -> None:
+        while True:
+            await _readable(listening)
+            try:
+                for _ in range(_ACCEPT_BATCH):
+                    await self._accept(listening)
+            except (BlockingIOError, ConnectionError):
+                pass  # the backlog is empty, or a client left while it waited there
+            except Exception as error:
+                is_bug = not isinstance(error, OSError)
+                logger.error("cannot accept a connection", extra={"reason": error}, exc_info=is_bug)
+                await asyncio.sleep(_ACCEPT_RETRY_S)
+
+    async def _accept(self, listening: socket.socket) -> None:
+        sock, remote = listening.accept()
+        host = remote[0].removeprefix("::ffff:")
+        with contextlib.ExitStack() as cleanup:
+            cleanup.enter_context(sock)
+            if not await self._make_room(host, port=listening.getsockname()[1]):
+                return
+            cleanup.pop_all()
+        sock.setblocking(False)
+        connection = _Accepted(sock, host, asyncio.get_running_loop().time())
+        self._connections[connection] = None
+        self._by_host.setdefault(host, OrderedDict())[connection] = None
+        self._handshakes[connection] = asyncio.create_task(self._establish(connection))
+
+    async def _make_room(self, host: str, *, port: int) -> bool:
+        """Return whether another connection from `host` fits, evicting an idle one if necessary."""
+        arrived_at = asyncio.get_running_loop().time()
+        while True:
+            if len(self._by_host.get(host, ())) >= self._limit_per_host:
+                candidates = self._by_host[host]
+            elif len(self._connections) >= self._limit:
+                candidates = self._connections
+            else:
+                return True
+            fields = {"port": port, "limit": len(candidates), "remote": host}
+            idle = _sample_idle(candidates)
+            cutoff = asyncio.get_running_loop().time() - _IDLE_MIN_S
+            victim = min(idle, key=idle.__getitem__, default=None)
+            if victim is not None and idle[victim] <= cutoff:
+                logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
+                self._release(victim)
+                victim.evict()
+            elif idle and arrived_at > cutoff:
+                await asyncio.sleep(_IDLE_MIN_S / 4)  # too early to tell whether they stay idle
+            else:
+                logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
+                return False
+
+    async def _establish(self, connection: _Accepted) -> None:
+        try:
+            connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+                lambda: self._make_protocol(lambda: self._release(connection)),
+                connection.sock,
+                ssl=self._tls,
+                ssl_handshake_timeout=_TLS_HANDSHAKE_TIMEOUT_S if self._tls else None,
+            )
+        except OSError as error:
+            logger.debug("connection handshake failed", extra={"remote": connection.host, "reason": error})
+            self._release(connection)
+        finally:
+            del self._handshakes[connection]
+
+    def _release(self, connection: _Accepted) -> None:
+        if connection in self._connections:
+            del self._connections[connection]
+            del self._by_host[connection.host][connection]
+            if not self._by_host[connection.host]:
+                del self._by_host[connection.host]
+
+
+def _sample_idle(connections: OrderedDict[_Accepted, None]) -> dict[_Accepted, float]:
+    """Return since when connections have been idle. Each call examines a bounded number, in rotation."""
+    idle = {}
+    for connection in list(islice(connections, _EVICTION_SAMPLE)):
+        connections.move_to_end(connection)
+        if (since := connection.idle_since()) is not None:
+            idle[connection] = since
+    return idle
+
+
+async def _readable(sock: socket.socket) -> None:
+    """Wait for a pending connection. Unlike `loop.sock_accept`, this leaks no socket when it is cancelled."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock.fileno(), ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(sock.fileno())

@@ -29,7 +29,7 @@ __all__ = ["Budget"]
 
 # Work is counted in steps. One step passes over an index entry, as counting a key or skipping a deleted one does.
 _KEY_STEPS: Final = 32
-_SCAN_STEPS: Final = 8 * _KEY_STEPS
+_SCAN_STEPS: Final = 4 * _KEY_STEPS
 _HISTORY_STEPS: Final = 8
 _STEPS_MAX: Final = READ_KEYS_MAX * _KEY_STEPS
 _SMALL_STEPS: Final = 256 * _KEY_STEPS

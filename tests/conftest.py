@@ -1,27 +1,69 @@
-"""How the suite runs, whoever starts it: what takes longest begins first, and programs hear interrupts."""
+"""Suite-wide configuration: external tools, test order and Hypothesis defaults."""
 
+import gc
 import logging
+import shutil
 import signal
+from collections import defaultdict
+from itertools import zip_longest
+from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
-_LONGEST_FIRST = ("sim", "mutants", "e2e")
-"""Lest one of several processes ends long after the others."""
+# Hypothesis measures wall-clock time by default, which fails correct tests on a busy machine.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 
-_ROOMS = {room: place for place, room in enumerate(_LONGEST_FIRST)}
 
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Rooms as listed, then the others as they come; within a room nothing changes."""
-    items.sort(key=lambda item: _ROOMS.get(item.path.parent.name, len(_ROOMS)))
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--fail-on-skip", action="store_true", help="fail the run if any test is skipped")
 
 
 def pytest_configure() -> None:
-    """What a shell starts in the background ignores SIGINT, and so does all that it starts: tests send that signal.
-
-    And grpc.aio, which many tests call servers with, may wake a loop that has just been closed: asyncio logs that as an
-    error, which says nothing about what is tested.
-    """
+    # grpc.aio sometimes wakes an event loop that was just closed. asyncio logs a harmless error for that.
     logging.getLogger("asyncio").addFilter(lambda record: "PollerCompletionQueue" not in record.getMessage())
+    # A shell's background jobs and their children ignore SIGINT, but tests stop child processes with it.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Put tests that need an external program into the slow suite, and skip them if it is missing."""
+    for marker in list(item.iter_markers("needs")):
+        item.add_marker(pytest.mark.slow)
+        for program in marker.args:
+            if shutil.which(program) is None:
+                item.add_marker(pytest.mark.skip(reason=f"{program} is not installed"))
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Alternate files of end-to-end tests, which often wait, with other files, which keep the cores busy.
+
+    Files with many slow tests come first, so that the workers finish at about the same time.
+    """
+    by_path: dict[Path, list[pytest.Item]] = defaultdict(list)
+    for item in items:
+        by_path[item.path].append(item)
+    files = sorted(by_path.values(), key=lambda file: -_count(file, "slow"))
+    waiting = [file for file in files if _count(file, "e2e")]
+    computing = [file for file in files if not _count(file, "e2e")]
+    items[:] = [item for pair in zip_longest(waiting, computing, fillvalue=()) for file in pair for item in file]
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the collected tests from garbage collection: scanning them pauses in-process nodes for too long."""
+    gc.collect()
+    gc.freeze()
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    reporter = session.config.pluginmanager.get_plugin("terminalreporter")
+    if session.config.getoption("--fail-on-skip") and reporter is not None and reporter.stats.get("skipped"):
+        reporter.write_line("\nERROR: tests were skipped, and --fail-on-skip is set", red=True)
+        session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
+
+
+def _count(items: list[pytest.Item], marker: str) -> int:
+    return sum(item.get_closest_marker(marker) is not None for item in items)

@@ -10,7 +10,7 @@ from kvclient import AsyncClient, AsyncTransaction, Client
 
 from kvstore.testing.in_process import InProcessCluster
 from tests.client.cli import KvClient
-from tests.client.etcd import ETCD, EtcdProcess, etcd
+from tests.client.etcd import EtcdProcess, etcd
 from tests.client.servers import EventLoop, Served, served, shared_loop
 
 
@@ -129,14 +129,12 @@ def server() -> Iterator[Served]:
 
 @pytest.fixture
 def real_etcd() -> Iterator[EtcdProcess]:
-    """A real etcd, fresh, where one is installed."""
-    if ETCD is None:
-        pytest.skip("no etcd is installed here")
+    """Start a fresh etcd. Mark tests that use it with ``needs("etcd")``."""
     with etcd() as process:
         yield process
 
 
-@pytest.fixture(params=["kvstore", "etcd"])
+@pytest.fixture(params=["kvstore", pytest.param("etcd", marks=pytest.mark.needs("etcd"))])
 def store(request) -> Iterator[str]:
     """The endpoint of a fresh store of one node that has every service: this one, and a real etcd."""
     if request.param == "etcd":

@@ -18,7 +18,7 @@ def kv(key: bytes, value: bytes, created: int, modified: int | None = None, vers
     return KeyValue(key, value, created, modified or created, version, lease=0)
 
 
-@pytest.fixture(params=["sync", "async", "async-etcd"])
+@pytest.fixture(params=["sync", "async", pytest.param("async-etcd", marks=pytest.mark.needs("etcd"))])
 def client(request, connecting):
     client, _, etcd = request.param.partition("-")
     server = request.getfixturevalue("real_etcd" if etcd else "server")

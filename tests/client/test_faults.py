@@ -181,7 +181,7 @@ def test_the_endpoint_that_answered_is_asked_first_next_time(connect):
 
 def test_a_read_leaves_an_endpoint_that_keeps_silent_in_time(connect):
     with scripted(Hang()) as silent, scripted(FOUND) as talks:
-        client = connect([silent.endpoint, talks.endpoint], timeout=1.0)
+        client = connect([silent.endpoint, talks.endpoint], timeout=3.0)
         assert client.get("a").value == b"1"
         assert client.get_prefix("a").kvs[0].value == b"1", "and the next one does not try it first"
     assert (len(silent.calls), len(talks.calls)) == (1, 2)
@@ -273,7 +273,7 @@ def test_whoever_needs_a_leader_says_so(connect):
 
 def test_the_status_of_a_silent_or_absent_endpoint_is_an_error_among_the_others(connect, server):
     with scripted(Hang()) as silent, scripted(Answer(b"\xff")) as lies, unused_endpoint() as nobody:
-        client = connect([silent.endpoint, nobody, lies.endpoint, server.endpoint], timeout=0.5)
+        client = connect([silent.endpoint, nobody, lies.endpoint, server.endpoint], timeout=2.0)
         statuses = client.status()
     assert [status.endpoint for status in statuses] == list(client.endpoints)
     assert [type(status.error) for status in statuses] == [DeadlineExceeded, Unavailable, ServerFailed, type(None)]

@@ -1,6 +1,5 @@
 """What many stories about real nodes need: a running cluster, its leader, and patience."""
 
-import shutil
 import subprocess
 import sys
 import time
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import TypeVar, cast
 
 import grpc
-import pytest
 from kvclient import Client, KvError
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.etcd.rpc_pb2 import StatusRequest
@@ -51,11 +49,8 @@ T = TypeVar("T")
 
 
 def preloaded(source: Path, library: Path) -> Path:
-    """Compiles C for LD_PRELOAD; skips the test where that cannot be."""
-    compiler = shutil.which("cc")
-    if compiler is None:
-        pytest.skip(f"there is no C compiler to build {source.name} with")
-    subprocess.run([compiler, "-Wall", "-Werror", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
+    """Compile a library for LD_PRELOAD. Mark tests that use it with ``needs("cc")``."""
+    subprocess.run(["cc", "-Wall", "-Werror", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
     return library
 
 

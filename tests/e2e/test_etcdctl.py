@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import Callable
 
@@ -13,7 +12,7 @@ from tests.e2e.clusters import leader_of
 
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.skipif(shutil.which("etcdctl") is None, reason="etcdctl is not installed: apt-get install etcd-client"),
+    pytest.mark.needs("etcdctl"),
 ]
 
 Etcdctl = Callable[..., str]

@@ -12,7 +12,7 @@ from tests.e2e.clusters import WAIT_S, answers_itself, eventually, followers_of,
 from tests.e2e.test_snapshots import SHORT_LOG, check_alike, leave_behind, snapshots_taken, write
 from tests.waiting import until_blocking
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 
 
 class FailingDisk:

@@ -20,9 +20,6 @@ from tests.e2e.clusters import WAIT_S, leader_of
 
 pytestmark = pytest.mark.e2e
 
-needs_etcdctl = pytest.mark.skipif(
-    shutil.which("etcdctl") is None, reason="etcdctl is not installed: apt-get install etcd-client"
-)
 
 GO_CLIENT = Path("/usr/share/gocode/src/go.etcd.io/etcd/clientv3")
 
@@ -121,7 +118,7 @@ def upkeep(etcdctl: Etcdctl) -> None:
 EVERY_COMMAND = [keys, leases, locks_and_elections, upkeep]
 
 
-@needs_etcdctl
+@pytest.mark.needs("etcdctl")
 def test_etcdctl(steady_cluster: LocalCluster, tmp_path: Path) -> None:
     etcdctl = Etcdctl(*steady_cluster.endpoints)
     for part in EVERY_COMMAND:

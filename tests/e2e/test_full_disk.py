@@ -11,7 +11,7 @@ from kvclient import Client, KvError
 from tests.e2e.clusters import WAIT_S, running
 from tests.waiting import until_blocking
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("mount")]
 
 DISK_MIB = 48
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.testing.in_process import InProcessCluster
-from tests.client.etcd import ETCD, etcd
+from tests.client.etcd import etcd
 
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.skipif(ETCD is None, reason="etcd is not installed: apt-get install etcd-server"),
+    pytest.mark.needs("etcd"),
 ]
 
 OF_THE_SERVER = {"cluster_id", "member_id", "raft_term", "hash"}

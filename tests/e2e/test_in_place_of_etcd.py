@@ -1,7 +1,6 @@
 """Three members started by etcd's own command line, under etcd's own name, serve etcdctl and each other."""
 
 import json
-import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -15,7 +14,7 @@ from tests.waiting import until_blocking
 
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.skipif(shutil.which("etcdctl") is None, reason="etcdctl is not installed: apt-get install etcd-client"),
+    pytest.mark.needs("etcdctl"),
 ]
 
 

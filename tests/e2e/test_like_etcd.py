@@ -17,13 +17,13 @@ from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.mvcc.interval import interval
-from tests.client.etcd import ETCD, etcd
+from tests.client.etcd import etcd
 from tests.e2e.clusters import running
 from tests.mvcc.helpers import op
 
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.skipif(ETCD is None, reason="etcd is not installed: apt-get install etcd-server"),
+    pytest.mark.needs("etcd"),
 ]
 
 ROUND = 500

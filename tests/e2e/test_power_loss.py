@@ -16,7 +16,7 @@ from tests.e2e.load import Fate, WriteLoad
 from tests.e2e.verify import check_cluster
 from tests.waiting import until_blocking
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 
 BLOCK_BYTES = 4096
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import shutil
 import subprocess
 
 import pytest
@@ -15,12 +14,8 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.e2e
 
-needs_etcdctl = pytest.mark.skipif(
-    shutil.which("etcdctl") is None, reason="etcdctl is not installed: apt-get install etcd-client"
-)
 
-
-@needs_etcdctl
+@pytest.mark.needs("etcdctl")
 def test_etcdctl_watches_at_one_node_what_is_written_at_another(steady_cluster: LocalCluster) -> None:
     """From the first revision on, so it does not matter which comes first."""
     environment = {**os.environ, "ETCDCTL_API": "3"}

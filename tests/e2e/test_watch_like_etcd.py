@@ -11,14 +11,14 @@ import pytest
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from tests.client.etcd import ETCD, etcd
+from tests.client.etcd import etcd
 from tests.e2e.clusters import running
 from tests.mvcc.helpers import delete, put, txn
 from tests.waiting import until
 
 pytestmark = [
     pytest.mark.e2e,
-    pytest.mark.skipif(ETCD is None, reason="etcd is not installed: apt-get install etcd-server"),
+    pytest.mark.needs("etcd"),
 ]
 
 KEYS = [b"a", b"aa", b"b", b"\xff", b"\0"]

@@ -28,7 +28,7 @@ def test_too_few_terms_for_all_those_deaths_are_refused() -> None:
 
 @pytest.mark.parametrize("fault", ["the leader dies", "the leader is cut off"])
 def test_workers_agree_on_one_sequence_through_a_fault(
-    kv_cluster: InProcessCluster, kv_client: Client, fault: str
+    kv_cluster: InProcessCluster, kv_client: Client, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every term is found by one of them, and all know by whom."""
     own: dict[str, int] = {}
@@ -37,6 +37,14 @@ def test_workers_agree_on_one_sequence_through_a_fault(
         with Client(kv_cluster.endpoints, timeout=2.0) as client:
             own[name] = fibonacci.work(client, name=name, terms=60)
 
+    # Hold the workers at term 30, so that they cannot finish before the fault however late this thread runs.
+    faulted, offer = threading.Event(), fibonacci.offer
+
+    def gated_offer(client: Client, index: int, term: fibonacci.Term) -> None:
+        assert index < 30 or faulted.wait(120)
+        offer(client, index, term)
+
+    monkeypatch.setattr(fibonacci, "offer", gated_offer)
     workers = [threading.Thread(target=work, args=(name,)) for name in ("Ada", "Bob", "Cyd")]
     for worker in workers:
         worker.start()
@@ -46,7 +54,7 @@ def test_workers_agree_on_one_sequence_through_a_fault(
         kv_cluster.kill(leader)
     else:
         kv_cluster.partition(leader, set(kv_cluster.node_ids) - {leader})
-    assert fibonacci.length(kv_client) < 60
+    faulted.set()
     for worker in workers:
         worker.join(120)
     kv_cluster.heal()

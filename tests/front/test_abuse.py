@@ -192,6 +192,7 @@ def _headers(path: str) -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.slow
 def test_thousands_of_idle_connections_cost_little():
     idle_max = 5000
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

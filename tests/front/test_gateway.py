@@ -4,7 +4,6 @@ import asyncio
 import base64
 import http.client
 import json
-import shutil
 import subprocess
 
 import pytest
@@ -386,7 +385,7 @@ def test_a_client_that_leaves_frees_its_place():
     asyncio.run(story())
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+@pytest.mark.needs("curl")
 def test_curl_sends_a_large_body_in_its_own_way():
     """Not as JSON by name, and not before it was told to go on."""
 

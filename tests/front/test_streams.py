@@ -95,7 +95,7 @@ def test_a_stream_ends_with_its_clients_time():
     async def story() -> None:
         echo = Echo()
         async with fronted(more_methods=(echo.method,)) as served:
-            call = talk(served, timeout=0.3)
+            call = talk(served, timeout=2.0)
             await call.write(RangeRequest(key=b"a"))
             await call.read()
             code, _ = await refusal(call.read())

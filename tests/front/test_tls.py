@@ -3,7 +3,6 @@
 import asyncio
 import http.client
 import json
-import shutil
 import ssl
 import subprocess
 
@@ -76,7 +75,7 @@ def test_the_protocol_is_agreed_on_with_the_certificate(authority, offered, chos
     asyncio.run(story())
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
+@pytest.mark.needs("curl")
 def test_curl_gets_json_as_it_is_and_grpc_where_it_insists_on_http_2(authority, tmp_path):
     trusted, body = tmp_path / "authority.pem", tmp_path / "body"
     authority.cert_pem.write_to_path(str(trusted))

@@ -29,7 +29,8 @@ def test_a_few_wrong_bytes_in_decent_frames_break_nothing():
         abuse(bytes([rng.randrange(256)]) + data)
 
 
-@pytest.mark.skipif(find_spec("atheris") is None, reason="atheris has no wheel for this machine")
+@pytest.mark.slow
+@pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
 def test_bytes_led_by_the_branches_that_they_reach_break_nothing(tmp_path):
     """In a process of its own: atheris rewrites the modules, and ends with the process."""
     options = ("-runs=20000", "-seed=1", "-max_len=300", f"-artifact_prefix={tmp_path}/")

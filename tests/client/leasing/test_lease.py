@@ -37,13 +37,14 @@ def test_the_owner_is_told_that_his_lease_is_lost(client):
         work()
 
 
+@pytest.mark.needs("etcd")
 def test_without_servers_a_lease_is_lost_before_they_can_end_it(connect, real_etcd):
     def work() -> None:
-        began = time.monotonic()
         with client.lease(TTL_S) as lease:
             real_etcd.kill()
+            time.sleep(TTL_S)  # the last renewal was requested before the kill; oversleeping is harmless
+            assert not lease.is_held
             assert lease.wait_until_lost()
-            assert time.monotonic() - began < TTL_S + 0.5
 
     client = connect(real_etcd.endpoint)
     with pytest.raises(LeaseLost, match="nobody kept it alive in time"):

@@ -80,7 +80,7 @@ def test_a_lock_whose_key_is_deleted_while_one_waits_is_not_had(client, store):
             waiting.result()
 
 
-@pytest.mark.skipif(ETCDCTL is None, reason="no etcdctl is installed here")
+@pytest.mark.needs("etcdctl")
 def test_etcdctl_stands_in_the_same_queue(client, store):
     command = [str(ETCDCTL), f"--endpoints={store}", "lock", "job", "echo", "etcdctl has it"]
     with client.lock("job"):

@@ -61,6 +61,7 @@ def test_what_was_there_before_and_what_is_left_out(client):
     assert events(deletes=False) == [(b"1", None), (b"2", None)]
 
 
+@pytest.mark.needs("etcd")
 def test_a_bookmark_grows_while_nothing_happens_to_the_keys(connect, real_etcd):
     """This server tells ten times a second how far it is, where others do it every ten minutes."""
     client = connect(real_etcd.endpoint)
@@ -93,6 +94,7 @@ def test_closing_the_client_ends_its_watches(client):
         watch.next()
 
 
+@pytest.mark.needs("etcd")
 def test_a_watch_goes_on_after_a_crash_without_gap_or_duplicate(connect, real_etcd):
     """Everything that was written while nobody was connected comes too."""
     client, writer = connect(real_etcd.endpoint), connect(real_etcd.endpoint, timeout=20.0)

@@ -2,8 +2,10 @@
 
 A request that could not succeed costs no slot. Reads never cost one: they wait until the local state may answer (L7),
 or do not wait at all if they are serializable. That goes for transactions too, as long as no branch of theirs could
-write. The store is read in the same breath as the wait ends, so nothing can come between.
+write. A long read runs in steps, all of which see the revision at which it started.
 """
+
+from typing import TypeVar
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
@@ -26,8 +28,11 @@ from kvstore.api.service import Service
 from kvstore.mvcc import txn_is_readonly
 from kvstore.mvcc.errors import Refused
 from kvstore.mvcc.validate import check_delete_range, check_put, check_range, check_size, check_txn
+from kvstore.mvcc.work import Work, finish
 
 __all__ = ["Kv"]
+
+T = TypeVar("T")
 
 
 class Kv(Service):
@@ -39,8 +44,8 @@ class Kv(Service):
             check_range(request)
             if not request.serializable:
                 await self._linearizable(context)
-            _check_room(context)
-            response = await self._read(request)
+            work = _if_room(self._port.store.range_in_steps(request), context)
+            response = await self._run(work) if request.range_end else finish(work)
         except Refused as refused:
             raise ApiError.of(refused) from None
         return self._signed(response)
@@ -74,8 +79,7 @@ class Kv(Service):
             if txn_is_readonly(request):
                 if not _is_serializable(request):
                     await self._linearizable(context)
-                _check_room(context)
-                return self._signed(self._port.store.read_txn(request))
+                return self._signed(await self._run(_if_room(self._port.store.read_txn_in_steps(request), context)))
             check_size(request)
         except Refused as refused:
             raise ApiError.of(refused) from None
@@ -93,10 +97,11 @@ class Kv(Service):
         return self._signed(response)
 
 
-def _check_room(context: Context) -> None:
+def _if_room(work: Work[T], context: Context) -> Work[T]:
     """Thousands of small requests can ask for more than fits into memory. Raises TooManyRequests."""
     if not context.has_room():
         raise TooManyRequests
+    return (yield from work)
 
 
 def _is_serializable(request: TxnRequest) -> bool:

@@ -26,7 +26,10 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api.context import Context
+from kvstore.api.errors import ApiError
 from kvstore.api.service import Service
+from kvstore.mvcc.errors import Refused
+from kvstore.mvcc.work import Work
 
 __all__ = ["RENEWALS_MAX", "Leases"]
 
@@ -68,16 +71,22 @@ class Leases(Service):
         self._admit(context)
         left_s = await self._in_time(self._port.time_to_live(request.ID), context)
         await self._linearizable(context)
+        try:
+            return self._signed(await self._run(self._describe(request, left_s)))
+        except Refused as refused:
+            raise ApiError.of(refused) from None
+
+    def _describe(self, request: LeaseTimeToLiveRequest, left_s: int) -> Work[LeaseTimeToLiveResponse]:
         store = self._port.store
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
+        response.header.revision = store.revision
         lease = store.lease(request.ID)
         if lease is not None and left_s >= 0:
             response.TTL = left_s
             response.grantedTTL = lease.ttl_s
             if request.keys:
-                response.keys.extend(store.lease_keys(request.ID))
-        response.header.revision = store.revision
-        return self._signed(response)
+                response.keys.extend((yield from store.lease_keys_in_steps(request.ID)))
+        return response
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
         """By ID."""

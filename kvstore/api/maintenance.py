@@ -1,6 +1,5 @@
 """How one node is, what it holds, and who shall lead."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from hashlib import sha256
 
@@ -88,6 +87,7 @@ class Maintenance(Service):
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
         """Of everything that this node has applied: the same on all that have applied as much."""
         self._admit(context)
+        await self._between_slots()
         store = self._port.store
         response = HashResponse(hash=int.from_bytes(store.state_hash[:4], "big"))
         response.header.revision = store.revision
@@ -100,13 +100,11 @@ class Maintenance(Service):
         store = self._port.store
         try:
             scan = store.begin_hash(request.revision)
+            response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
+            response.header.revision = store.revision
+            response.hash = await self._run(store.hash_in_steps(scan))
         except Refused as refused:
             raise ApiError.of(refused) from None
-        response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
-        response.header.revision = store.revision
-        while not store.advance(scan):  # noqa: ASYNC110  it waits for nobody, it lets others work
-            await asyncio.sleep(0)
-        response.hash = scan.hash
         return self._signed(response)
 
     async def snapshot(
@@ -114,6 +112,7 @@ class Maintenance(Service):
     ) -> AsyncIterator[SnapshotResponse]:
         """This node's ``state.db``, and then the SHA-256 of it. It has every revision up to that of the headers."""
         self._admit(context)
+        await self._between_slots()  # only then can the current revision be committed for the copy
         revision = self._port.store.revision
         async with self._port.snapshot() as copy:
             digest = sha256()

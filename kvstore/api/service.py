@@ -1,22 +1,24 @@
 """What all services share: whom they admit, how long they wait, how they sign.
 
 Every wait ends: after the client's own timeout or the server's, whichever is shorter. The server's is etcd's, five
-seconds and two election timeouts.
+seconds and two election timeouts. It is extended while this node is applying a long command.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
+from kvproto.etcd.rpc_pb2 import ResponseHeader
 
 from kvstore.api.context import Context
 from kvstore.api.errors import NoLeader, TimedOut
 from kvstore.api.port import ReplicaPort
 from kvstore.api.time_limits import TimeLimits
 from kvstore.api.vacancy import Vacancy
+from kvstore.mvcc.work import WORK_PER_ITERATION, Work
 
 __all__ = ["REQUEST_TIMEOUT_S", "Service"]
 
@@ -42,7 +44,9 @@ class Service:
     def __init__(self, port: ReplicaPort, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._port = port
         self._request_timeout_s = request_timeout_s
-        self._time_limits = TimeLimits()
+        self._time_limits = TimeLimits(is_busy=lambda: port.store.is_applying)
+        self._work_done = 0
+        self._work_queue = asyncio.Lock()
         self._vacancy: Vacancy | None = None
 
     def _admit(self, context: Context) -> None:
@@ -58,9 +62,9 @@ class Service:
 
     async def _in_time(self, waiting: Awaitable[T], context: Context) -> T:
         """Raises TimedOut a little before the client gives up, so that it still hears why."""
-        timeout_s = min(context.timeout_s * _ANSWER_SHARE, self._request_timeout_s)
+        client_s = context.timeout_s * _ANSWER_SHARE
         try:
-            return await self._time_limits.wait(waiting, timeout_s)
+            return await self._time_limits.wait(waiting, min(client_s, self._request_timeout_s), busy_s=client_s)
         except TimeoutError:
             raise TimedOut from None
 
@@ -92,18 +96,38 @@ class Service:
             self._vacancy = Vacancy(self._port)
         return self._vacancy.tell(tell)
 
-    async def _read(self, request: RangeRequest) -> RangeResponse:
-        """What the state has now, read a page at a time: a long range holds up nobody. Raises Refused."""
-        store = self._port.store
-        scan = store.begin_range(request)
-        while not store.advance(scan):  # noqa: ASYNC110  it waits for nobody, it lets others work
+    async def _run(self, work: Work[T]) -> T:
+        """Run a resumable read and return its result.
+
+        All reads of this service share one budget per event loop iteration and take turns once it is spent, so the
+        length of an iteration does not depend on how many run at once.
+        """
+        with closing(work):
+            try:
+                while True:
+                    if self._work_done >= WORK_PER_ITERATION:
+                        async with self._work_queue:
+                            if self._work_done >= WORK_PER_ITERATION:
+                                await asyncio.sleep(0)
+                                self._work_done = 0
+                    self._work_done += next(work)
+            except StopIteration as done:
+                result: T = done.value
+                return result
+
+    async def _between_slots(self) -> None:
+        """Wait until no slot is partly applied."""
+        while self._port.store.is_applying:  # noqa: ASYNC110  the gap between two long slots may last one iteration
             await asyncio.sleep(0)
-        return scan.response
 
     async def _sweep(self) -> None:
         """Returns when nothing is left of what was compacted."""
-        while self._port.store.sweep(rows_max=_SWEPT_ROWS):  # noqa: ASYNC110  it waits for nobody, it lets others work
-            await asyncio.sleep(0)
+
+        def steps() -> Work[None]:
+            while self._port.store.sweep(rows_max=_SWEPT_ROWS):
+                yield _SWEPT_ROWS
+
+        await self._run(steps())
 
     def _signed(self, response: ResponseT) -> ResponseT:
         """Fills the top-level header; its revision is there already. Nested ones have nothing but a revision."""

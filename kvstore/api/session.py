@@ -10,10 +10,10 @@ HTTP/2 holds the client back.
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, RangeRequest, RangeResponse, TxnResponse
+from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.api.context import Context
@@ -26,6 +26,7 @@ from kvstore.api.vacancy import Vacancy
 from kvstore.mvcc import PutsAnswered, Refusal, Result
 from kvstore.mvcc.errors import Code, Refused
 from kvstore.mvcc.validate import check_delete_range, check_put, check_size, check_txn
+from kvstore.mvcc.work import Work
 
 __all__ = ["BYTES_MAX", "PUT_RUN_MAX", "REQUESTS_MAX", "Sessions"]
 
@@ -35,6 +36,8 @@ PUT_RUN_MAX: Final = 512
 """Puts in one entry, which is never cut: it must leave room for others in a slot."""
 
 _OPEN_S: Final = 1.0
+
+T = TypeVar("T")
 
 
 class Sessions(Service):
@@ -98,9 +101,9 @@ class Sessions(Service):
         finally:
             stop_telling()
 
-    async def read(self, request: RangeRequest) -> RangeResponse:
+    async def read(self, work: Work[T]) -> T:
         """Raises Refused."""
-        return await self._read(request)
+        return await self._run(work)
 
 
 class _Stream:

@@ -5,9 +5,8 @@ A client that reads no answers gets none made: its reads wait until it does (L13
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
-from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 from kvproto.session_pb2 import ClientBatch, Read
 
 from kvstore.api.errors import ApiError
@@ -16,11 +15,14 @@ from kvstore.api.session_outbox import READ_BYTES_MAX, Outbox, refuse
 from kvstore.mvcc import Refusal, txn_is_readonly
 from kvstore.mvcc.errors import Code, Refused
 from kvstore.mvcc.validate import check_txn
+from kvstore.mvcc.work import Work
 
 __all__ = ["Reader", "SessionReads"]
 
 _GET_BYTES: Final = 32
 """Of an answer to a get beside its value, generously."""
+
+T = TypeVar("T")
 
 
 class Reader(Protocol):
@@ -29,7 +31,7 @@ class Reader(Protocol):
     async def confirm(self) -> None:
         """Returns when the state may serve the linearizable reads that are here now. Raises ApiError."""
 
-    async def read(self, request: RangeRequest) -> RangeResponse:
+    async def read(self, work: Work[T]) -> T:
         """Raises Refused."""
 
 
@@ -115,7 +117,7 @@ class SessionReads:
         try:
             match read.WhichOneof("request"):
                 case "range":
-                    ranged = await self._reader.read(read.range)
+                    ranged = await self._reader.read(store.range_in_steps(read.range))
                     answer = self._outbox.batch.reads.add()
                     answer.range.CopyFrom(ranged)
                 case "txn":
@@ -123,7 +125,7 @@ class SessionReads:
                     if not txn_is_readonly(read.txn):
                         self._refuse([read.number], Refusal(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
                         return
-                    done = store.read_txn(read.txn)
+                    done = await self._reader.read(store.read_txn_in_steps(read.txn))
                     answer = self._outbox.batch.reads.add()
                     answer.txn.CopyFrom(done)
                 case _:

@@ -5,12 +5,14 @@ more than all else that the API does for a put.
 """
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 __all__ = ["LOOK_EVERY_S", "TimeLimits"]
 
 LOOK_EVERY_S: Final = 0.02
+_BUSY_GRACE_S: Final = 2.0
+"""Time for the calls that queued behind a long apply to complete after it."""
 
 T = TypeVar("T")
 
@@ -18,18 +20,24 @@ T = TypeVar("T")
 class TimeLimits:
     """Belongs to the event loop that it is first used in."""
 
-    def __init__(self) -> None:
-        self._ends: dict[asyncio.Task[object], float] = {}
+    def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
+        self._is_busy = is_busy
+        self._busy_until = 0.0
+        self._ends: dict[asyncio.Task[object], tuple[float, float]] = {}
         self._looking = False
 
-    async def wait(self, waiting: Awaitable[T], timeout_s: float) -> T:
-        """Raises TimeoutError when the time is up, or what ``waiting`` raised on being cancelled then."""
+    async def wait(self, waiting: Awaitable[T], timeout_s: float, *, busy_s: float = 0.0) -> T:
+        """Raises TimeoutError when the time is up, or what ``waiting`` raised on being cancelled then.
+
+        While ``is_busy`` returns True, and shortly afterwards, the limit is extended to ``busy_s``.
+        """
         loop = asyncio.get_running_loop()
         task = asyncio.current_task(loop)
         assert task is not None, "a call is handled in a task"
         assert task not in self._ends, "one limit at a time"
         cancelling = task.cancelling()
-        self._ends[task] = loop.time() + timeout_s
+        now = loop.time()
+        self._ends[task] = now + timeout_s, now + busy_s
         if not self._looking:
             self._looking = True
             loop.call_later(LOOK_EVERY_S, self._look, loop)
@@ -46,7 +54,10 @@ class TimeLimits:
     def _look(self, loop: asyncio.AbstractEventLoop) -> None:
         """Cancels those whose time is up; they notice it by not being listed any more."""
         now = loop.time()
-        for task in [task for task, end in self._ends.items() if end <= now]:
+        if self._is_busy():
+            self._busy_until = now + _BUSY_GRACE_S
+        extended = now < self._busy_until
+        for task in [task for task, ends in self._ends.items() if (max(ends) if extended else ends[0]) <= now]:
             del self._ends[task]
             task.cancel()
         if self._ends:

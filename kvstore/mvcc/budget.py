@@ -13,7 +13,7 @@ response of theirs is too large, the writes are applied and only the response is
 """
 
 from bisect import bisect_left
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import closing
 from typing import Final
 
@@ -24,6 +24,7 @@ from kvstore.mvcc.interval import Interval, interval
 from kvstore.mvcc.limits import ITEM_BYTES, READ_BYTES_MAX, READ_KEYS_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES
 from kvstore.mvcc.ranges import select_sizes
 from kvstore.mvcc.revisions import Revisions
+from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
 __all__ = ["Budget"]
 
@@ -64,6 +65,7 @@ class Budget:
     def __init__(self, revisions: Revisions) -> None:
         self._revisions = revisions
         self._history = (0, 0)  # a compacted revision and its first row
+        self._unreported_steps = 0
         self.begin_slot(enforced=True)
 
     def begin_slot(self, *, enforced: bool) -> None:
@@ -89,12 +91,12 @@ class Budget:
                 return previous
         return len(request.value)
 
-    def charge_delete(self, request: DeleteRangeRequest) -> Iterator[None]:
+    def charge_delete(self, request: DeleteRangeRequest) -> Work[None]:
         """Charge for the pairs that a delete returns. Deleting itself is free, however many keys it removes."""
         if self.enforced and request.prev_kv:
             yield from self._charge_range(RangeRequest(key=request.key, range_end=request.range_end))
 
-    def charge_compares(self, request: TxnRequest) -> Iterator[None]:
+    def charge_compares(self, request: TxnRequest) -> Work[None]:
         """Charge for the compares of one transaction, without those of its nested transactions."""
         if not self.enforced:
             return
@@ -105,8 +107,9 @@ class Budget:
                 yield from self._charge_scan(scan)
             elif with_value:
                 self._charge_key(compare.key, with_value=True, returned=False)
+                yield self._take_cost()
 
-    def charge_operations(self, operations: Iterable[RequestOp]) -> Iterator[None]:
+    def charge_operations(self, operations: Iterable[RequestOp]) -> Work[None]:
         """Charge for the operations that a transaction will run, given in order with nested ones included."""
         if not self.enforced:
             return
@@ -130,6 +133,7 @@ class Budget:
                     yield from self._charge_range(operation.request_range, after_write=after_write)
                     if puts:
                         self._charge_own_puts(operation.request_range, puts)
+            yield self._take_cost()
         if len(deletes) > 1:
             yield from self._charge_overlaps(deletes)
         self._charge()
@@ -149,6 +153,14 @@ class Budget:
         """Raise `ResponseDropped` if the command, which has been applied, left its response incomplete."""
         if self._built_bytes > RESPONSE_BYTES_MAX:
             raise ResponseDropped
+
+    def check_pinned_response(self) -> None:
+        """Raise `LimitExceeded` if the response of a read-only transaction is incomplete.
+
+        Such a transaction is measured on the newest state, which can hold less than the revision that it reads.
+        """
+        if self.response_room_bytes < 0:
+            self._charge(response_bytes=self._built_bytes)
 
     def admit_unmeasured(self, size_bytes: int) -> None:
         """Count a response that is replayed from a session or belongs to a batch that predates the limits.
@@ -171,7 +183,7 @@ class Budget:
         self._charge(_KEY_STEPS, read_bytes=length, response_bytes=len(key) + length + ITEM_BYTES if returned else 0)
         return length
 
-    def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Iterator[None]:
+    def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Work[None]:
         if not request.range_end and request.revision <= 0:
             self._charge_key(request.key, with_value=_reads_values(request), returned=not request.count_only)
             return
@@ -182,7 +194,7 @@ class Budget:
             sizes = sorted(sizes, reverse=True)[: request.limit]
         self._charge(response_bytes=sum(sizes))
 
-    def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Generator[None, None, list[int]]:
+    def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Work[list[int]]:
         """Charge for reading a range, and return the response size of each key that passes its filters.
 
         With a positive `matches_max`, keys beyond that many matches are only charged as counted.
@@ -211,10 +223,10 @@ class Budget:
                     if 0 < matches_max == len(sizes):
                         break  # the range reads one more match to learn whether there are more
                     sizes.append(key_length + ITEM_BYTES + (0 if keys_only else value_length))
-        yield
+        yield self._take_cost()
         return sizes
 
-    def _charge_index(self, keys: Interval, bound: int | None = None) -> Generator[None, None, tuple[int, int]]:
+    def _charge_index(self, keys: Interval, bound: int | None = None) -> Work[tuple[int, int]]:
         """Charge for one pass over the index. Return how many keys are live and how many changed after row `bound`."""
         self._charge(_SCAN_STEPS)
         revisions = self._revisions
@@ -229,7 +241,7 @@ class Budget:
             self._charge(count, read_bytes=key_bytes or 0)
             live += page_live or 0
             changed += page_changed or 0
-            yield
+            yield self._take_cost()
             if count < _PAGE_KEYS:
                 return live, changed
             parameters["start"] = last + b"\0"
@@ -243,7 +255,7 @@ class Budget:
             size = len(key) + (value_length if reads_values else 0)
             self._charge(_KEY_STEPS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_BYTES)
 
-    def _charge_overlaps(self, deletes: list[Interval]) -> Iterator[None]:
+    def _charge_overlaps(self, deletes: list[Interval]) -> Work[None]:
         """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
         covered: bytes | None = b""
         for start, end in sorted(deletes, key=lambda keys: keys.start):
@@ -252,7 +264,13 @@ class Budget:
                 yield from self._charge_index(Interval(start, nearer))
             covered = farther
 
+    def _take_cost(self) -> int:
+        """Return the work units spent on measuring since the last call."""
+        cost, self._unreported_steps = divmod(self._unreported_steps, 2 * _KEY_STEPS)
+        return cost
+
     def _charge(self, steps: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
+        self._unreported_steps += steps + _KEY_STEPS * (read_bytes // BYTES_PER_UNIT)
         self._steps += steps
         self._read_bytes += read_bytes
         self._response_bytes += response_bytes

@@ -14,7 +14,7 @@ __all__ = ["Change", "Changes"]
 
 _FROM = (
     f"SELECT {ROW}, previous FROM revisions"  # noqa: S608 - constants
-    " WHERE id >= ? ORDER BY id"
+    " WHERE id >= ? AND id < ? ORDER BY id"
 )
 _KEY_VALUE = (
     f"SELECT {ROW} FROM revisions"  # noqa: S608 - constants
@@ -53,14 +53,14 @@ class Changes:
         revisions = self._revisions
         if from_revision < self._sweep.begun_revision:
             raise Compacted(required=from_revision, first_revision=revisions.compacted_revision)
-        if from_revision > revisions.visible_revision:
+        if from_revision > revisions.revision:
             return []
         revisions.flush()
         revision, row = self._next
         start = row if revision == from_revision else revisions.rows_end_at(from_revision - 1)
         changes: list[Change] = []
         size = 0
-        with closing(revisions.connection.execute(_FROM, (start,))) as cursor:
+        with closing(revisions.connection.execute(_FROM, (start, revisions.rows_end_at(revisions.revision)))) as cursor:
             for columns in cursor:
                 check_row(*columns[:-1])
                 change = Change._make((*columns[:-2], columns[-1]))

@@ -34,6 +34,7 @@ from kvstore.mvcc.revisions import Revisions
 from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
 from kvstore.mvcc.validate import check_delete_range, check_put, check_txn
+from kvstore.mvcc.work import Work
 
 __all__ = ["Commands"]
 
@@ -58,21 +59,21 @@ class Commands:
         self._limits = limits
         self._budget = budget
 
-    def apply(self, slot: int, entry: Entry) -> Result:
+    def apply(self, slot: int, entry: Entry) -> Work[Result]:
         """Applies one decided entry."""
         if entry.HasField("put_run"):
             return self._put_run(slot, entry)
         return self._apply(slot, entry, entry.session, entry.sequence, entry.unanswered_from)
 
-    def _apply(self, slot: int, entry: Entry, session: int, sequence: int, unanswered_from: int) -> Answer:
+    def _apply(self, slot: int, entry: Entry, session: int, sequence: int, unanswered_from: int) -> Work[Answer]:
         if not session:
-            return self._once(slot, entry)
+            return (yield from self._once(slot, entry))
         try:
             answer = self._sessions.recall(session, sequence, slot, unanswered_from)
         except Refused as refused:
             return Refusal.of(refused)  # not kept: it is no answer, it says that there is none
         if answer is None:
-            answer = self._once(slot, entry)
+            answer = yield from self._once(slot, entry)
             self._sessions.remember(session, sequence, answer)
             if not self._budget.enforced:
                 try:
@@ -81,7 +82,7 @@ class Commands:
                     return Refusal.of(dropped)
         return answer
 
-    def _put_run(self, slot: int, entry: Entry) -> PutsAnswered:
+    def _put_run(self, slot: int, entry: Entry) -> Work[PutsAnswered]:
         """All at once where every put is new and certainly succeeds; else one by one, which comes to the same."""
         keys, values = list(entry.put_run.keys), list(entry.put_run.values)
         assert len(keys) == len(values) > 0, f"slot {slot} has a run of {len(keys)} keys and {len(values)} values"
@@ -90,38 +91,40 @@ class Commands:
         if certain and self._sessions.are_new(session, sequence, len(keys), slot, unanswered_from):
             revisions = self._revisions.put_run(keys, values)
             self._sessions.remember_puts(session, sequence, revisions)
+            yield len(keys) // 2
             return PutsAnswered(revisions)
         answers = []
         for place, (key, value) in enumerate(zip(keys, values, strict=True)):
             one = Entry(put=PutRequest(key=key, value=value))
-            answers.append(self._apply(slot, one, session, sequence + place, 0 if place else unanswered_from))
+            answer = yield from self._apply(slot, one, session, sequence + place, 0 if place else unanswered_from)
+            answers.append(answer)
         return PutsAnswered(
             [answer.header.revision if isinstance(answer, Message) else 0 for answer in answers],
             {place: answer for place, answer in enumerate(answers) if isinstance(answer, Refusal)},
         )
 
-    def _once(self, slot: int, entry: Entry) -> Answer:
+    def _once(self, slot: int, entry: Entry) -> Work[Answer]:
         try:
-            return self._dispatch(slot, entry)
+            return (yield from self._dispatch(slot, entry))
         except Refused as refused:
             return Refusal.of(refused)
 
-    def _dispatch(self, slot: int, entry: Entry) -> Reply:
+    def _dispatch(self, slot: int, entry: Entry) -> Work[Reply]:
         if self._alarms:
             self._alarms.check(entry)
         match entry.WhichOneof("command"):
             case "put":
-                return self._put(entry.put)
+                return (yield from self._put(entry.put))
             case "delete_range":
-                return self._delete_range(entry.delete_range)
+                return (yield from self._delete_range(entry.delete_range))
             case "txn":
-                return self._txn(entry.txn)
+                return (yield from self._txn(entry.txn))
             case "lease_grant":
                 return self._lease_grant(slot, entry.lease_grant)
             case "lease_revoke":
-                return self._lease_revoke(entry.lease_revoke)
+                return (yield from self._lease_revoke(entry.lease_revoke))
             case "expire_leases":
-                return self._expire_leases(entry.expire_leases)
+                return (yield from self._expire_leases(entry.expire_leases))
             case "compaction":
                 return self._compact(entry.compaction)
             case "alarm":
@@ -135,7 +138,7 @@ class Commands:
             case unknown:
                 raise UnknownCommand(f"slot {slot} has an entry of a kind that this version does not know: {unknown}")
 
-    def _put(self, request: PutRequest) -> PutResponse:
+    def _put(self, request: PutRequest) -> Work[PutResponse]:
         check_put(request)
         check_put_lease(self._revisions, request)
         check_put_key(self._revisions, request)
@@ -143,25 +146,24 @@ class Commands:
             self._budget.begin_command()
             self._budget.charge_put(request)
         response = PutResponse()
-        execute_put(self._revisions, request, response, self._budget)
+        yield execute_put(self._revisions, request, response, self._budget)
         self._revisions.end_write()
         return response
 
-    def _delete_range(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
+    def _delete_range(self, request: DeleteRangeRequest) -> Work[DeleteRangeResponse]:
         check_delete_range(request)
         self._budget.begin_command()
-        for _ in self._budget.charge_delete(request):
-            pass
+        yield from self._budget.charge_delete(request)
         response = DeleteRangeResponse()
-        execute_delete_range(self._revisions, request, response, self._budget)
+        yield from execute_delete_range(self._revisions, request, response, self._budget)
         self._revisions.end_write()
         self._budget.check_response()
         return response
 
-    def _txn(self, request: TxnRequest) -> TxnResponse:
+    def _txn(self, request: TxnRequest) -> Work[TxnResponse]:
         check_txn(request, self._limits, limit_total=self._budget.enforced)
         self._budget.begin_command()
-        response = execute_txn(self._revisions, request, self._budget)
+        response = yield from execute_txn(self._revisions, request, self._budget)
         self._revisions.end_write()
         self._budget.check_response()
         return response
@@ -172,27 +174,31 @@ class Commands:
         response.header.revision = self._revisions.revision
         return response
 
-    def _lease_revoke(self, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
-        if not self._end_lease(request.ID):
+    def _lease_revoke(self, request: LeaseRevokeRequest) -> Work[LeaseRevokeResponse]:
+        if not (yield from self._end_lease(request.ID)):
             raise LeaseNotFound
         response = LeaseRevokeResponse()
         response.header.revision = self._revisions.revision
         return response
 
-    def _expire_leases(self, command: ExpireLeases) -> LeasesExpired:
+    def _expire_leases(self, command: ExpireLeases) -> Work[LeasesExpired]:
         leases = self._revisions.leases
         expired = [one for one in command.ids if leases.may_expire(one, applied_end=command.applied_end)]
-        return LeasesExpired(tuple(lease_id for lease_id in expired if self._end_lease(lease_id)))
+        ended = []
+        for lease_id in expired:
+            if (yield from self._end_lease(lease_id)):
+                ended.append(lease_id)
+            yield 2
+        return LeasesExpired(tuple(ended))
 
-    def _end_lease(self, lease_id: int) -> bool:
+    def _end_lease(self, lease_id: int) -> Work[bool]:
         """Deletes the lease and its keys, these in one revision. False where there is none."""
         revisions, leases = self._revisions, self._revisions.leases
         if leases.get(lease_id) is None:
             return False
-        for key in leases.keys(lease_id):
-            head = revisions.head(key)
-            assert head is not None, f"lease {lease_id} has the key {key!r}, which does not exist"
+        for key, head, cost in revisions.heads_of_lease(lease_id):
             revisions.delete(key, head)
+            yield cost
         leases.end(lease_id)
         revisions.end_write()
         return True

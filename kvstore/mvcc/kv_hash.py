@@ -10,6 +10,7 @@ from zlib import crc32
 from kvstore.mvcc.checksums import ROW, check_row
 from kvstore.mvcc.errors import Compacted
 from kvstore.mvcc.revisions import Revisions
+from kvstore.mvcc.work import Work
 
 __all__ = ["KvHash"]
 
@@ -41,16 +42,23 @@ class KvHash:
         revisions.flush()  # the newest rows may not be in the table yet
         revisions.readers.add(self)
 
-    def step(self) -> bool:
+    def run(self) -> Work[int]:
+        """Hash all pages and return the result."""
+        while not self._step():
+            yield _ROWS_MAX // 2
+        yield _ROWS_MAX // 2
+        return self.hash
+
+    def _step(self) -> bool:
         """Hashes a page. Raises ``StateDamaged``. True once ``hash`` is that of the whole."""
         size = 0
         rows = self._revisions.connection.execute(_ROWS, (self._next_row, self._rows_end, _ROWS_MAX))
         for count, columns in enumerate(rows, start=1):
             check_row(*columns)
-            row, _, _, value, *_, checksum = columns
+            row, _, key, value, *_, checksum = columns
             self.hash = crc32(checksum.to_bytes(4, "little"), self.hash)
             self._next_row = row + 1
-            size += len(value)
+            size += len(key) + len(value)
             if size >= _BYTES_MAX or count == _ROWS_MAX:
                 rows.close()
                 return False

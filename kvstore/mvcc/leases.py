@@ -9,7 +9,6 @@ keeps what the last turn granted and ended.
 """
 
 import sqlite3
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from kvstore.mvcc.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
@@ -22,10 +21,7 @@ TTL_MIN_S = 2
 """A shorter one would not outlive a change of leader. It is what a default etcd grants at least."""
 TTL_MAX_S = 9_000_000_000
 
-_PAGE = 1024
-
 _END = "DELETE FROM leases WHERE id = ?"
-_KEYS_AFTER = "WHERE lease = ? AND key >= ? ORDER BY key LIMIT ?"
 _DETACH = "DELETE FROM lease_keys WHERE lease = ? AND key = ?"
 
 
@@ -53,17 +49,6 @@ class Leases:
     def get(self, lease_id: int) -> Lease | None:
         found = self._find(lease_id)
         return None if found is None else Lease(*found[:2])
-
-    def keys(self, lease_id: int) -> Iterator[bytes]:
-        """In order, a page at a time: the caller may delete what it was given meanwhile."""
-        start = b""
-        while True:
-            self.flush()
-            page = [key for _, key in LEASE_KEYS.read(self._connection, _KEYS_AFTER, lease_id, start, _PAGE)]
-            yield from page
-            if len(page) < _PAGE:
-                return
-            start = page[-1] + b"\0"
 
     def led_by(self, leadership: tuple[int, int]) -> None:
         """The next commands were proposed in ``leadership``."""

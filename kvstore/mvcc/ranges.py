@@ -22,6 +22,7 @@ from kvstore.mvcc.errors import LimitExceeded
 from kvstore.mvcc.interval import interval
 from kvstore.mvcc.limits import ITEM_BYTES, RANGE_BYTES_MAX
 from kvstore.mvcc.revisions import Revisions
+from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
 __all__ = ["RangeScan", "execute_range", "select_sizes"]
 
@@ -32,6 +33,8 @@ _PAGE_ROWS = 1000
 _PAGE_BYTES = 1 << 20
 _PAGE_COUNTED = 20_000
 _PAGE_EXAMINED = 4000
+_STEP_COST = 16
+_INDEX_ENTRIES_PER_UNIT = 16
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 
 # The key's newest row at the bound, found by walking back from its head (see `revisions`). Ids only fall along the
@@ -66,8 +69,10 @@ class RangeScan:
     the scan holds more than `RANGE_BYTES_MAX`.
     """
 
-    def __init__(self, revisions: Revisions, request: RangeRequest, *, limited: bool = True) -> None:
-        current = revisions.visible_revision
+    def __init__(
+        self, revisions: Revisions, request: RangeRequest, *, at: int | None = None, limited: bool = True
+    ) -> None:
+        current = at or revisions.visible_revision
         revisions.check_readable(request.revision, current=current)
         self.response = RangeResponse()
         self.response.header.revision = current
@@ -86,6 +91,8 @@ class RangeScan:
         self._left = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
         self._limited = limited
         self.response_bytes = 0
+        self.cost = 0
+        """The work units that the last step took."""
         self._window: tuple[bytes | None] | None = None  # the edge of the keys being examined, once it is known
         self._rows: list[_Row] = []
         self._rows_bytes = 0
@@ -97,7 +104,9 @@ class RangeScan:
         """Reads a page. True once the response is whole."""
         if self._is_point:
             self.response_bytes = _point(self._revisions, self._request, self.response)
+            self.cost = 1 + self.response_bytes // BYTES_PER_UNIT
             return True
+        self.cost = _STEP_COST
         self._revisions.flush()
         if self._is_sorted:
             self._add_sorted_page()
@@ -124,6 +133,7 @@ class RangeScan:
         (edge,) = self._window
         start, end = (edge or self._start, self._end) if backwards else (self._start, edge or self._end)
         page, window_ended = self._page(start, end)
+        self.cost += len(page) // 2 + _held_bytes(page) // BYTES_PER_UNIT
         whole = window_ended and edge is None
         if self._by_key:
             self._add(page)
@@ -147,6 +157,8 @@ class RangeScan:
         """
         parameters = {"start": start, "end": end, "entries": entries}
         found = self._revisions.connection.execute(_edge_sql(end is not None, backwards), parameters).fetchone()
+        if found is not None:
+            self.cost += entries // (2 if self._is_past or self._filters else _INDEX_ENTRIES_PER_UNIT)
         return None if found is None else bytes(found[0])
 
     def _page(self, start: bytes, end: bytes | None) -> tuple[list["_Row"], bool]:
@@ -217,6 +229,7 @@ class RangeScan:
     def _add_sorted_page(self) -> None:
         page = self._rows[:_PAGE_ROWS]
         del self._rows[:_PAGE_ROWS]
+        self.cost += len(page) // 2
         self._rows_bytes -= _held_bytes(page)
         self._add(page)
         self._is_sorted = bool(self._rows)
@@ -237,6 +250,7 @@ class RangeScan:
         sql = _count_sql(end is not None, self._is_past)
         (count,) = self._revisions.connection.execute(sql, self._parameters(start, end)).fetchone()
         self.response.count += count
+        self.cost += count // (2 if self._is_past else _INDEX_ENTRIES_PER_UNIT)
 
     @property
     def _is_past(self) -> bool:
@@ -253,11 +267,22 @@ class RangeScan:
         return parameters
 
 
-def execute_range(revisions: Revisions, request: RangeRequest) -> RangeResponse:
-    """Answers a request that ``validate`` let pass, at once. Raises ``FutureRevision`` or ``Compacted``."""
-    scan = RangeScan(revisions, request)
+def execute_range(revisions: Revisions, request: RangeRequest, *, at: int | None = None) -> Work[RangeResponse]:
+    """Answer a validated range request.
+
+    Args:
+        revisions: The key space.
+        request: What to read.
+        at: The revision that counts as current. None includes the writes of the command that is being applied.
+
+    Raises:
+        FutureRevision: If the requested revision does not exist yet.
+        Compacted: If the requested revision has been compacted.
+    """
+    scan = RangeScan(revisions, request, at=at)
     while not scan.step():
-        pass
+        yield scan.cost
+    yield scan.cost
     return scan.response
 
 

@@ -18,8 +18,9 @@ one, which becomes the current one only if there are any.
 
 import sqlite3
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakSet
 from zlib import crc32
 
@@ -29,14 +30,18 @@ from kvstore.mvcc.checksums import ROW, check_row, row_checksum
 from kvstore.mvcc.errors import Compacted, FutureRevision, StateDamaged
 from kvstore.mvcc.interval import Interval
 from kvstore.mvcc.leases import Leases
+from kvstore.mvcc.seals import seal
 from kvstore.mvcc.state_hash import StateHash
+from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
-__all__ = ["Head", "Reader", "Revisions"]
+__all__ = ["Head", "Pin", "Reader", "Revisions"]
 
 MILESTONE_EVERY = 64
 
 _PENDING_MAX = 4096
+_PENDING_BYTES_MAX = 4 << 20
 _PAGE = 1024
+_PAGE_BYTES = 1 << 20
 _CACHE_BYTES_MAX = 32 * 1024 * 1024
 _VALUES_BYTES_MAX = 8 * 1024 * 1024
 _CACHE_ENTRY_BYTES = 400  # a Head, its integers, the key's object and a dict slot, roughly
@@ -49,11 +54,26 @@ _INSERT = (
 _SET_HEAD = "INSERT OR REPLACE INTO head (key, row, deleted) VALUES (?, ?, ?)"
 _HEAD_COLUMNS = "r.id, r.revision, r.create_revision, r.version, r.lease, r.milestone, r.ordinal"
 _HEAD = f"SELECT {_HEAD_COLUMNS} FROM head h JOIN revisions r ON r.id = h.row WHERE h.key = ?"  # noqa: S608 - constants
-_LIVE_AFTER = (
-    f"SELECT h.key, {_HEAD_COLUMNS} FROM head h JOIN revisions r ON r.id = h.row"  # noqa: S608 - constants
-    " WHERE h.key >= ? AND h.deleted = 0 ORDER BY h.key LIMIT ?"
+_SIZE = "length(r.key) + length(r.value)"
+_HEADS_AFTER = (
+    f"SELECT h.key, {_HEAD_COLUMNS}, {_SIZE} FROM head h JOIN revisions r ON r.id = h.row"  # noqa: S608 - constants
+    " WHERE h.key >= ? ORDER BY h.key"
 )
-_LIVE_BETWEEN = _LIVE_AFTER.replace("h.key >= ?", "h.key >= ? AND h.key < ?")
+_HEADS_BETWEEN = _HEADS_AFTER.replace("h.key >= ?", "h.key >= ? AND h.key < ?")
+_HEADS_OF_LEASE = (
+    f"SELECT l.key, {_HEAD_COLUMNS}, l.checksum, ifnull({_SIZE}, 0) FROM lease_keys l"  # noqa: S608 - constants
+    " LEFT JOIN head h ON h.key = l.key LEFT JOIN revisions r ON r.id = h.row"
+    " WHERE l.lease = ? AND l.key >= ? ORDER BY l.key"
+)
+_OLDER_HEAD = (
+    f"SELECT {_HEAD_COLUMNS} FROM revisions n JOIN revisions r"  # noqa: S608 - constants
+    " ON r.id = CASE WHEN n.milestone >= ? THEN n.milestone ELSE n.previous END WHERE n.id = ?"
+)
+_ROWS = f"SELECT {ROW}, {_SIZE} FROM revisions r WHERE id >= ? AND id < ? ORDER BY id"  # noqa: S608 - constants
+_PREVIOUS_LEASES = (
+    f"SELECT r.id, r.key, r.previous, p.lease, {_SIZE} + ifnull(length(p.value), 0) FROM revisions r"  # noqa: S608
+    " LEFT JOIN revisions p ON p.id = r.previous WHERE r.id >= ? AND r.id < ? ORDER BY r.id"
+)
 _ROW = f"SELECT {ROW} FROM revisions WHERE id = ?"  # noqa: S608 - constants
 _REVISION_FROM = "SELECT id, revision FROM revisions WHERE id >= ? ORDER BY id LIMIT 1"
 
@@ -83,6 +103,14 @@ class Reader(Protocol):
     revision: int
 
 
+class Pin:
+    """Keeps `revision` readable, even if it is compacted, for as long as this object is referenced."""
+
+    def __init__(self, revisions: "Revisions", revision: int) -> None:
+        self.revision = revision
+        revisions.readers.add(self)
+
+
 class Revisions:
     """``revision`` is that of the last finished write transaction, ``rows_end`` the id that the next row gets."""
 
@@ -108,6 +136,7 @@ class Revisions:
         # Keys and values as SQLite's module likes them: with `bytes` it looks for an adapter each time, in vain, which
         # takes as long as to insert the row.
         self._pending: list[tuple[int, int, bytearray, bytearray, int, int, int, int, int, int, int]] = []
+        self._pending_bytes = 0
         self._changed: dict[bytes, tuple[int, bool]] = {}  # the newest row of each key among them, and if it is deleted
         self._heads: dict[bytes, Head] = {}
         self._heads_bytes = 0
@@ -149,12 +178,23 @@ class Revisions:
             if row is None:
                 return None
             head = Head._make(row)
+            if self._heads_bytes > _CACHE_BYTES_MAX and not self._pending:  # otherwise the next flush empties it
+                self._heads.clear()
+                self._heads_bytes = 0
             self._cache(key, head)
         return head
 
     def live_head(self, key: bytes) -> Head | None:
         head = self.head(key)
         return head if head is not None and head.version else None
+
+    def head_before(self, head: Head | None, rows_end: int) -> Head | None:
+        """Walk back from a key's `head` to its newest row with an id below `rows_end`; return None if it has none."""
+        while head is not None and head.row >= rows_end:
+            self.flush()
+            older = self.connection.execute(_OLDER_HEAD, (rows_end, head.row)).fetchone()
+            head = None if older is None else _make_head(older)
+        return head
 
     def value(self, row: int) -> bytes:
         """The value in the row with this id. Raises ``StateDamaged``."""
@@ -177,6 +217,8 @@ class Revisions:
     def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
         """Value, create revision, mod revision, version and lease; version 0: there is no such key."""
         head = self._heads.get(key) or self.head(key)
+        if head is not None and head.row >= self._write_start:  # written by a command that is still being applied
+            head = self.head_before(head, self._write_start)
         if head is None or not head.version:
             return _ABSENT
         row, revision, create_revision, version, lease, _, _ = head
@@ -194,25 +236,95 @@ class Revisions:
 
     # Reading many
 
-    def live(self, keys: Interval) -> Iterator[tuple[bytes, Head]]:
-        """The existing keys in order, a page at a time: the caller may write what it was given meanwhile."""
-        start: bytes = keys.start
-        while True:
-            self.flush()
-            if keys.end is None:
-                page = self.connection.execute(_LIVE_AFTER, (start, _PAGE)).fetchall()
-            else:
-                page = self.connection.execute(_LIVE_BETWEEN, (start, keys.end, _PAGE)).fetchall()
-            for key, *columns in page:
-                yield key, Head._make(columns)
-            if len(page) < _PAGE:
-                return
-            start = page[-1][0] + b"\0"
+    def heads(self, keys: Interval) -> Iterator[tuple[bytes, Head, int]]:
+        """Yield (key, head, work units) in key order. The caller may pause, or delete keys that it has received.
+
+        Deleted keys are included: skipping a long run of tombstones is work too, and has to be counted.
+        """
+        start, more = keys.start, True
+        while more:
+            query = (_HEADS_AFTER, start) if keys.end is None else (_HEADS_BETWEEN, start, keys.end)
+            page, more = self._page(*query)
+            # The first key bears the cost of reading the page, because the caller may stop after it.
+            cost = 1 + len(page) // 8 + sum([row[-1] for row in page]) // BYTES_PER_UNIT
+            for row in page:
+                yield row[0], _make_head(row[1:-1]), cost
+                cost = 1
+            if more:
+                start = page[-1][0] + b"\0"
+
+    def heads_of_lease(self, lease_id: int) -> Iterator[tuple[bytes, Head, int]]:
+        """Yield the keys attached to a lease, in the same form as `heads`.
+
+        Raises:
+            StateDamaged: If the lease's key list is corrupt.
+        """
+        start, more = b"", True
+        while more:
+            page, more = self._page(_HEADS_OF_LEASE, lease_id, start)
+            for row in page:
+                key, head = row[0], _make_head(row[1:-2])
+                if row[-2] != seal((lease_id, key)) or head.lease != lease_id:
+                    raise StateDamaged(f"the row of lease_keys for lease {lease_id} and key {key!r} is corrupt")
+                yield key, head, 1 + row[-1] // BYTES_PER_UNIT
+            if more:
+                start = page[-1][0] + b"\0"
+
+    def lease_keys(self, lease_id: int) -> Work[list[bytes]]:
+        """Return the sorted keys attached to a lease as of the revision at which the work starts.
+
+        The lease_keys table has no history, so keys that change during the scan are taken from their previous rows.
+        """
+        _pin, rows_end = Pin(self, self.revision), self._write_start
+        keys: dict[bytes, None] = {}
+        for key, head, cost in self.heads_of_lease(lease_id):
+            if head.row < rows_end:
+                keys[key] = None
+            yield cost
+        for page in self._pages_by_id(_PREVIOUS_LEASES, range(rows_end, self.rows_end)):
+            for _, key, previous, previous_lease, size in page:
+                if previous < rows_end and previous_lease == lease_id:
+                    keys[key] = None
+                yield 1 + size // BYTES_PER_UNIT
+        return sorted(keys)
+
+    def rows(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
+        """Yield pages of (id, revision, key, value, create revision, version, lease).
+
+        Raises:
+            StateDamaged: If a row does not match its checksum.
+        """
+        for page in self._pages_by_id(_ROWS, ids):
+            for row in page:
+                check_row(*row[:-1])
+            yield [row[:-2] for row in page]
+
+    def _pages_by_id(self, sql: str, ids: range) -> Iterator[list[Any]]:
+        start, more = ids.start, True
+        while more:
+            page, more = self._page(sql, start, ids.stop)
+            yield page
+            if more:
+                start = page[-1][0] + 1
+
+    def _page(self, sql: str, *parameters: object) -> tuple[list[Any], bool]:
+        """Return the first rows of a query whose last column is a size in bytes, and whether more may follow."""
+        self.flush()
+        page, size = [], 0
+        with closing(self.connection.execute(sql, parameters)) as cursor:
+            for row in cursor:
+                page.append(row)
+                size += row[-1]
+                if size >= _PAGE_BYTES or len(page) == _PAGE:
+                    return page, True
+        return page, False
 
     def rows_end_at(self, revision: int) -> int:
         """The end of the rows whose revision is ≤ ``revision``."""
         if revision >= self.visible_revision:
             return self.rows_end
+        if revision == self.revision:
+            return self._write_start
         self.flush()
         low, high = 1, self.rows_end  # the answer lies in [low, high]
         while low < high:
@@ -293,7 +405,9 @@ class Revisions:
         self.connection.executemany(_INSERT, self._pending)
         heads = [(bytearray(key), row, deleted) for key, (row, deleted) in sorted(self._changed.items())]
         self.connection.executemany(_SET_HEAD, heads)
+        self.leases.flush()
         self._pending.clear()
+        self._pending_bytes = 0
         self._changed.clear()
         self._stored_end = self.rows_end
         if self._heads_bytes > _CACHE_BYTES_MAX:
@@ -317,9 +431,9 @@ class Revisions:
         if lease != old_lease:
             self.leases.moved(key, old=old_lease, new=lease)
         self.rows_end = row + 1
-        new_head = Head(row, revision, create_revision, version, lease, milestone, ordinal)
-        self._cache(key, new_head)
-        if len(self._pending) >= _PENDING_MAX:
+        self._cache(key, _make_head((row, revision, create_revision, version, lease, milestone, ordinal)))
+        self._pending_bytes += len(key) + len(value)
+        if len(self._pending) >= _PENDING_MAX or self._pending_bytes >= _PENDING_BYTES_MAX:
             self.flush()
 
     def _cache(self, key: bytes, head: Head) -> None:

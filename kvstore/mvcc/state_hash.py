@@ -12,7 +12,9 @@ they have the same version and began at the same slot; every million slots all b
 
 import hashlib
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+
+from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
 __all__ = ["BEGINS_EVERY_SLOTS", "DIGEST_SIZE", "EMPTY_DIGEST", "HASH_VERSION", "StateHash"]
 
@@ -35,6 +37,11 @@ _INTEGERS = 2**64  # a negative one counts down from here
 
 _ROW_TAG, _FACT_TAG, _INTEGER_TAG, _BYTES_TAG, _ANSWERED_TAG, _PUTS_TAG = 1, 2, 3, 4, 5, 6
 
+_BUFFER_BYTES_MAX = 4 << 20
+
+_Row = tuple[int, int, bytes, bytes, int, int, int]
+"""The arguments of ``StateHash.row``."""
+
 
 class StateHash:
     """``digest`` is that of the slots from ``begun_at`` to the last one that ended; what came since waits for
@@ -45,11 +52,21 @@ class StateHash:
         self.digest = digest
         self.begun_at = begun_at
         self._parts: list[bytes] = []
+        # The digest starts with the length of a slot's effects, so they cannot be hashed as they occur. Once a slot has
+        # filled the buffer, only the ids of its rows are kept, and ``end_slot`` reads those rows back.
+        self._buffered_bytes = 0
+        self._deferred: list[tuple[bytes, range]] = []  # row ids, each range with the effects that precede it
+        self._deferred_bytes = 0
 
     def row(  # noqa: PLR0917 - the hottest call of all: keywords cost
         self, row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
     ) -> None:
         """One row of the revisions table; version 0 is a tombstone."""
+        size = _ROW.size + len(key) + len(value)
+        if self._buffered_bytes >= _BUFFER_BYTES_MAX:
+            self._defer(row, size)
+            return
+        self._buffered_bytes += size
         self._parts += (
             _ROW.pack(_ROW_TAG, row, revision, create_revision, version, lease, len(key), len(value)),
             key,
@@ -88,13 +105,40 @@ class StateHash:
                 data = field.encode() if isinstance(field, str) else field
                 self._parts += (_BYTES.pack(_BYTES_TAG, len(data)), data)
 
-    def end_slot(self, slot: int) -> None:
-        """Chains what this slot did, be it nothing."""
+    def end_slot(self, slot: int, read_rows: Callable[[range], Iterable[list[_Row]]]) -> Work[None]:
+        """Add the effects of `slot`, which may be none, to the digest.
+
+        Args:
+            slot: The slot whose commands have all been applied.
+            read_rows: Returns the rows with the given ids, in pages.
+        """
         effects = b"".join(self._parts)
         self._parts.clear()
-        if slot % BEGINS_EVERY_SLOTS == 0:
-            self.digest, self.begun_at = EMPTY_DIGEST, slot
-        hasher = hashlib.blake2b(self.digest, digest_size=DIGEST_SIZE)
-        hasher.update(_SLOT.pack(slot, len(effects)))
+        restarts = slot % BEGINS_EVERY_SLOTS == 0
+        hasher = hashlib.blake2b(EMPTY_DIGEST if restarts else self.digest, digest_size=DIGEST_SIZE)
+        hasher.update(_SLOT.pack(slot, self._deferred_bytes + len(effects)))
+        for preceding, ids in self._deferred:
+            hasher.update(preceding)
+            for page in read_rows(ids):
+                encoded = b"".join(
+                    _ROW.pack(_ROW_TAG, row, revision, created, version, lease, len(key), len(value)) + key + value
+                    for row, revision, key, value, created, version, lease in page
+                )
+                hasher.update(encoded)
+                yield len(page) // 4 + len(encoded) // BYTES_PER_UNIT
         hasher.update(effects)
         self.digest = hasher.digest()
+        if restarts:
+            self.begun_at = slot
+        self._deferred.clear()
+        self._buffered_bytes = self._deferred_bytes = 0
+
+    def _defer(self, row: int, size: int) -> None:
+        if self._parts or not self._deferred:
+            preceding, first, self._parts = b"".join(self._parts), row, []
+            size += len(preceding)
+        else:
+            preceding, ids = self._deferred.pop()
+            first = ids.start
+        self._deferred.append((preceding, range(first, row + 1)))
+        self._deferred_bytes += size

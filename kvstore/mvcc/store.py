@@ -10,11 +10,15 @@ applied again. After an exception other than a refusal the store must not be use
 the next one goes on from the last commit.
 
 Every read here sees all that has been applied so far, committed or not. Other connections see what was committed.
+
+A slot can be applied in steps (``apply_in_steps``). Between steps, reads see the revision of the last finished command
+and nothing is committed, so a half-applied command is visible neither here nor in the database file.
 """
 
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import TypeVar
 
 from kvproto.command_pb2 import CommandBatch, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmMember, KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse
@@ -30,9 +34,9 @@ from kvstore.mvcc.limits import LIMITS_VERSION, Limits
 from kvstore.mvcc.members import Members
 from kvstore.mvcc.pages import Pages
 from kvstore.mvcc.progress import Progress, read_progress, write_progress
-from kvstore.mvcc.ranges import RangeScan, execute_range
+from kvstore.mvcc.ranges import execute_range
 from kvstore.mvcc.results import Result
-from kvstore.mvcc.revisions import Revisions
+from kvstore.mvcc.revisions import Pin, Revisions
 from kvstore.mvcc.schema import prepare
 from kvstore.mvcc.seals import CONFIGURATIONS
 from kvstore.mvcc.sessions import Sessions
@@ -40,10 +44,13 @@ from kvstore.mvcc.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
 from kvstore.mvcc.sweep import Sweep
 from kvstore.mvcc.txn import execute_txn, txn_is_readonly
 from kvstore.mvcc.validate import check_range, check_txn
+from kvstore.mvcc.work import Work, finish
 
 __all__ = ["Store"]
 
 _BUSY_TIMEOUT_MS = 5000  # what Python gives a connection
+
+T = TypeVar("T")
 
 
 class Store:
@@ -68,6 +75,8 @@ class Store:
     def __init__(self, connection: sqlite3.Connection, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
         self._in_turn = False
+        self.is_applying = False
+        """Whether a slot is partly applied."""
         self.attach(connection)
 
     # What it knows
@@ -136,6 +145,12 @@ class Store:
         self._in_turn = True
 
     def apply(self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None) -> list[Result]:
+        """Run `apply_in_steps` to its end without pausing."""
+        return finish(self.apply_in_steps(slot, batch, configuration=configuration))
+
+    def apply_in_steps(
+        self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None
+    ) -> Work[list[Result]]:
         """Applies what was decided in ``slot``: a batch, a configuration, or neither (a no-op).
 
         Returns a result per entry. ``configuration`` must be in a canonical encoding: it is hashed.
@@ -143,17 +158,21 @@ class Store:
         assert self._in_turn, "apply outside of a turn"
         assert slot == self._applied_end, f"L6: slot {slot} is not the next one, {self._applied_end}"
         assert batch is None or configuration is None, f"slot {slot} decided two values"
+        self.is_applying = True
+        results = []
         try:
             if batch is not None:
                 self._select_limits(slot, batch)
                 self._leases.led_by((batch.origin.round, batch.origin.node_id))
-            apply = self._commands.apply
-            results = [] if batch is None else [apply(slot, entry) for entry in batch.entries]
+                for entry in batch.entries:
+                    yield 1
+                    results.append((yield from self._commands.apply(slot, entry)))
+            if configuration is not None:
+                self._hash.fact("configuration", configuration)
+            yield from self._hash.end_slot(slot, self._revisions.rows)
         except sqlite3.Error as error:
             raise unusable(error) from error
-        if configuration is not None:
-            self._hash.fact("configuration", configuration)
-        self._hash.end_slot(slot)
+        self.is_applying = False
         self._applied_end = slot + 1
         return results
 
@@ -179,13 +198,17 @@ class Store:
         self._in_turn = False
 
     def commit(self) -> None:
-        """All that was applied is in the database. Ends the turn, if there is one."""
+        """All that was applied is in the database. Ends the turn, if there is one.
+
+        Does nothing while a slot is partly applied (Atomic apply); ``committed_end`` tells what the database holds.
+        """
+        if self.is_applying:
+            return
         self._in_turn = False
         if not self._connection.in_transaction:
             return
         try:
             self._revisions.flush()
-            self._leases.flush()
             self._sessions.flush()
             write_progress(self._connection, self._progress())
             self._connection.execute("COMMIT")
@@ -301,9 +324,9 @@ class Store:
 
         Between turns. True while there is more to do, be it that a range which is being read must end first.
         """
+        if self.is_applying or not self._sweep.is_due:
+            return self._sweep.is_due
         assert not self._in_turn, "sweep within a turn"
-        if not self._sweep.is_due:
-            return False
         with self._transaction():
             self._revisions.flush()
             self._sweep.step(rows_max)
@@ -342,25 +365,19 @@ class Store:
 
     def range(self, request: RangeRequest) -> RangeResponse:
         """Raises ``Refused``. The caller saw to it that this state may answer (L7)."""
-        check_range(request)
-        try:
-            return execute_range(self._revisions, request)
-        except sqlite3.Error as error:
-            raise unusable(error) from error
+        return finish(self.range_in_steps(request))
 
-    def begin_range(self, request: RangeRequest) -> RangeScan:
-        """The same a page at a time, so that what else the owner does need not wait: ``advance`` until it is True.
+    def range_in_steps(self, request: RangeRequest) -> Work[RangeResponse]:
+        """Read a range as of the revision at which the work starts.
 
-        Then its ``response`` is whole, and as if it had been read at once. Raises ``Refused``.
+        Raises:
+            Refused: If the request is invalid, its revision is unavailable, or a snapshot replaces the database.
         """
         check_range(request)
-        try:
-            return RangeScan(self._revisions, request)
-        except sqlite3.Error as error:
-            raise unusable(error) from error
+        return (yield from _reading(execute_range(self._revisions, request, at=self.revision)))
 
     def begin_hash(self, revision: int) -> KvHash:
-        """Of the keys as they were then, ≤ 0: are now; ``advance`` until it is True. Raises ``Refused``.
+        """Of the keys as they were then, ≤ 0: are now; continue with ``hash_in_steps``. Raises ``Refused``.
 
         First ``sweep`` to the end, so that all replicas hash the same rows.
         """
@@ -370,23 +387,32 @@ class Store:
         except sqlite3.Error as error:
             raise unusable(error) from error
 
-    def advance(self, scan: RangeScan | KvHash) -> bool:
-        """Reads a page of ``scan``; between turns only. True once it is whole. Raises ``StateReplaced``."""
-        try:
-            return scan.step()
-        except sqlite3.ProgrammingError:  # its connection is closed
-            raise StateReplaced from None
-        except sqlite3.Error as error:
-            raise unusable(error) from error
+    def hash_in_steps(self, scan: KvHash) -> Work[int]:
+        """Compute the hash that `begin_hash` started.
+
+        Raises:
+            StateReplaced: If a snapshot replaces the database meanwhile.
+        """
+        return _reading(scan.run())
 
     def read_txn(self, request: TxnRequest) -> TxnResponse:
         """A transaction that cannot write in either branch: it needs no slot. Raises ``Refused``."""
+        return finish(self.read_txn_in_steps(request))
+
+    def read_txn_in_steps(self, request: TxnRequest) -> Work[TxnResponse]:
+        """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
+
+        Raises:
+            Refused: In the same cases as `range_in_steps`.
+        """
         check_txn(request, self.limits)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
-        try:
-            return execute_txn(self._revisions, request, Budget(self._revisions))
-        except sqlite3.Error as error:
-            raise unusable(error) from error
+        pin = self.pin(self.revision)
+        return (yield from _reading(execute_txn(self._revisions, request, Budget(self._revisions), at=pin.revision)))
+
+    def pin(self, revision: int) -> Pin:
+        """Keep the rows of `revision` and later ones from being swept while the result is referenced."""
+        return Pin(self._revisions, revision)
 
     def changes(self, *, from_revision: int, rows_max: int, bytes_max: int) -> list[Change]:
         """What happened from this revision on, in order: whole revisions, at least one if there is any.
@@ -414,7 +440,15 @@ class Store:
 
     def lease_keys(self, lease_id: int) -> list[bytes]:
         """The keys that go with the lease, in order."""
-        return list(self._leases.keys(lease_id))
+        return finish(self.lease_keys_in_steps(lease_id))
+
+    def lease_keys_in_steps(self, lease_id: int) -> Work[list[bytes]]:
+        """List a lease's keys as of the revision at which the work starts.
+
+        Raises:
+            StateReplaced: If a snapshot replaces the database meanwhile.
+        """
+        return _reading(self._revisions.lease_keys(lease_id))
 
     @property
     def leadership(self) -> tuple[int, int]:
@@ -440,3 +474,13 @@ class Store:
     def configurations(self) -> list[tuple[int, bytes]]:
         """(from_slot, encoded), by from_slot."""
         return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
+
+
+def _reading(work: Work[T]) -> Work[T]:
+    """Translate the SQLite errors of a resumable read."""
+    try:
+        return (yield from work)
+    except sqlite3.ProgrammingError:  # its connection is closed
+        raise StateReplaced from None
+    except sqlite3.Error as error:
+        raise unusable(error) from error

@@ -6,7 +6,7 @@ that path are checked. So a refused transaction leaves nothing behind, without s
 see the writes before them; all writes share one revision.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from operator import eq, gt, lt, ne
 from typing import Any
@@ -32,6 +32,7 @@ from kvstore.mvcc.interval import interval
 from kvstore.mvcc.limits import ITEM_BYTES
 from kvstore.mvcc.ranges import RangeScan
 from kvstore.mvcc.revisions import Head, Revisions
+from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
 __all__ = ["check_put_key", "check_put_lease", "execute_delete_range", "execute_put", "execute_txn", "txn_is_readonly"]
 
@@ -58,16 +59,26 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
             return False
 
 
-def execute_txn(revisions: Revisions, request: TxnRequest, budget: Budget) -> TxnResponse:
-    """Runs a transaction that ``validate`` let pass, as part of the write transaction in progress."""
-    plan = _plan(revisions, request, budget)
-    _check_puts(revisions, plan)
+def execute_txn(
+    revisions: Revisions, request: TxnRequest, budget: Budget, *, at: int | None = None
+) -> Work[TxnResponse]:
+    """Run a validated transaction.
+
+    Args:
+        revisions: The key space.
+        request: The transaction.
+        budget: Limits what the transaction reads and returns.
+        at: For a read-only transaction outside the log, the pinned revision that all its reads see.
+    """
+    plan = yield from _plan(revisions, request, budget, at)
+    yield from _check_puts(revisions, plan)
     _check_ranges(revisions, plan)
-    for _ in budget.charge_operations(_operations(plan)):
-        pass
+    yield from budget.charge_operations(_operations(plan))
     response = TxnResponse()
-    _execute(revisions, plan, response, budget)
-    response.header.revision = revisions.visible_revision
+    yield from _execute(revisions, plan, response, budget, at)
+    if at is not None:
+        budget.check_pinned_response()
+    response.header.revision = at or revisions.visible_revision
     return response
 
 
@@ -86,30 +97,40 @@ def check_put_key(revisions: Revisions, request: PutRequest) -> None:
         raise KeyNotFound
 
 
-def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse, budget: Budget) -> None:
-    """A put that passed both checks."""
+def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse, budget: Budget) -> int:
+    """Apply a put that passed both checks, and return its cost in work units."""
     key = request.key
     head = revisions.head(key)
     value, lease = request.value, request.lease
+    size = len(key)
     if head is not None and head.version:
         if request.prev_kv and budget.response_room_bytes >= 0:
             response.prev_kv.CopyFrom(_previous(revisions, key, head, budget))
+            size += len(response.prev_kv.value)
         if request.ignore_value:
             value = revisions.value(head.row)
         if request.ignore_lease:
             lease = head.lease
     revisions.put(key, value, lease, head)
     response.header.revision = revisions.visible_revision
+    return 1 + (size + len(value)) // BYTES_PER_UNIT
 
 
 def execute_delete_range(
     revisions: Revisions, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: Budget
-) -> None:
-    for key, head in _live(revisions, request.key, request.range_end):
-        if request.prev_kv and budget.response_room_bytes >= 0:
-            response.prev_kvs.append(_previous(revisions, key, head, budget))
-        revisions.delete(key, head)
-        response.deleted += 1
+) -> Work[None]:
+    """Delete the keys of a validated request as part of the write transaction in progress."""
+    deleted, with_previous = 0, request.prev_kv
+    for key, head, cost in _heads(revisions, request.key, request.range_end):
+        if head.version:
+            if with_previous and budget.response_room_bytes >= 0:
+                previous = _previous(revisions, key, head, budget)
+                response.prev_kvs.append(previous)
+                yield len(previous.value) // BYTES_PER_UNIT
+            revisions.delete(key, head)
+            deleted += 1
+        yield cost
+    response.deleted = deleted
     response.header.revision = revisions.visible_revision
 
 
@@ -119,20 +140,23 @@ def _previous(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> K
     return previous
 
 
-def _execute_range(revisions: Revisions, request: RangeRequest, response: RangeResponse, budget: Budget) -> None:
+def _execute_range(
+    revisions: Revisions, request: RangeRequest, response: RangeResponse, budget: Budget, at: int | None
+) -> Work[None]:
     """Read a range, or stop early once the command's response is certain to be dropped."""
-    scan = RangeScan(revisions, request, limited=False)
+    scan = RangeScan(revisions, request, at=at, limited=False)
     while scan.response_bytes <= budget.response_room_bytes and not scan.step():
-        pass
+        yield scan.cost
+    yield scan.cost
     budget.add_to_response(scan.response_bytes)
     response.CopyFrom(scan.response)
 
 
-def _live(revisions: Revisions, key: bytes, range_end: bytes) -> Iterator[tuple[bytes, Head]]:
+def _heads(revisions: Revisions, key: bytes, range_end: bytes) -> Iterable[tuple[bytes, Head, int]]:
     if range_end:
-        yield from revisions.live(interval(key, range_end))
-    elif (head := revisions.live_head(key)) is not None:
-        yield key, head
+        return revisions.heads(interval(key, range_end))
+    head = revisions.head(key)
+    return () if head is None else ((key, head, 1),)
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,12 +168,17 @@ class _Plan:
     nested: tuple["_Plan", ...]
 
 
-def _plan(revisions: Revisions, request: TxnRequest, budget: Budget) -> _Plan:
-    for _ in budget.charge_compares(request):
-        pass
-    succeeded = all(_holds(revisions, compare) for compare in request.compare)
+def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work[_Plan]:
+    yield from budget.charge_compares(request)
+    succeeded = True
+    for compare in request.compare:
+        succeeded = succeeded and (yield from _holds(revisions, compare, at))
     operations = tuple(request.success if succeeded else request.failure)
-    nested = (_plan(revisions, one.request_txn, budget) for one in operations if one.HasField("request_txn"))
+    yield len(request.compare) + len(operations)
+    nested = []
+    for operation in operations:
+        if operation.HasField("request_txn"):
+            nested.append((yield from _plan(revisions, operation.request_txn, budget, at)))  # noqa: PERF401 - it yields
     return _Plan(succeeded, operations, tuple(nested))
 
 
@@ -162,15 +191,16 @@ def _operations(plan: _Plan) -> Iterator[RequestOp]:
             yield from _operations(next(nested))
 
 
-def _check_puts(revisions: Revisions, plan: _Plan) -> None:
+def _check_puts(revisions: Revisions, plan: _Plan) -> Work[None]:
     """Before all ranges, so that a transaction with two faults gets etcd's answer."""
     nested = iter(plan.nested)
     for operation in plan.operations:
         if operation.HasField("request_put"):
             check_put_key(revisions, operation.request_put)
             check_put_lease(revisions, operation.request_put)
+            yield 1
         elif operation.HasField("request_txn"):
-            _check_puts(revisions, next(nested))
+            yield from _check_puts(revisions, next(nested))
 
 
 def _check_ranges(revisions: Revisions, plan: _Plan) -> None:
@@ -189,33 +219,44 @@ def _check_revision(revisions: Revisions, revision: int) -> None:
     revisions.check_readable(revision, current=revisions.revision)
 
 
-def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: Budget) -> None:
+def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: Budget, at: int | None) -> Work[None]:
     response.header.SetInParent()  # that of a nested transaction stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
     for operation in plan.operations:
         answer: ResponseOp = response.responses.add()
+        yield 1
         match operation.WhichOneof("request"):
             case "request_range":
-                _execute_range(revisions, operation.request_range, answer.response_range, budget)
+                yield from _execute_range(revisions, operation.request_range, answer.response_range, budget, at)
             case "request_put":
-                execute_put(revisions, operation.request_put, answer.response_put, budget)
+                yield execute_put(revisions, operation.request_put, answer.response_put, budget)
             case "request_delete_range":
-                execute_delete_range(revisions, operation.request_delete_range, answer.response_delete_range, budget)
+                yield from execute_delete_range(
+                    revisions, operation.request_delete_range, answer.response_delete_range, budget
+                )
             case "request_txn":
-                _execute(revisions, next(nested), answer.response_txn, budget)
+                yield from _execute(revisions, next(nested), answer.response_txn, budget, at)
             case other:
                 raise AssertionError(f"validate let a transaction's operation {other} pass")
 
 
-def _holds(revisions: Revisions, compare: Compare) -> bool:
+def _holds(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
     """Whether every key in range compares; an absent one, or an empty range, counts as zeros and equals no value."""
     holds = _HOLDS[compare.result]
     expected = _expected(compare)
     found = False
-    for _, head in _live(revisions, compare.key, compare.range_end):
+    rows_end = revisions.rows_end_at(at or revisions.revision)
+    for _, newest, cost in _heads(revisions, compare.key, compare.range_end):
+        yield cost
+        head = revisions.head_before(newest, rows_end)
+        if head is None or not head.version:
+            continue
         found = True
-        if not holds(_actual(revisions, compare, head), expected):
+        actual = _actual(revisions, compare, head)
+        if isinstance(actual, bytes):
+            yield len(actual) // BYTES_PER_UNIT
+        if not holds(actual, expected):
             return False
     return found or (compare.target != Compare.VALUE and bool(holds(0, expected)))
 

@@ -295,6 +295,11 @@ class Paxos:
         """How far two nodes' clocks may drift apart, as a share of the time that passes (L14)."""
         return self._config.clock_drift_max
 
+    @property
+    def alpha(self) -> int:
+        """The number of slots after its own at which a decided configuration takes effect."""
+        return self._config.alpha
+
     def configurations(self) -> tuple[GoverningConfiguration, ...]:
         """Those that govern an undecided slot, as snapshots and ``DurableState`` carry them."""
         return self._learner.configurations.snapshot()

@@ -1,19 +1,37 @@
-"""Where decided slots reach the state machine: in their order (L6), one turn of the store for all that came at once."""
+"""Applies decided slots in order (Apply order), with a bounded amount of work per loop iteration.
 
+Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
+of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
+"""
+
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.mvcc.store import Store
+from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durable import GoverningConfiguration
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Application, Configuration, Noop, Slot
 from kvstore.replica.comparison import Comparison
+from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.writes import Writes
 
 __all__ = ["Applier"]
+
+_SLOT_OVERHEAD_BYTES: Final = 1024
+"""Approximate memory of a queued slot apart from its commands."""
+
+
+class _Queued(NamedTuple):
+    slot: Slot
+    batch: CommandBatch | None = None
+    size_bytes: int = 0
+    configuration: Configuration | None = None
 
 
 class Applier:
@@ -27,6 +45,7 @@ class Applier:
         proposals: Proposals,
         comparison: Comparison,
         *,
+        config: ReplicaConfig,
         encode_configurations: Callable[[Sequence[GoverningConfiguration]], Sequence[tuple[int, bytes]]],
     ) -> None:
         self._paxos = paxos
@@ -35,30 +54,125 @@ class Applier:
         self._proposals = proposals
         self._encode_configurations = encode_configurations
         self._comparison = comparison
+        self._config = config
+        self._backlog: deque[_Queued] = deque()
+        self._backlog_bytes = 0
+        self._suspended: Work[None] | None = None
+        self._indexed: deque[list[int]] = deque()  # for the first slots of the backlog, the leases that each may end
+        self._ending: Counter[int] = Counter()
+        self.newest_ballot = (0, 0)
+        """The highest (round, node) of any batch that had to wait in the backlog."""
 
-    def apply(self, decided: Sequence[DecidedValue]) -> tuple[int, bool]:
-        """Returns how many bytes the batches had, and whether another node's clients wait for one of them.
+    @property
+    def is_behind(self) -> bool:
+        """Whether decided slots are waiting to be applied."""
+        return bool(self._backlog)
 
-        Raises ``StateDamaged``, also where the state came out different from that of a majority.
-        """
-        size_bytes = 0
+    @property
+    def is_full(self) -> bool:
+        """Whether the replica must stop taking in new slots (Bounded resources)."""
+        return self._backlog_bytes >= self._config.backlog_bytes_max
+
+    @property
+    def decided_end(self) -> Slot:
+        """The first slot that is neither applied nor in the backlog."""
+        return Slot(self._store.applied_end + len(self._backlog))
+
+    def may_end_lease(self, lease_id: int) -> bool:
+        """Return whether a slot that `apply` left in the backlog revokes or expires this lease."""
+        return lease_id in self._ending
+
+    def enqueue(self, decided: Sequence[DecidedValue]) -> bool:
+        """Add newly decided slots to the backlog, and return whether another node's clients wait for any of them."""
         others_wait = False
-        self._store.begin()
         for slot_value in decided:
             match slot_value.value:
                 case Application(data):
-                    size_bytes += len(data)
                     own = None if slot_value.proposal_id is None else self._proposals.end(slot_value.proposal_id)
                     batch = own.batch if own is not None else CommandBatch.FromString(data)
                     others_wait |= own is None or own.foreign
-                    self._writes.settle(batch, self._store.apply(slot_value.slot, batch))
+                    queued = _Queued(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
-                    ((_, encoded),) = self._encode_configurations([GoverningConfiguration(Slot(0), configuration)])
-                    self._store.apply(slot_value.slot, None, configuration=encoded)
+                    queued = _Queued(slot_value.slot, configuration=configuration)
                 case Noop():
-                    self._store.apply(slot_value.slot, None)
-            self._comparison.applied(Slot(slot_value.slot + 1))
-        if any(isinstance(slot_value.value, Configuration) for slot_value in decided):
-            self._store.set_configurations(self._encode_configurations(self._paxos.configurations()))
-        self._store.end_turn()
-        return size_bytes, others_wait
+                    queued = _Queued(slot_value.slot)
+            self._backlog.append(queued)
+            self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
+        return others_wait
+
+    def apply(self) -> int:
+        """Work on the backlog until it is empty or this iteration's budget is spent.
+
+        Returns:
+            The size in bytes of the batches that were completed.
+
+        Raises:
+            StateDamaged: If the database is corrupt or differs from that of a majority.
+        """
+        budget, size_bytes = self._config.apply_work_max, 0
+        resumed, self._suspended = self._suspended, None
+        if resumed is None:
+            self._store.begin()
+        while self._backlog and budget > 0:
+            work = resumed or self._apply_slot(self._backlog[0])
+            for cost in work:
+                budget -= cost
+                if budget < 0:
+                    self._suspended = work
+                    break
+            else:
+                slot_bytes = self._dequeue()
+                size_bytes += slot_bytes
+                # Commits happen only between slots. Stopping after a resumed slot keeps a backlog from starving them.
+                budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_UNIT
+        if self._suspended is None:
+            self._store.end_turn()
+        if self._backlog:
+            self._index_backlog()
+        return size_bytes
+
+    def _apply_slot(self, queued: _Queued) -> Work[None]:
+        slot, batch, _, configuration = queued
+        encoded = None if configuration is None else self._store_configuration(slot, configuration)
+        results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded)
+        if batch is not None:
+            self._writes.settle(batch, results)
+        self._comparison.applied(Slot(slot + 1))
+
+    def _store_configuration(self, slot: Slot, configuration: Configuration) -> bytes:
+        """Store the configurations that are in effect after `slot`, and return the new one's encoding.
+
+        They cannot be copied from the consensus core, which may be many slots ahead.
+        """
+        (added,) = self._encode_configurations([GoverningConfiguration(Slot(slot + self._paxos.alpha), configuration)])
+        stored = [*self._store.configurations(), added]
+        while len(stored) > 1 and stored[1][0] <= slot + 1:
+            del stored[0]
+        self._store.set_configurations(stored)
+        return added[1]
+
+    def _dequeue(self) -> int:
+        size_bytes = self._backlog.popleft().size_bytes
+        self._backlog_bytes -= size_bytes + _SLOT_OVERHEAD_BYTES
+        if self._indexed:
+            for lease_id in self._indexed.popleft():
+                self._ending[lease_id] -= 1
+                if not self._ending[lease_id]:
+                    del self._ending[lease_id]
+        return size_bytes
+
+    def _index_backlog(self) -> None:
+        """Record what lease renewals need to know about slots that have to wait. Most slots never get here."""
+        while len(self._indexed) < len(self._backlog):
+            batch = self._backlog[len(self._indexed)].batch
+            ending: list[int] = []
+            if batch is not None:
+                self.newest_ballot = max(self.newest_ballot, (batch.origin.round, batch.origin.node_id))
+                for entry in batch.entries:
+                    match entry.WhichOneof("command"):
+                        case "lease_revoke":
+                            ending.append(entry.lease_revoke.ID)
+                        case "expire_leases":
+                            ending += entry.expire_leases.ids
+            self._indexed.append(ending)
+            self._ending.update(ending)

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from kvstore.mvcc.work import WORK_PER_ITERATION
 from kvstore.paxos.types import NodeId
 from kvstore.replica.history import EVERYTHING, HistoryKept
 from kvstore.replica.retention import LOG_BYTES_MAX, LOG_SLOTS_MAX
@@ -18,6 +19,8 @@ class ReplicaConfig:
     here, the entries that others forwarded, the reads, and the questions about leases, each by itself.
     ``log_slots_max`` and ``log_bytes_max``: how much of the decided log is kept for replicas that are behind.
     ``history``: how far back clients can read. ``quota_bytes``: how large the state may become.
+    ``apply_work_max``: work units spent on applying per loop iteration. ``backlog_bytes_max``: the size of decided but
+    unapplied slots at which a replica stops taking in new ones.
     """
 
     node_id: NodeId
@@ -33,3 +36,5 @@ class ReplicaConfig:
     log_bytes_max: int = LOG_BYTES_MAX
     history: HistoryKept = EVERYTHING
     quota_bytes: int | None = None
+    apply_work_max: int = WORK_PER_ITERATION
+    backlog_bytes_max: int = 32 << 20

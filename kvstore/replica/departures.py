@@ -12,6 +12,7 @@ from kvproto.command_pb2 import Entry
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.types import NodeId, Slot
+from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.housekeeping import Housekeeping
 from kvstore.replica.leases import Leases
@@ -33,6 +34,7 @@ class Departures:
         *,
         writes: Writes,
         proposals: Proposals,
+        applier: Applier,
         reads: Reads,
         leases: Leases,
         housekeeping: Housekeeping,
@@ -42,6 +44,7 @@ class Departures:
         self._paxos = paxos
         self._writes = writes
         self._proposals = proposals
+        self._applier = applier
         self._reads = reads
         self._leases = leases
         self._housekeeping = housekeeping
@@ -97,7 +100,8 @@ class Departures:
         self._end_pause(now)
         self._reads.expire(now, self._patience_s)
         self._leases.retry(now, self._patience_s)
-        self._writes.resend_overdue(now)
+        if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
+            self._writes.resend_overdue(now)
         if self._leases.any_waiting:
             leader = self._config.node_id if self._paxos.leads and self._leases.leads else self._open_leader()
             if leader is not None:
@@ -156,7 +160,8 @@ class Departures:
             lease_due = self._leases.next_due() <= now and self._paxos.window_free
             if lease_due and (expired := self._leases.take_due(now)) is not None:
                 self._proposals.propose(self._writes.batch_of(Entry(expire_leases=expired)), now)
-            self._proposals.propose_waiting(now)
+            if not self._applier.is_behind:  # backpressure: decide no faster than slots are applied
+                self._proposals.propose_waiting(now)
             return
         for forwarded in self._writes.take_received():
             self._send(forwarded.sender, ForwardRefused(forwarded.number))

@@ -15,6 +15,9 @@ that was answered. For a renewal that the leader of ballot b answered, look at w
   and after it the state ignores expiries from lower ballots (``Origin.round``). Where no client writes anything, an
   ``ExpireLeases`` that names no lease is that batch.
 
+While the leader has an apply backlog, it is enough that this batch is decided: it looks through the backlog for revokes
+and expiries, and renews only leases that none of them names.
+
 Owners count by clocks of their own. So a leader lets a lease live for a little longer than it says, by as much as two
 clocks may come to differ meanwhile. They run at rates up to ``clock_drift_max`` apart while one of them is being set
 right, but not for long: it has a second to make up at most. For the rest a thousandth is enough, since NTP minds no
@@ -55,7 +58,7 @@ class LeaseTimers:
         self._queue: list[tuple[float, int]] = []
         """A heap of leases by when they are due. Renewals do not touch it: one that comes up early is queued again."""
         self._is_fenced = False
-        """Whether a batch of this ballot is applied, so that nobody who led before can end a lease any more."""
+        """Whether a batch of this ballot is decided, so that nobody who led before can end a lease any more."""
         self._is_fencing = False
         self._expiring: dict[int, None] = {}
 
@@ -75,7 +78,7 @@ class LeaseTimers:
         self._is_fenced = self._is_fencing = False
 
     def applied(self, changes: Iterable[Lease], *, newest: Ballot, now: float) -> None:
-        """What a turn did to leases, and the highest ballot in which any batch was proposed that is applied here."""
+        """What a turn did to leases, and the highest ballot in which any batch was proposed that is decided here."""
         if self._ballot is None:
             return
         if newest == self._ballot:
@@ -114,6 +117,11 @@ class LeaseTimers:
                 self._expiring[lease_id] = None
         return ExpireLeases(ids=self._expiring, applied_end=applied_end) if self._expiring else None
 
+    @property
+    def needs_own_batch(self) -> bool:
+        """Whether renewals have to wait for a first batch of this leader's ballot."""
+        return not self._is_fenced
+
     def next_deadline(self) -> float:
         """From when on ``take_due`` has something to do."""
         if self._ballot is None or self._is_fencing or self._expiring:
@@ -123,6 +131,9 @@ class LeaseTimers:
         return self._queue[0][0] if self._queue else inf
 
     # Renewing
+
+    def __contains__(self, lease_id: int) -> bool:
+        return lease_id in self._ttls
 
     def is_settled(self, lease_id: int) -> bool:
         """Whether the two questions below can be answered: nothing that is on its way may end the lease."""

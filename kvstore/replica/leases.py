@@ -5,12 +5,14 @@ same way as what others ask.
 """
 
 from collections.abc import Callable, Sequence
+from math import inf
 
 from kvproto.command_pb2 import ExpireLeases
 
 from kvstore.mvcc import Store
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.types import Ballot, NodeId
+from kvstore.replica.applier import Applier
 from kvstore.replica.lease_timers import LeaseTimers
 from kvstore.replica.messages import LeaseTimes, LeaseTimesReply
 from kvstore.replica.reads import Reads
@@ -32,6 +34,7 @@ class Leases:
         questions: LeaseQuestions,
         send: Callable[[NodeId, LeaseTimes | LeaseTimesReply], None],
         *,
+        applier: Applier,
         clock_drift_max: float,
     ) -> None:
         self._me = node_id
@@ -39,7 +42,8 @@ class Leases:
         self._questions = questions
         self._send = send
         self._timers = LeaseTimers(clock_drift_max=clock_drift_max)
-        self._answers = LeaseAnswers(self._timers, reads)
+        self._applier = applier
+        self._answers = LeaseAnswers(self._timers, reads, applier)
         self.leads = False
         """Whether the timers run: once the turn in which consensus says that this node leads has applied its slots."""
 
@@ -102,13 +106,15 @@ class Leases:
 
     def next_due(self) -> float:
         """From when on ``take_due`` has something to do."""
+        if self._applier.is_behind and not self._timers.needs_own_batch:
+            return inf  # an expiry names the applied index, which does not cover grants in a partly applied slot
         return self._timers.next_deadline()
 
     # Out
 
     def applied(self, now: float) -> None:
         """A turn has applied something: the timers hear which leases were granted or ended."""
-        round_, node_id = self._store.leadership
+        round_, node_id = max(self._store.leadership, self._applier.newest_ballot)
         newest = Ballot(round_, NodeId(node_id))
         self._timers.applied(self._store.take_lease_changes(), newest=newest, now=now)
 

@@ -144,5 +144,9 @@ class Reads:
             del self._pending[ticket]
         return allowed
 
+    def awaiting_apply(self, decided_end: Slot) -> list[int]:
+        """Return the tickets of confirmed reads that wait only for slots below `decided_end` to be applied."""
+        return [ticket for index, tickets in self._until if index <= decided_end for ticket in tickets]
+
     def _wait_again(self, tickets: list[int]) -> None:
         self._waiting = {ticket: None for ticket in tickets if ticket in self._pending} | self._waiting

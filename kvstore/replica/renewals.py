@@ -3,6 +3,9 @@
 All that waits on a node goes to the leader as one question, also where the node itself leads. The leader answers after
 a linearizable read that began when the question had come (L7); for a lease that something on its way may still end, it
 waits until that is applied. Where an answer stays out, or is a refusal, the rest is asked afresh, as reads are.
+
+A renewal does not wait for the apply backlog. Once leadership is confirmed, the leader renews every lease that exists
+and that no slot in the backlog may end: applying those slots could not change the response.
 """
 
 from collections.abc import Iterator, Sequence
@@ -10,6 +13,7 @@ from dataclasses import dataclass
 from math import inf
 
 from kvstore.paxos.types import NodeId
+from kvstore.replica.applier import Applier
 from kvstore.replica.lease_timers import LeaseTimers
 from kvstore.replica.messages import LeaseTimes, LeaseTimesReply
 from kvstore.replica.reads import Reads
@@ -143,7 +147,8 @@ class _Open:
 class LeaseAnswers:
     """On the node that leads: questions whose answers wait, for a read or for something that may end the lease."""
 
-    def __init__(self, timers: LeaseTimers, reads: Reads) -> None:
+    def __init__(self, timers: LeaseTimers, reads: Reads, applier: Applier) -> None:
+        self._applier = applier
         self._timers = timers
         self._reads = reads
         self._reading: dict[int, _Open] = {}
@@ -164,15 +169,30 @@ class LeaseAnswers:
 
     def answer(self, now: float) -> Iterator[tuple[NodeId, LeaseTimesReply]]:
         """The answers that can be given now, each with the node that asked."""
+        if self._reading and self._applier.is_behind:
+            for read in self._reads.awaiting_apply(self._applier.decided_end):
+                if (one := self._reading.get(read)) is not None:
+                    # A lease that is unknown so far may be granted in the backlog.
+                    yield from self._reply(one, [i for i in one.lease_ids if i in self._timers], now)
+                    if not one.lease_ids:
+                        del self._reading[read]
+                        self._reads.forget(read)
         if not self._open:
             return
         for one in self._open:
-            settled = [lease_id for lease_id in one.lease_ids if self._timers.is_settled(lease_id)]
-            if settled:
-                one.lease_ids = tuple(lease_id for lease_id in one.lease_ids if not self._timers.is_settled(lease_id))
-                left_s = {lease_id: self._left_s(lease_id, now, renew=one.renew) for lease_id in settled}
-                yield one.asker, LeaseTimesReply(one.request, left_s)
+            yield from self._reply(one, one.lease_ids, now)
         self._open = [one for one in self._open if one.lease_ids]
+
+    def _reply(self, one: _Open, lease_ids: Sequence[int], now: float) -> Iterator[tuple[NodeId, LeaseTimesReply]]:
+        """Respond for those of `lease_ids` that no pending command may end."""
+        left_s = {
+            lease_id: self._left_s(lease_id, now, renew=one.renew)
+            for lease_id in lease_ids
+            if self._timers.is_settled(lease_id) and not self._applier.may_end_lease(lease_id)
+        }
+        if left_s:
+            one.lease_ids = tuple(lease_id for lease_id in one.lease_ids if lease_id not in left_s)
+            yield one.asker, LeaseTimesReply(one.request, left_s)
 
     def refuse(self) -> Iterator[tuple[NodeId, LeaseTimesReply]]:
         """This node leads no more, or in another ballot: nobody gets an answer."""

@@ -17,7 +17,7 @@ from kvstore.mvcc.store import Store
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durable import GoverningConfiguration, Write
 from kvstore.paxos.effects import DecidedValue, LogRead, Status
-from kvstore.paxos.messages import Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
+from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
 from kvstore.paxos.types import Ballot, NodeId, Slot, WriteId
 from kvstore.replica.applier import Applier
 from kvstore.replica.comparison import Comparison
@@ -107,7 +107,6 @@ class Replica:
         )
         questions = LeaseQuestions(config.incarnation, pending_max=config.pending_max)
         drift = paxos.clock_drift_max
-        self._leases = Leases(config.node_id, store, self._reads, questions, self._send, clock_drift_max=drift)
         self._proposals = Proposals(paxos, self._writes, requests_max=config.batch_entries_max)
         self._comparison = Comparison(config.node_id, paxos, store, send=self._send, write=self._write_own)
         self._applier = Applier(
@@ -116,13 +115,18 @@ class Replica:
             self._writes,
             self._proposals,
             self._comparison,
+            config=config,
             encode_configurations=encode_configurations,
+        )
+        self._leases = Leases(
+            config.node_id, store, self._reads, questions, self._send, applier=self._applier, clock_drift_max=drift
         )
         self._departures = Departures(
             config,
             paxos,
             writes=self._writes,
             proposals=self._proposals,
+            applier=self._applier,
             reads=self._reads,
             leases=self._leases,
             housekeeping=self._housekeeping,
@@ -147,6 +151,8 @@ class Replica:
                 self._leases.receive(sender, message)
                 if not message.left_s:
                     self._departures.refused(now)
+            case Accept() | Decided() if self._applier.is_full and self._fence.why is None:
+                pass  # dropped as if by the network; retransmission or catch-up brings these slots again
             case _:
                 if isinstance(message, SnapshotOffer) and message.first_slot > self._paxos.status().decided_end:
                     self._turn.offered_by = sender
@@ -292,7 +298,8 @@ class Replica:
             source, turn.offered_by = turn.offered_by, None
             yield FetchSnapshot(source)
         decided = turn.take_decided()
-        if decided:
+        applies = bool(decided) or self._applier.is_behind
+        if applies:
             self._apply(decided, now)
         leadership = turn.take_leadership()
         if leadership is not None:
@@ -308,11 +315,13 @@ class Replica:
             self._departures.leadership_changed(now)
             self._housekeeping.lost_leadership()
             yield LeadershipStep(leadership)
+        if self.store.is_applying:
+            return  # commits, checkpoints and sweeps happen between slots
         first_slot = self._housekeeping.cut_due()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
             yield CutLog(first_slot)
             self._paxos.compacted(first_slot=first_slot)
-        if decided or now >= self._housekeeping.next_deadline():
+        if applies or now >= self._housekeeping.next_deadline():
             alarm = self._housekeeping.work(now)
             if alarm is not None:
                 self._write_own(alarm)
@@ -323,7 +332,7 @@ class Replica:
         """When to run the next turn at the latest, if nothing comes in before; −inf: at once."""
         if self._fence.why is not None:
             return -inf if self._fence.is_due else min(self._paxos.next_deadline(), self._writes.next_resend())
-        if self._turn.messages or self._unary.is_due:
+        if self._turn.messages or self._unary.is_due or self._applier.is_behind:
             return -inf
         return min(
             self._departures.next_deadline(),
@@ -382,7 +391,8 @@ class Replica:
                 answers.append(SessionAnswers(session, answered))
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
-        size_bytes, others_wait = self._applier.apply(decided)
+        others_wait = self._applier.enqueue(decided)
+        size_bytes = self._applier.apply()
         self._housekeeping.applied(now, size_bytes=size_bytes)
         self._leases.applied(now)
         if others_wait:

@@ -69,7 +69,7 @@ _ENDS: Final = (
     ),
     Mutant(
         "keeps the keys of a lease that is revoked",
-        Edit(Commands._end_lease, "for key in leases.keys(lease_id):", "for key in ():"),
+        Edit(Commands._end_lease, "in revisions.heads_of_lease(lease_id):", "in ():"),
     ),
     Mutant(
         "leaves a key with the lease of its first put",

@@ -25,17 +25,13 @@ _NOT_THE_NEXT: Final = "slot == self._applied_end"
 _APPLYING: Final = (
     Mutant(
         "applies the slots of a turn from the last to the first",
-        Edit(Applier.apply, "for slot_value in decided:", "for slot_value in reversed(decided):"),
-        Edit(Store.apply, _NOT_THE_NEXT, "True"),
+        Edit(Applier.enqueue, "for slot_value in decided:", "for slot_value in reversed(decided):"),
+        Edit(Store.apply_in_steps, _NOT_THE_NEXT, "True"),
     ),
     Mutant(
         "does not count a no-op as applied",
-        Edit(
-            Applier.apply,
-            "case Noop():\n                self._store.apply(slot_value.slot, None)",
-            "case Noop():\n                pass",
-        ),
-        Edit(Store.apply, _NOT_THE_NEXT, "True"),
+        Edit(Applier.enqueue, "queued = _Queued(slot_value.slot)", "continue"),
+        Edit(Store.apply_in_steps, _NOT_THE_NEXT, "True"),
     ),
     Mutant(
         "hashes what the slots before did once more",

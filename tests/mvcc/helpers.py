@@ -69,6 +69,18 @@ def run(store: Store, command, *, session: int = 0, sequence: int = 0):
     return result
 
 
+def interleaved(store: Store, work, commands):
+    """Run resumable work, applying one of `commands` at each pause, and return its result."""
+    commands = iter(commands)
+    try:
+        while True:
+            next(work)
+            if (command := next(commands, None)) is not None:
+                run(store, command)
+    except StopIteration as done:
+        return done.value
+
+
 def plain(result):
     """A result as the model returns it: a refusal as a pair, what is no message as its number."""
     match result:

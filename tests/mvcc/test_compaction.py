@@ -7,6 +7,7 @@ from kvproto.etcd.rpc_pb2 import CompactionResponse, ResponseHeader
 
 from kvstore.mvcc import Store, open_state
 from kvstore.mvcc.errors import Compacted, Refused
+from kvstore.mvcc.work import finish
 
 from .helpers import batch, compact, delete, entry, get, new_store, plain, put, run, sweep, turn
 
@@ -72,14 +73,12 @@ def test_no_sweep_overtakes_a_range_that_is_being_read():
     """It was begun at a revision and ends at that one, whatever is compacted meanwhile."""
     store = new_store()
     turn(store, *(batch(entry(put(b"%04d" % n, b"old"))) for n in range(1500)))
-    scan = store.begin_range(get(b"\0", b"\0"))
-    assert not store.advance(scan)
+    scan = store.range_in_steps(get(b"\0", b"\0"))
+    next(scan)
     turn(store, *(batch(entry(put(b"%04d" % n, b"new"))) for n in range(1500)), batch(entry(compact(3001))))
     for _ in range(10):
         assert store.sweep(rows_max=1000)
-    while not store.advance(scan):
-        pass
-    assert {kv.value for kv in scan.response.kvs} == {b"old"}
+    assert {kv.value for kv in finish(scan).kvs} == {b"old"}
     assert len(rows(store)) == 3000
     del scan
     sweep(store)
@@ -114,10 +113,8 @@ def test_a_sweep_is_no_part_of_the_state_hash_and_a_compaction_is():
 
 def hash_of(store, revision=0):
     sweep(store)
-    scan = store.begin_hash(revision)
-    while not store.advance(scan):
-        pass
-    return scan.hash
+    scan = store.hash_in_steps(store.begin_hash(revision))
+    return finish(scan)
 
 
 def test_replicas_that_were_compacted_alike_hash_alike():
@@ -150,13 +147,11 @@ def test_a_hash_holds_up_sweeps_and_no_writes():
     store, still = new_store(), new_store()
     for one in (store, still):
         turn(one, *(batch(entry(put(b"%d" % n))) for n in range(1500)))
-    scan = store.begin_hash(0)
-    assert not store.advance(scan)
+    scan = store.hash_in_steps(store.begin_hash(0))
+    next(scan)
     turn(store, *(batch(entry(delete(b"%d" % n))) for n in range(1500)), batch(entry(compact(3001))))
     assert store.sweep(rows_max=5000)
-    while not store.advance(scan):
-        pass
-    assert scan.hash == hash_of(still)
+    assert finish(scan) == hash_of(still)
 
 
 def test_the_file_gets_smaller_in_small_steps(tmp_path):

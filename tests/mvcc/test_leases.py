@@ -6,7 +6,7 @@ import pytest
 from kvproto.command_pb2 import ExpireLeases, OpenSession
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader
 
-from kvstore.mvcc import Lease, LeasesExpired, Store, leases
+from kvstore.mvcc import Lease, LeasesExpired, Store
 
 from .helpers import batch, delete, entry, get, grant, killed, new_store, plain, put, revoke, run, turn, txn
 
@@ -52,7 +52,7 @@ def test_a_key_goes_with_the_lease_of_its_newest_put():
 
 
 def test_all_keys_of_a_revoked_lease_go_in_one_revision_and_in_their_order(monkeypatch):
-    monkeypatch.setattr(leases, "_PAGE", 2)
+    monkeypatch.setattr("kvstore.mvcc.revisions._PAGE", 2)
     store = new_store()
     run(store, grant(7))
     for key in (b"c", b"a", b"e", b"b", b"d"):

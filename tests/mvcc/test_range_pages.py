@@ -7,7 +7,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.mvcc import ranges
 
-from .helpers import delete, get, new_store, put, run
+from .helpers import delete, get, interleaved, new_store, put, run
 
 KEYS = [b"%c" % letter for letter in b"abcdefgh"]
 
@@ -46,13 +46,7 @@ def test_pages_are_one_revision(before, during, request, past):
         run(store, command)
     request.revision = max(0, store.revision - past) if past else 0
     at_once = store.range(request)
-    scan = store.begin_range(request)
-    meanwhile = iter(during)
-    while not store.advance(scan):
-        for command in (next(meanwhile, None),):
-            if command is not None:
-                run(store, command)
-    assert scan.response == at_once
+    assert interleaved(store, store.range_in_steps(request), during) == at_once
 
 
 def test_a_page_ends_with_its_bytes_too():
@@ -60,9 +54,6 @@ def test_a_page_ends_with_its_bytes_too():
     store = new_store()
     for key in KEYS:
         run(store, put(key, bytes(100)))
-    scan = store.begin_range(get(b"\0", b"\0"))
-    steps = 1
-    while not store.advance(scan):
-        steps += 1
-    assert steps > len(KEYS)
-    assert [kv.key for kv in scan.response.kvs] == KEYS
+    request = get(b"\0", b"\0")
+    assert len(list(store.range_in_steps(request))) > len(KEYS)
+    assert [kv.key for kv in store.range(request).kvs] == KEYS

@@ -88,7 +88,7 @@ def flip(member: Member, bit: bytes = b"flipped") -> None:
     """The state has something that nobody wrote."""
     member.store.begin()
     member.store._hash.fact("a bit", bit)
-    member.store._hash.end_slot(0)
+    list(member.store._hash.end_slot(0, lambda _ids: ()))
     member.store.end_turn()
 
 

@@ -5,16 +5,14 @@ from dataclasses import replace
 import pytest
 
 from kvstore.mvcc.store import Store
+from kvstore.mvcc.work import finish
 from kvstore.testing.sim.simulation import Simulation, SimulationConfig
 
 
 def hash_of(store: Store) -> int:
     while store.sweep(rows_max=1000):
         pass
-    scan = store.begin_hash(0)
-    while not store.advance(scan):
-        pass
-    return scan.hash
+    return finish(store.hash_in_steps(store.begin_hash(0)))
 
 
 @pytest.mark.parametrize("seed", range(2))

@@ -9,6 +9,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.mvcc.limits import Limits
 from kvstore.mvcc.results import Result
 from kvstore.mvcc.store import Store
+from kvstore.mvcc.work import Work
 from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durable import DurableState
@@ -75,8 +76,10 @@ class WatchedStore(Store):
         self._on_commit = on_commit
         super().__init__(file.connection, limits)
 
-    def apply(self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None) -> list[Result]:
-        results = super().apply(slot, batch, configuration=configuration)
+    def apply_in_steps(
+        self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None
+    ) -> Work[list[Result]]:
+        results = yield from super().apply_in_steps(slot, batch, configuration=configuration)
         self._on_apply(slot, batch, results)
         self._within_turn()
         return results
@@ -97,5 +100,7 @@ class WatchedStore(Store):
 
     def commit(self) -> None:
         super().commit()
+        if self.is_applying:
+            return
         self._on_commit(self.applied_end, self.state_hash)
         self._file.committed()

@@ -12,6 +12,7 @@ from random import Random
 from typing import Final
 
 from kvstore.mvcc.limits import Limits
+from kvstore.mvcc.work import WORK_PER_ITERATION
 from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import Configuration, NodeId
@@ -55,6 +56,8 @@ class WorldConfig:
     cached_slots_max: int = 64
     pending_max: int = 16384
     batch_entries_max: int = 512
+    apply_work_max: int = WORK_PER_ITERATION
+    backlog_bytes_max: int = 32 << 20
     latency_s: float = 0.001
     commit_s: float = 0.001
     inline_commits: bool = True
@@ -317,6 +320,8 @@ class World:
                 self.processes[to].receive_snapshot(source, content)
 
         if self.network.is_connected(source, to):
+            if self.processes[source].is_up and self.processes[source].store.is_applying:
+                return  # an in-memory database has no committed version to copy; the snapshot will be offered again
             content = self.processes[source].committed_state()
             self.scheduler.after(self._snapshot_rng.uniform(1, 50) * self.config.latency_s, arrive)
 
@@ -409,6 +414,8 @@ def _settings(config: WorldConfig) -> ProcessSettings:
             session_ttl_s=config.session_ttl_s,
             pending_max=config.pending_max,
             batch_entries_max=config.batch_entries_max,
+            apply_work_max=config.apply_work_max,
+            backlog_bytes_max=config.backlog_bytes_max,
             log_slots_max=config.log_slots_max,
             history=HistoryKept(seconds=config.history_s),
         ),

@@ -1,0 +1,34 @@
+"""Resumable work: how long applies and reads share one thread with heartbeats, votes and lease renewals.
+
+An operation whose duration depends on the stored data is a generator. It yields the cost of what it has just done and
+returns its result. The caller adds up the costs and suspends the generator when its budget for one event loop iteration
+is spent. Where an operation is suspended never affects its result, so replicas may use different budgets.
+
+One unit is about the cost of writing one small row, roughly 10 microseconds. A generator must not keep an SQLite cursor
+open across a ``yield``, because other code uses the connection in between.
+"""
+
+from collections.abc import Generator
+from typing import Final, TypeAlias, TypeVar
+
+__all__ = ["BYTES_PER_UNIT", "WORK_PER_ITERATION", "Work", "finish"]
+
+T = TypeVar("T")
+
+Work: TypeAlias = Generator[int, None, T]
+
+BYTES_PER_UNIT: Final = 2048
+"""Reading or writing this many bytes of keys and values costs one unit."""
+
+WORK_PER_ITERATION: Final = 2048
+"""Default budget for one event loop iteration: a fraction of the default heartbeat interval."""
+
+
+def finish(work: Work[T]) -> T:
+    """Run `work` to its end without pausing and return its result."""
+    try:
+        while True:
+            next(work)
+    except StopIteration as done:
+        result: T = done.value
+        return result

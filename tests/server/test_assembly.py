@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -23,11 +24,12 @@ from tests.storage.helpers import flip, hide_rows
 
 
 @pytest.fixture
-def config(tmp_path: Path) -> ServerConfig:
-    """A node alone."""
-    return ServerConfig.build(
+def config(tmp_path: Path) -> Iterator[ServerConfig]:
+    """Configure a single node. Its ports stay reserved while ``base`` is referenced."""
+    base = free_base_port(nodes=1)
+    yield ServerConfig.build(
         node_id=1,
-        peers=f"1=127.0.0.1:{free_base_port(nodes=1) + 1}",
+        peers=f"1=127.0.0.1:{base + 1}",
         listen_client=None,
         listen_peer=None,
         advertise_client=None,

@@ -1,240 +1,221 @@
-"""The node loop: who waits is answered, in time or with the truth, and a wrong replica stops."""
+"""The node's event loop, tested below the API on the nodes of an in-process cluster."""
 
 import asyncio
-import time
+from collections.abc import Iterator
+from unittest.mock import AsyncMock
 
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
 from kvstore.api.errors import ApiError, NoLeader, NotProposed
-from kvstore.paxos.messages import Message
-from kvstore.paxos.types import NodeId
-from kvstore.replica.messages import Forward, ReadIndexReply, ReplicaMessage
+from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
 from kvstore.server.assembly import publish
+from kvstore.server.node import Node
 from kvstore.storage.errors import DiskFull
-from tests.server.trio import trio
-from tests.waiting import underway, until
+from kvstore.testing.in_process.cluster import InProcessCluster, NodeFailed
+from tests.waiting import WAIT_S, underway, until
 
-ME = PublishMember(node_id=1, name="node1", client_urls=["http://a:1"], peer_urls=["http://a:2"])
+
+def node_of(cluster: InProcessCluster, node_id: int) -> Node:
+    return cluster._member(node_id).server._required_node()
+
+
+def nodes_of(cluster: InProcessCluster) -> list[Node]:
+    return [node_of(cluster, node_id) for node_id in cluster.node_ids]
+
+
+def follower_of(cluster: InProcessCluster) -> Node:
+    return node_of(cluster, min(set(cluster.node_ids) - {cluster.leader()}))
+
+
+def run(cluster: InProcessCluster, coroutine):
+    """Run a coroutine on the nodes' event loop and return its result."""
+    return cluster._do(asyncio.wait_for(coroutine, WAIT_S))
 
 
 def put(key: bytes, value: bytes = b"value") -> Entry:
     return Entry(put=PutRequest(key=key, value=value))
 
 
-def test_a_write_through_any_node_is_applied_there_before_it_is_answered() -> None:
-    async def story() -> None:
-        async with trio() as cluster:
-            for node_id, node in cluster.nodes.items():
-                key = f"through {node_id}".encode()
-                result = await node.write(put(key))
-                assert isinstance(result, PutResponse)
-                found = cluster.stores[node_id].range(RangeRequest(key=key))
-                assert found.kvs[0].mod_revision == result.header.revision
-            await until(lambda: len({store.state_hash for store in cluster.stores.values()}) == 1)
-
-    asyncio.run(story())
+def isolate_all(cluster: InProcessCluster) -> None:
+    cluster.partition(1, 2, 3)
+    run(cluster, until(lambda: all(node.status().leader is None for node in nodes_of(cluster))))
 
 
-def test_an_answered_write_is_on_a_majority_of_the_disks() -> None:
-    """L2: the answer comes after the commits."""
-
-    async def story() -> None:
-        async with trio() as cluster:
-            await cluster.nodes[NodeId(1)].write(put(b"a needle"))
-            holding = [disk for disk in cluster.disks.values() if "a needle" in repr(disk.records)]
-            assert len(holding) >= 2
-
-    asyncio.run(story())
+@pytest.fixture
+def cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
+    """Start a cluster and wait until its nodes have finished their own start-up writes."""
+    size = getattr(request, "param", 3)
+    with InProcessCluster(nodes=size, election_timeout_ms=500) as cluster:
+        nodes = nodes_of(cluster)
+        run(cluster, until(lambda: all(len(n.replica.store.members()) == size and not n.busy for n in nodes)))
+        yield cluster
 
 
-def test_a_linearizable_read_through_any_node_sees_what_was_acknowledged_before() -> None:
-    async def story() -> None:
-        async with trio() as cluster:
-            for number in range(5):
-                for writer in cluster.nodes.values():
-                    value = f"{number}".encode()
-                    await writer.write(put(b"key", value))
-                    for node_id, reader in cluster.nodes.items():
-                        await reader.linearizable()
-                        assert cluster.stores[node_id].range(RangeRequest(key=b"key")).kvs[0].value == value
-
-    asyncio.run(story())
+single_node = pytest.mark.parametrize("cluster", [1], indirect=True)
 
 
-def test_what_the_state_machine_refuses_is_answered_as_well() -> None:
-    async def story() -> None:
-        async with trio() as cluster:
-            with pytest.raises(ApiError, match="etcdserver: key not found"):
-                await cluster.nodes[NodeId(2)].write(Entry(put=PutRequest(key=b"key", ignore_value=True)))
+def test_write_is_applied_locally_before_it_is_acknowledged(cluster: InProcessCluster) -> None:
+    async def check() -> None:
+        for node in nodes_of(cluster):
+            result = await node.write(put(b"key"))
+            assert node.replica.store.range(RangeRequest(key=b"key")).kvs[0].mod_revision == result.header.revision
+        await until(lambda: len({node.replica.store.state_hash for node in nodes_of(cluster)}) == 1)
 
-    asyncio.run(story())
-
-
-def test_a_write_that_nobody_took_is_certainly_not_done() -> None:
-    """Without a leader it waits here; whoever gives up is told that it never left."""
-
-    async def story() -> None:
-        async with trio(links_up=False) as cluster:
-            cluster.cut = True
-            with pytest.raises(NoLeader):
-                async with asyncio.timeout(0.1):
-                    await cluster.nodes[NodeId(1)].write(put(b"key"))
-            assert not cluster.nodes[NodeId(1)].busy
-
-    asyncio.run(story())
+    run(cluster, check())
 
 
-def test_whoever_gives_up_on_a_write_that_was_sent_learns_nothing_about_it() -> None:
-    async def story() -> None:
-        async with trio() as cluster:
-            await until(lambda: cluster.leader is not None)
-            follower = cluster.followers[0]
-            await cluster.nodes[follower].write(put(b"before"))
+def test_acknowledged_write_is_on_a_majority_of_disks(cluster: InProcessCluster) -> None:
+    def holders() -> int:
+        logs = cluster.data_dir.glob("*/acceptor.db*")
+        return len({file.parent for file in logs if b"a needle" in file.read_bytes()})
 
-            def cut_after_forward(_from: NodeId, _to: NodeId, message: Message | ReplicaMessage) -> None:
-                cluster.cut = cluster.cut or isinstance(message, Forward)
+    async def check() -> None:
+        await node_of(cluster, 1).write(put(b"a needle"))
+        assert holders() >= 2
 
-            cluster.on_message = cut_after_forward
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0.3):
-                    await cluster.nodes[follower].write(put(b"key"))
-            assert not cluster.nodes[follower].busy
-
-    asyncio.run(story())
+    run(cluster, check())
 
 
-def test_leadership_can_be_handed_over() -> None:
-    async def story() -> None:
-        async with trio() as cluster:
-            await until(lambda: cluster.leader is not None)
-            leader = cluster.leader
-            assert leader is not None
-            await cluster.nodes[leader].write(put(b"before"))
+def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: InProcessCluster) -> None:
+    async def check() -> None:
+        for number, writer in enumerate(nodes_of(cluster) * 5):
+            await writer.write(put(b"key", b"%d" % number))
+            for reader in nodes_of(cluster):
+                await reader.linearizable()
+                assert reader.replica.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
 
-            await cluster.nodes[leader].hand_over()
-
-            assert not cluster.nodes[leader].leads
-            await until(lambda: cluster.leader not in {None, leader})
-            assert isinstance(await cluster.nodes[leader].write(put(b"after")), PutResponse)
-
-    asyncio.run(story())
+    run(cluster, check())
 
 
-@pytest.mark.parametrize("size", [1, 3])
-def test_who_cannot_hand_over_does_not_wait(size: int) -> None:
-    """A follower has nothing to hand over, a single node nobody to hand over to."""
-
-    async def story() -> None:
-        async with trio(size=size) as cluster:
-            await until(lambda: cluster.leader is not None)
-            one = NodeId(1) if size == 1 else cluster.followers[0]
-            async with asyncio.timeout(30):
-                await cluster.nodes[one].hand_over()
-
-    asyncio.run(story())
+def test_rejection_by_the_state_machine_is_raised(cluster: InProcessCluster) -> None:
+    with pytest.raises(ApiError, match="etcdserver: key not found"):
+        run(cluster, follower_of(cluster).write(Entry(put=PutRequest(key=b"key", ignore_value=True))))
 
 
-def test_changes_of_leadership_are_told() -> None:
-    async def story() -> None:
-        async with trio() as cluster:
-            told: dict[NodeId, list[NodeId | None]] = {node_id: [] for node_id in cluster.nodes}
-            for node_id, node in cluster.nodes.items():
-                node.watch_leadership(lambda node=node, seen=told[node_id]: seen.append(node.status().leader))  # type: ignore[misc]
-            await until(lambda: all(seen and seen[-1] is not None for seen in told.values()))
-            assert {seen[-1] for seen in told.values()} == {cluster.leader}
+def test_write_that_times_out_without_a_leader_fails_definitely(cluster: InProcessCluster) -> None:
+    async def check(node: Node) -> None:
+        with pytest.raises(NoLeader):
+            async with asyncio.timeout(0.1):
+                await node.write(put(b"key"))
+        assert not node.busy
 
-            cluster.cut = True
-
-            await until(lambda: all(seen[-1] is None for seen in told.values()))
-            assert not any(node.leads for node in cluster.nodes.values())
-
-    asyncio.run(story())
+    isolate_all(cluster)
+    run(cluster, check(node_of(cluster, 1)))
 
 
-def test_a_disk_that_fails_ends_the_loop() -> None:
-    """Whoever runs it ends the process: what this node would say may not be durable."""
+def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: InProcessCluster, monkeypatch) -> None:
+    async def check(follower: Node) -> None:
+        send = follower._peers.send
 
-    async def story() -> None:
-        async with trio(size=1) as cluster:
-            (node,) = cluster.nodes.values()
-            await node.write(put(b"before"))
-            cluster.disks[NodeId(1)].full = True
-            writing = asyncio.ensure_future(node.write(put(b"key")))
+        def cancel_on_forward(to, message) -> None:
+            send(to, message)
+            if isinstance(message, Forward):
+                writing.cancel()
 
-            await asyncio.wait([cluster.running[NodeId(1)]], timeout=30)
+        monkeypatch.setattr(follower._peers, "send", cancel_on_forward)
+        writing = asyncio.create_task(follower.write(put(b"key")))
+        await asyncio.wait([writing])
+        assert writing.cancelled()
+        assert not follower.busy
 
-            assert isinstance(cluster.running[NodeId(1)].exception(), DiskFull)
-            assert not writing.done(), "an answer would be a lie"
-            writing.cancel()
-            await asyncio.gather(writing, return_exceptions=True)
-
-    asyncio.run(story())
+    run(cluster, check(follower_of(cluster)))
 
 
-def test_a_member_is_published_once() -> None:
-    async def story() -> None:
-        async with trio() as cluster:
-            store = cluster.stores[NodeId(1)]
-            await publish(ME, cluster.nodes[NodeId(1)])
-            assert list(store.members()) == [ME]
-            applied_end = store.applied_end
+def test_leadership_transfer(cluster: InProcessCluster) -> None:
+    async def check(leader: Node) -> None:
+        await leader.hand_over()
+        assert not leader.leads
+        await until(lambda: any(node.leads for node in nodes_of(cluster) if node is not leader))
+        assert isinstance(await leader.write(put(b"after")), PutResponse)
 
-            await publish(ME, cluster.nodes[NodeId(1)])
-
-            assert store.applied_end == applied_end, "what is there already costs no slot"
-
-    asyncio.run(story())
+    run(cluster, check(node_of(cluster, cluster.leader())))
 
 
-def test_publishing_can_be_stopped_while_nobody_leads() -> None:
-    """The write says "not proposed" in place of the cancellation; that must not be taken for a reason to try again."""
-
-    async def story() -> None:
-        async with trio() as cluster:
-            await until(lambda: cluster.leader is not None)
-            leader, follower = cluster.leader, cluster.followers[0]
-            assert leader is not None
-
-            def cut_after_the_read(_from: NodeId, to: NodeId, message: Message | ReplicaMessage) -> None:
-                if to == follower and isinstance(message, ReadIndexReply) and message.confirmed:
-                    cluster.cut = True
-                    cluster.nodes[follower].link_lost(leader)
-
-            cluster.on_message = cut_after_the_read
-            publishing = asyncio.ensure_future(publish(ME, cluster.nodes[follower]))
-            await until(lambda: cluster.cut and bool(cluster.nodes[follower]._writes))
-
-            publishing.cancel()
-
-            done, _ = await asyncio.wait([publishing], timeout=30)
-            assert done, "it goes on for ever"
-            (ended,) = await asyncio.gather(publishing, return_exceptions=True)
-            assert isinstance(ended, NoLeader | NotProposed)
-            assert not cluster.nodes[follower].busy
-
-    asyncio.run(story())
+def test_leadership_transfer_returns_on_a_follower(cluster: InProcessCluster) -> None:
+    run(cluster, follower_of(cluster).hand_over())
 
 
-def test_a_snapshot_waits_for_what_is_decided_and_not_yet_applied() -> None:
-    """L6: the turn that comes goes on from the state as it was."""
+@single_node
+def test_leadership_transfer_returns_on_a_single_node(cluster: InProcessCluster) -> None:
+    run(cluster, node_of(cluster, 1).hand_over())
 
-    async def story() -> None:
-        async with trio(size=1) as cluster:
-            node = cluster.nodes[NodeId(1)]
-            await node.write(put(b"key"))
-            node.stop()
-            await cluster.running[NodeId(1)]
-            replica, now = node.replica, time.monotonic()
-            replica.write(put(b"key"))
-            (commit,) = (step for step in replica.turn(now) if isinstance(step, Commit))
-            replica.persisted(commit.write.write_id, now)
-            assert replica.has_decided
-            replacing = await underway(node.replace_state(lambda: pytest.fail("the state was exchanged")))
-            while node._inbox:
-                node._inbox.popleft()(now)
-            assert await replacing is False
 
-    asyncio.run(story())
+def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> None:
+    seen: dict[Node, int | None] = {}
+
+    async def listen(node: Node) -> None:
+        node.watch_leadership(lambda: seen.update({node: node.status().leader}))
+
+    for node in nodes_of(cluster):
+        run(cluster, listen(node))
+    cluster.partition(1, 2, 3)
+    run(cluster, until(lambda: list(seen.values()) == [None] * 3))
+    cluster.heal()
+    run(cluster, until(lambda: any(set(seen.values()) == {i} and node_of(cluster, i).leads for i in cluster.node_ids)))
+
+
+@single_node
+def test_log_write_failure_stops_the_node_without_an_answer(cluster: InProcessCluster, monkeypatch) -> None:
+    def fail(_write: object) -> None:
+        raise DiskFull("acceptor.db", why="injected")
+
+    async def check(node: Node) -> None:
+        monkeypatch.setattr(node._log, "append", fail)
+        writing = await underway(node.write(put(b"key")))
+        await until(lambda: not cluster.is_alive(1))
+        assert not writing.done()
+        writing.cancel()
+        await asyncio.gather(writing, return_exceptions=True)
+
+    run(cluster, check(node_of(cluster, 1)))
+    with pytest.raises(NodeFailed) as failure:
+        cluster.stop()
+    assert isinstance(failure.value.__cause__, DiskFull)
+
+
+@single_node
+def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster, monkeypatch) -> None:
+    async def check(node: Node) -> None:
+        (member,) = node.replica.store.members()
+        monkeypatch.setattr(node, "write", write := AsyncMock())
+        await publish(member, node)
+        write.assert_not_called()
+
+    run(cluster, check(node_of(cluster, 1)))
+
+
+def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster, monkeypatch) -> None:
+    """A cancelled write raises a retryable error instead of CancelledError, and ``publish`` must not retry it."""
+
+    async def check(node: Node) -> None:
+        monkeypatch.setattr(node, "linearizable", AsyncMock())  # as if the leader was lost just after the read
+        publishing = await underway(publish(PublishMember(node_id=1, name="renamed"), node))
+        assert node.busy
+        publishing.cancel()
+        await until(publishing.done)
+        assert isinstance(publishing.exception(), NoLeader | NotProposed)
+        assert not node.busy
+
+    isolate_all(cluster)
+    run(cluster, check(node_of(cluster, 1)))
+
+
+@single_node
+def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: InProcessCluster) -> None:
+    async def check(node: Node) -> None:
+        node.stop()
+        await cluster._member(1).server._running
+        replica, now = node.replica, node._clock()
+        replica.write(put(b"key"))
+        (commit,) = (step for step in replica.turn(now) if isinstance(step, Commit))
+        replica.persisted(commit.write.write_id, now)
+        assert replica.has_decided
+        replacing = await underway(node.replace_state(lambda: pytest.fail("the state was replaced")))
+        while node._inbox:
+            node._inbox.popleft()(now)
+        assert await replacing is False
+
+    run(cluster, check(node_of(cluster, 1)))

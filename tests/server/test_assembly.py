@@ -37,6 +37,7 @@ def config(tmp_path: Path) -> Iterator[ServerConfig]:
         heartbeat_ms=20,
         election_timeout_ms=100,
     )
+    del base
 
 
 def test_a_node_alone_serves_publishes_itself_and_stops_twice(config: ServerConfig) -> None:

@@ -28,6 +28,7 @@ from kvstore.mvcc.budget import Budget
 from kvstore.mvcc.changes import Change, Changes
 from kvstore.mvcc.commands import Commands
 from kvstore.mvcc.errors import KeyNotProvided, StateReplaced, UnknownCommand, unreadable, unusable
+from kvstore.mvcc.installed import installed_end
 from kvstore.mvcc.kv_hash import KvHash
 from kvstore.mvcc.leases import Lease, Leases
 from kvstore.mvcc.limits import LIMITS_VERSION, Limits
@@ -100,6 +101,11 @@ class Store:
     def durable_end(self) -> int:
         """No loss of power takes back a slot below: its effects are in the database, not in the WAL alone."""
         return self._durable_end
+
+    @property
+    def installed_end(self) -> int:
+        """Slots below this one came from a peer's snapshot; 0 if none did."""
+        return installed_end(self._connection)
 
     @property
     def revision(self) -> int:

@@ -15,7 +15,7 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -23,23 +23,26 @@ from typing import Any, Final
 from kvproto.command_pb2 import Entry, PublishMember
 
 from kvstore.api import ApiError, all_methods
+from kvstore.bootstrap import (
+    SnapshotNeeded,
+    mark_put_back,
+    open_log,
+    open_store,
+    recover_replica,
+)
 from kvstore.front import Front
 from kvstore.mvcc import Store
 from kvstore.mvcc.errors import StateDamaged
 from kvstore.mvcc.restore import origin_of
 from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import DurableState, GoverningConfiguration
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import NodeId
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.clean_stop import note_clean_stop, take_clean_stop
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpace
 from kvstore.server.endings import begin_anew, die
-from kvstore.server.governing import encode_governing, governing
-from kvstore.server.log_and_state import cut_installed, join, mark_put_back, open_log, open_store
 from kvstore.server.metrics import metrics_of
 from kvstore.server.node import Node
 from kvstore.server.ports import is_free
@@ -139,7 +142,6 @@ class Server:
         connection, store = open_store(log, has_others=len(peers) > 1)
         self._undo.callback(store.close)
         self._undo.callback(self._save, store)
-        cut_installed(log, connection)
 
         formation = Formation(
             node_id=config.node_id,
@@ -154,10 +156,9 @@ class Server:
             await mesh.listen()
         has_formed_before = log.formation is not None
         formed = await self._form(formation, log)
-        await join(log, store, partial(self._fetch_early, log, peers), [i for i in peers if i != config.node_id])
-        configurations = governing(store, formed)
+        replica = await self._recover(log, store, peers)
 
-        replica, copies = self._replica(log, store, configurations), StateCopies(log.directory.state)
+        copies = StateCopies(log.directory.state)
         node = self._node = Node(replica, log, mesh, copies, clock=time.monotonic, free_space=space.release)
         snapshots = self._snapshots = SnapshotShelf(node)
         self._undo.callback(snapshots.close)
@@ -309,49 +310,43 @@ class Server:
         if reason is not None:
             self._fail(FormationFailed(reason))
 
-    def _replica(
-        self, log: SqliteAcceptorLog, store: Store, configurations: tuple[GoverningConfiguration, ...]
-    ) -> Replica:
+    async def _recover(self, log: SqliteAcceptorLog, store: Store, peers: dict[NodeId, str]) -> Replica:
+        """Recover the replica, first fetching a snapshot if the state was lost, however long that takes."""
         config = self._config
-        assert log.formation is not None
-        recovered = log.recover(from_slot=Slot(store.applied_end))
-        durable = DurableState(
-            configurations=configurations,
-            promised=recovered.promised,
-            accepted=recovered.accepted,
-            first_slot=recovered.first_slot,
-            decided_end=Slot(store.applied_end),
-            is_amnesiac=recovered.is_amnesiac,
-        )
-        logger.info(
-            "incarnation %d: promised %s, log up to slot %d, applied up to %d",
-            log.identity.incarnation,
-            recovered.promised,
-            recovered.log_end,
-            store.applied_end,
-        )
         timing = PaxosConfig(
             node_id=config.node_id,
             heartbeat_s=config.heartbeat_ms / 1000,
             election_timeout_s=config.election_timeout_ms / 1000,
-            alpha=log.formation.alpha,
         )
-        return Replica(
-            ReplicaConfig(
-                node_id=config.node_id,
-                incarnation=log.identity.incarnation,
-                retry_s=3 * timing.heartbeat_s,
-                resend_s=timing.election_timeout_s,
-                log_slots_max=config.log_retention_slots,
-                log_bytes_max=config.log_retention_mib << 20,
-                history=config.history,
-                quota_bytes=config.quota_bytes,
-            ),
-            Paxos(timing, durable, rng=self._rng, now=time.monotonic()),
-            store,
-            encode_configurations=encode_governing,
-            log_bytes=log.stats().bytes_on_disk,
+        settings = ReplicaConfig(
+            node_id=config.node_id,
+            incarnation=log.identity.incarnation,
+            retry_s=3 * timing.heartbeat_s,
+            resend_s=timing.election_timeout_s,
+            log_slots_max=config.log_retention_slots,
+            log_bytes_max=config.log_retention_mib << 20,
+            history=config.history,
+            quota_bytes=config.quota_bytes,
         )
+        recover = partial(recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng)
+        try:
+            replica = recover(now=time.monotonic())
+        except SnapshotNeeded as gap:
+            logger.warning("waiting for a snapshot from a peer", extra={"reason": gap})
+            fetch = partial(self._fetch_early, log, peers)
+            fetcher = SnapshotFetcher(log.directory.state, store, fetch=fetch, between_turns=_at_once)
+            await fetcher.rebuild([peer for peer in peers if peer != config.node_id], needed=gap.first_slot)
+            replica = recover(now=time.monotonic())
+        logger.info(
+            "recovered",
+            extra={
+                "incarnation": log.identity.incarnation,
+                "promised": str(replica.promised),
+                "log_end": log.extent[1],
+                "applied_end": store.applied_end,
+            },
+        )
+        return replica
 
     async def _verify(self, log: SqliteAcceptorLog, node: Node) -> None:
         """Verify the whole state database, and quarantine the node if it is corrupt.
@@ -462,3 +457,8 @@ def _listening(flag: str) -> Iterator[None]:
 async def _cancelled(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
+
+
+async def _at_once(exchange: Callable[[], bool]) -> bool:
+    """Install a snapshot immediately: the node loop does not run yet."""
+    return exchange()

@@ -34,6 +34,7 @@ from kvstore.api.errors import (
     TooManyRequests,
 )
 from kvstore.api.port import ConfiguredMember, HeaderFields, NodeStatus, SessionSink
+from kvstore.bootstrap import stored_governing
 from kvstore.mvcc.errors import StateDamaged
 from kvstore.mvcc.results import PutsAnswered, Refusal, Result
 from kvstore.paxos.durable import Write
@@ -64,7 +65,6 @@ from kvstore.replica.steps import (
 from kvstore.replica.writes import Overloaded
 from kvstore.server.awaited import Awaited
 from kvstore.server.failpoints import failpoint
-from kvstore.server.governing import stored_governing
 from kvstore.server.listeners import Listeners
 from kvstore.server.state_copies import OpenCopy, StateCopies
 from kvstore.storage.errors import DiskFull, StorageError

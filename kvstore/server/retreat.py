@@ -11,10 +11,10 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 
+from kvstore.bootstrap import mark_damaged
 from kvstore.front import Front
 from kvstore.mvcc.errors import StateDamaged
 from kvstore.server.config import ServerConfig
-from kvstore.server.log_and_state import mark_damaged
 from kvstore.server.node import Node
 from kvstore.server.snapshot_shelf import SnapshotShelf
 

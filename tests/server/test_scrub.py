@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore.bootstrap import open_store
 from kvstore.mvcc.errors import StateDamaged
 from kvstore.server import scrub
-from kvstore.server.log_and_state import open_store
 from kvstore.server.scrub import verify_state
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until

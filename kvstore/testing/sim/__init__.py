@@ -7,7 +7,7 @@ network between nodes and clients, disks and what they do to a log, processes an
 
 **What is left out**: the wire's encoding between nodes (messages travel as objects), gRPC, files: what happens to their
 bytes is the business of ``tests/storage``. Logs are cut in half of the runs whose commits are inline, and states travel
-in one piece (``unlearnable`` says why not in the others). Membership changes come from the simulator, as long as the
+in one piece. Membership changes come from the simulator, as long as the
 API has none.
 
 A run from a seed, with everything drawn from it::

@@ -58,7 +58,7 @@ class SimulatedDisk:
         self._refused = ""
 
     def open(self) -> MemoryAcceptorLog:
-        """What a process finds when it starts, as the server opens it (``kvstore.server.log_and_state``)."""
+        """What a process finds when it starts, as the server opens it (``kvstore.bootstrap``)."""
         assert self._log is None, "the last process still has the log"
         refused, self._refused = self._refused, ""
         try:

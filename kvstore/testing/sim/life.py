@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Final, assert_never
 
+from kvstore.bootstrap import stored_governing
 from kvstore.paxos.durable import Write
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import Envelope
@@ -30,7 +31,7 @@ from kvstore.replica.steps import (
     Send,
     Step,
 )
-from kvstore.testing.sim.boot import Ears, ProcessSettings, boot, stored_governing
+from kvstore.testing.sim.boot import Ears, ProcessSettings, boot
 from kvstore.testing.sim.clock import Clock
 from kvstore.testing.sim.consensus_judge import ConsensusJudge
 from kvstore.testing.sim.desk import Desk
@@ -103,7 +104,6 @@ class Life:
         self._on_behind = on_behind
         self._applied_from = applied_end
         self.booted = booted = boot(
-            node_id,
             settings=settings,
             first=first,
             disk=disk,

@@ -28,7 +28,6 @@ from kvstore.testing.sim.faults import DAMAGES, Fault, FaultKind, draw_damages, 
 from kvstore.testing.sim.holders import TTL_S, Holder
 from kvstore.testing.sim.nemesis import Nemesis
 from kvstore.testing.sim.network import Weather
-from kvstore.testing.sim.unlearnable import who_must_forget
 from kvstore.testing.sim.world import World, WorldConfig
 
 __all__ = ["Report", "Simulation", "SimulationConfig"]
@@ -310,22 +309,11 @@ class Simulation:
         outside = tuple(node_id for node_id in nodes if node_id not in self.core)
         with self.world.judged():
             self.nemesis.end_all()
-            self._take_back_what_nobody_can_learn()
             self._keep_apart(outside)
             for node_id in self.core:
                 client = self.world.client(f"probe{node_id}")
                 self._probes.append(client)
                 client.run(probe(client, node_id, timeout_s=self.config.world.election_timeout_s))
-
-    def _take_back_what_nobody_can_learn(self) -> None:
-        """Where commits are inline there is nothing: no state is ahead of its log."""
-        if self.config.world.inline_commits:
-            return
-        world = self.world
-        ends = {node_id: world.states.applied_end(node_id) for node_id in world.node_ids}
-        members = world.consensus.members()
-        for node_id in who_must_forget(ends, members=members, has=lambda n, slot: world.processes[n].disk.has(slot)):
-            world.processes[node_id].forget_state()
 
     def _keep_apart(self, outside: tuple[NodeId, ...]) -> None:
         """Whoever does not belong to the core stays away from it, each in its own way."""

@@ -1,17 +1,51 @@
 """A damaged state is made anew where somebody has what was in it, and refused where nobody has."""
 
+from contextlib import closing
 from pathlib import Path
+from random import Random
 
 import pytest
 
+from kvstore.bootstrap import (
+    SnapshotNeeded,
+    mark_damaged,
+    mark_put_back,
+    open_log,
+    open_store,
+    recover_replica,
+)
+from kvstore.mvcc import Store
 from kvstore.mvcc.errors import StateFailed
 from kvstore.mvcc.installed import mark_installed
+from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.server.log_and_state import cut_installed, mark_damaged, mark_put_back, open_log, open_store
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.replica import Replica
+from kvstore.storage import SqliteAcceptorLog
 from tests.storage.helpers import accept, open_sqlite, write
 
 PEERS = {NodeId(1): "127.0.0.1:1", NodeId(2): "127.0.0.1:2"}
 NONSENSE = b"this is no database" * 100
+
+
+def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
+    me = log.identity.node_id
+    log.form(cluster_id=b"cluster1", births=dict.fromkeys(PEERS, log.identity.birth_id), peers=PEERS, alpha=64)
+    return recover_replica(
+        log,
+        store,
+        paxos_config=PaxosConfig(node_id=me),
+        replica_config=ReplicaConfig(node_id=me, incarnation=1),
+        rng=Random(0),
+        now=0.0,
+    )
+
+
+def apply_no_ops(store: Store, count: int) -> None:
+    store.begin()
+    for slot in range(count):
+        store.apply(slot, None)
+    store.commit()
 
 
 def test_a_state_that_is_none_is_made_anew(tmp_path: Path) -> None:
@@ -71,14 +105,33 @@ def test_a_crash_between_a_snapshot_and_the_cut_of_the_log_leaves_nothing_to_mis
     log = open_sqlite(tmp_path / "data")
     log.append(write(accept(1, 1, b"never chosen"), accept(4, 2, b"voted for since")))
     connection, store = open_store(log, has_others=True)
-    store.begin()
-    for slot in range(3):
-        store.apply(slot, None)
-    store.commit()
+    apply_no_ops(store, 3)
     mark_installed(connection)
-    cut_installed(log, connection)
+    recover(log, store)
     assert log.extent == (3, 5)
     assert log.read_decided(Slot(1), Slot(3), bytes_max=1000) == ()
     assert list(log.recover(from_slot=Slot(3)).accepted) == [4]
     connection.close()
     log.close()
+
+
+@pytest.mark.parametrize(("slots", "first_slot"), [((0,), 3), ((0, 2, 3), 3), ((0, 1, 2), 0)])
+def test_log_is_truncated_if_it_lacks_an_applied_slot(tmp_path: Path, slots: tuple[int, ...], first_slot: int) -> None:
+    with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log, has_others=True)[1]) as store:
+        log.append(write(*(accept(slot, 1, b"value") for slot in slots)))
+        apply_no_ops(store, 3)
+        status = recover(log, store).status()
+        assert (status.first_slot, status.decided_end) == (first_slot, 3)
+
+
+def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_path: Path) -> None:
+    with closing(open_sqlite(tmp_path / "data")) as log:
+        log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"never chosen"), accept(4, 2, b"voted for since")))
+        log.cut(first_slot=Slot(1))
+        connection, store = open_store(log, has_others=True)
+        with closing(store):
+            with pytest.raises(SnapshotNeeded):
+                recover(log, store)
+            apply_no_ops(store, 3)
+            mark_installed(connection)
+            assert recover(log, store).status().first_slot == 3

@@ -1,0 +1,230 @@
+"""Start-up and crash recovery: from what is on disk to a replica that may vote and serve.
+
+`open_log` and `open_store` open the two databases of a data directory, replacing one that is corrupt.
+`recover_replica` reconciles the two and builds the replica. It needs no files, clock or network of its own, so the
+server, the simulator and the tests all run the same recovery.
+"""
+
+import logging
+import sqlite3
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from kvstore.mvcc import Store, open_state
+from kvstore.mvcc.errors import StateDamaged, StateFailed
+from kvstore.paxos.config import PaxosConfig
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.durable import DurableState, GoverningConfiguration
+from kvstore.paxos.types import Configuration, NodeId, Slot
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.replica import Replica
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.anew import begin_anew
+from kvstore.storage.codec import decode_value, encode_value
+from kvstore.storage.directory import sync_directory, using
+from kvstore.storage.errors import LogLost, LogPutBack, StorageError
+from kvstore.storage.port import AcceptorLog, Formation, RecoveredLog
+
+__all__ = [
+    "SnapshotNeeded",
+    "mark_damaged",
+    "mark_put_back",
+    "open_log",
+    "open_store",
+    "recover_replica",
+    "stored_governing",
+]
+
+logger = logging.getLogger(__name__)
+
+
+_PAGE_BYTES: Final = 1 << 20
+_MARK: Final = "state-damaged"
+"""A file that says: do not use this state again."""
+_LOG_MARK: Final = "log-put-back"
+"""The same of the log, and why."""
+
+
+class SnapshotNeeded(Exception):
+    """The state ends before the log begins, so only a peer has the slots in between."""
+
+    def __init__(self, *, applied_end: Slot, first_slot: Slot) -> None:
+        super().__init__(
+            f"the state ends at slot {applied_end} and the log begins at {first_slot}: this node needs a snapshot"
+        )
+        self.first_slot = first_slot
+
+
+def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], lease_ms: int) -> SqliteAcceptorLog:
+    """The log of this node; where it is damaged, one that is begun anew and does not vote yet (L11).
+
+    Raises StorageError: LogLost where there is nobody else to ask, or nothing says who this node is.
+    """
+    mark = directory / _LOG_MARK
+    try:
+        with using(mark):
+            if mark.exists():
+                raise LogPutBack(mark.read_text(errors="replace"))
+        return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
+    except StorageError as error:
+        if not error.damaged:
+            raise
+        if len(peers) == 1:
+            why, remedy = "nobody else knows what it voted for", "restore a backup: kv-admin restore"
+            raise LogLost(error, why=why, remedy=remedy) from error
+        if not begin_anew(directory, node_id=node_id):
+            why, remedy = "nothing in it says who this node was", "let the others go on without it"
+            raise LogLost(error, why=why, remedy=remedy) from error
+        with using(mark):
+            mark.unlink(missing_ok=True)
+        logger.error("%s", error)
+        logger.error(
+            "the log is begun anew, the old one is kept as acceptor.db.damaged: this node serves reads, and votes "
+            "again by itself once all of the others (%s) run and have told it what it may have voted for",
+            ", ".join(f"node {peer}" for peer in peers if peer != node_id),
+        )
+    return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
+
+
+def mark_put_back(directory: Path, why: str) -> None:
+    """The log in there is an old copy (L11): the next start begins another one."""
+    with using(directory / _LOG_MARK):
+        (directory / _LOG_MARK).write_text(why)
+        sync_directory(directory)
+
+
+def mark_damaged(directory: Path) -> None:
+    """The state in there was found damaged: the next start makes it anew."""
+    with using(directory / _MARK):
+        (directory / _MARK).touch(mode=0o600)
+        sync_directory(directory)
+
+
+def open_store(log: SqliteAcceptorLog, *, has_others: bool) -> tuple[sqlite3.Connection, Store]:
+    """The state beside ``log``; where it is damaged, an empty one, which the log or a snapshot fills.
+
+    Raises StateFailed where nobody else has what is in it, neither the log from its first slot on nor another node;
+    DirectoryUnusable.
+    """
+    state = log.directory.state
+    mark = state.with_name(_MARK)
+    first_slot, _ = log.extent
+    try:
+        if not mark.exists():
+            connection = open_state(state)
+            return connection, Store(connection)
+        damage = StateDamaged("that was found before this start")
+    except StateDamaged as error:
+        damage = error
+    if first_slot > 0 and not has_others:
+        raise StateFailed(f"{damage}, and nobody else has it; restore a backup: kv-admin restore") from damage
+    logger.error("%s; it is made anew, the old one is kept as %s.damaged", damage, state.name)
+    with using(state):
+        if state.exists():
+            state.rename(state.with_name(f"{state.name}.damaged"))
+        for companion in ("-wal", "-shm"):
+            state.with_name(state.name + companion).unlink(missing_ok=True)
+        mark.unlink(missing_ok=True)
+        sync_directory(state.parent)
+    connection = open_state(state)
+    return connection, Store(connection)
+
+
+def recover_replica(
+    log: AcceptorLog,
+    store: Store,
+    *,
+    paxos_config: PaxosConfig,
+    replica_config: ReplicaConfig,
+    rng: Random,
+    now: float,
+    initial: Configuration | None = None,
+    make_paxos: Callable[..., Paxos] = Paxos,
+) -> Replica:
+    """Build a replica from its acceptor log and its state.
+
+    Args:
+        log: The open log of a formed cluster. It is truncated if the state is ahead of it.
+        store: The open state machine.
+        paxos_config: Consensus settings. The node id and alpha are taken from the log.
+        replica_config: Replica settings. The node id and incarnation are taken from the log.
+        rng: Source of election jitter.
+        now: Monotonic time in seconds.
+        initial: Membership for a state that has none yet. By default all founding nodes vote.
+        make_paxos: Called like `Paxos`; the simulator passes an instrumented subclass.
+
+    Raises:
+        SnapshotNeeded: If slots are missing between the state and the log. Install a snapshot and call again.
+    """
+    identity, formation = log.identity, log.formation
+    assert formation is not None, "a replica exists only in a formed cluster"
+    recovered = _reconcile(log, store)
+    if not store.configurations():
+        first = GoverningConfiguration(Slot(0), initial or _founding_configuration(formation))
+        store.begin()
+        store.set_configurations(_encode_configurations([first]))
+        store.commit()
+    durable = DurableState(
+        configurations=stored_governing(store),
+        promised=recovered.promised,
+        accepted=recovered.accepted,
+        first_slot=recovered.first_slot,
+        decided_end=Slot(store.applied_end),
+        is_amnesiac=recovered.is_amnesiac,
+    )
+    return Replica(
+        replace(replica_config, node_id=identity.node_id, incarnation=identity.incarnation),
+        make_paxos(replace(paxos_config, node_id=identity.node_id, alpha=formation.alpha), durable, rng=rng, now=now),
+        store,
+        encode_configurations=_encode_configurations,
+        log_bytes=log.stats().bytes_on_disk,
+    )
+
+
+def stored_governing(store: Store) -> tuple[GoverningConfiguration, ...]:
+    """Return the membership configurations recorded in the state, in slot order."""
+    found = []
+    for from_slot, encoded in store.configurations():
+        configuration = decode_value(encoded)
+        assert isinstance(configuration, Configuration), f"slot {from_slot} is governed by {configuration}"
+        found.append(GoverningConfiguration(Slot(from_slot), configuration))
+    return tuple(found)
+
+
+def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
+    """Truncate the log so that it holds the decided value of every applied slot it covers, and return the rest."""
+    applied_end = Slot(store.applied_end)
+    recovered = log.recover(from_slot=applied_end)
+    if recovered.first_slot > applied_end:
+        raise SnapshotNeeded(applied_end=applied_end, first_slot=recovered.first_slot)
+    # Agreement: a value accepted here in a slot that a snapshot supplied may never have been chosen.
+    first_slot = max(recovered.first_slot, store.installed_end)
+    if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
+        store.checkpoint()  # Safe truncation
+        first_slot = max(first_slot, store.durable_end)
+    if first_slot == recovered.first_slot:
+        return recovered
+    log.cut(first_slot=Slot(first_slot))
+    return log.recover(from_slot=applied_end)
+
+
+def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
+    """Return whether a slot in [start, end) has no record. A peer that needs it must be offered a snapshot."""
+    while start < end:
+        page = log.read_decided(start, end, bytes_max=_PAGE_BYTES)
+        if not page:
+            return True
+        start = Slot(page[-1].slot + 1)
+    return False
+
+
+def _founding_configuration(formation: Formation) -> Configuration:
+    peers = dict(formation.peers)
+    return Configuration(epoch=1, voters=tuple(sorted(peers)), addresses=peers, lease_ms=formation.lease_ms)
+
+
+def _encode_configurations(configurations: Sequence[GoverningConfiguration]) -> list[tuple[int, bytes]]:
+    return [(one.from_slot, encode_value(one.configuration)) for one in configurations]

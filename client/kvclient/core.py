@@ -12,11 +12,12 @@ from typing import Any, TypeVar
 
 import grpc
 import grpc.aio
+from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
 
 from kvclient import calls
 from kvclient.attempts import Attempt
 from kvclient.calls import Call
-from kvclient.decisions import Failure, error_of
+from kvclient.decisions import Failure, error_of, new_cluster_id
 from kvclient.errors import ClientClosed, Code
 from kvclient.results import EndpointStatus
 from kvclient.session.pipeline import Pipeline, StreamUnsupported
@@ -55,18 +56,38 @@ class Core:
         pipeline = self._pipeline
         return pipeline is not None and pipeline.is_open
 
-    async def run_alone(self, call: Call[T], timeout_s: float | None) -> T:
-        """The call's result, by unary calls."""
+    async def run_alone(self, call: Call[T], timeout_s: float | None, *, cluster_id: int = 0) -> T:
+        """Execute a call as a unary RPC, with retries where they are safe.
+
+        Args:
+            call: The request.
+            timeout_s: Time for all attempts; None for the client's default.
+            cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
+                the client last heard from and a read is unrestricted.
+
+        Returns:
+            The call's result.
+
+        Raises:
+            KvError: If the call fails; `ClusterChanged` if it reaches another cluster.
+        """
+        cluster = self.shell.cluster
+        required_id = cluster_id or (0 if call.is_read else cluster.id)
         attempts = self.shell.attempts(call, timeout_s=timeout_s)
         attempt = attempts.first()
         try:
             while True:
                 if attempt.pause_s:
                     await asyncio.sleep(attempt.pause_s)
-                answer = await self.send(call, attempt)
+                answer = await self.send(call, attempt, cluster_id=required_id)
                 result = answer if isinstance(answer, Failure) else attempts.result_in(answer)
                 if not isinstance(result, Failure):
+                    if call.needs_leader and isinstance(answer, bytes):
+                        # etcd ignores the restriction. A write that it has applied must not be reported as failed.
+                        expected = required_id if call.is_read else 0
+                        cluster.observe(_cluster_id_in(answer), endpoint=attempt.endpoint, expected=expected)
                     return result
+                cluster.observe(new_cluster_id(result), endpoint=attempt.endpoint)
                 attempt = attempts.failed(result, now=time.monotonic())
         finally:
             self.shell.preferred = attempts.preferred
@@ -90,11 +111,12 @@ class Core:
         except ValueError as unreadable:
             return Failure(Code.INTERNAL, f"unreadable answer: {unreadable}", endpoint)
 
-    async def send(self, call: Call[T], attempt: Attempt) -> bytes | Failure:
+    async def send(self, call: Call[T], attempt: Attempt, *, cluster_id: int = 0) -> bytes | Failure:
         """Send once. grpc's exceptions end here: what is raised later does not even have them as its context."""
+        metadata = (*call.metadata, ("kvstore-cluster-id", f"{cluster_id:x}")) if cluster_id else call.metadata
         try:
             method = self.channel(attempt.endpoint).unary_unary(call.method, None, None)  # None: bytes as they are
-            sent = method(call.payload, timeout=attempt.timeout_s, metadata=call.metadata, wait_for_ready=False)
+            sent = method(call.payload, timeout=attempt.timeout_s, metadata=metadata, wait_for_ready=False)
             return answer_of(await sent, endpoint=attempt.endpoint)
         except grpc.RpcError as error:
             return failure_of(error, endpoint=attempt.endpoint)
@@ -142,3 +164,8 @@ class Core:
         channels = list(self._channels.values())
         self._channels.clear()
         await asyncio.gather(*(channel.close(grace=None) for channel in channels))
+
+
+def _cluster_id_in(response: bytes) -> int:
+    """Read the cluster id of any etcd response: all have the header as field 1, and this type has no other field."""
+    return LeaseRevokeResponse.FromString(response).header.cluster_id

@@ -15,12 +15,23 @@ RESOURCE_EXHAUSTED when a peer resets a stream "to calm down"; those prove nothi
 """
 
 import enum
+import re
 from dataclasses import dataclass
 
 from kvclient import errors
 from kvclient.errors import Code, KvError
 
-__all__ = ["CLOSED_DURING_THE_CALL", "Decision", "Failure", "SendAgain", "code_of", "decide", "error_of"]
+__all__ = [
+    "CLOSED_DURING_THE_CALL",
+    "Decision",
+    "Failure",
+    "SendAgain",
+    "cluster_change",
+    "code_of",
+    "decide",
+    "error_of",
+    "new_cluster_id",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +75,8 @@ CLOSED_DURING_THE_CALL = "the client was closed during the call"  # the only tex
 
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
+
+_CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
 
 _ERRORS_BY_TEXT: dict[str, type[KvError]] = {
     "etcdserver: mvcc: required revision has been compacted": errors.Compacted,
@@ -109,6 +122,7 @@ def error_of(failure: Failure) -> KvError:
     """The error that names this failure, the question of a write's fate apart."""
     kind = (
         _ERRORS_BY_TEXT.get(failure.text)
+        or (errors.ClusterChanged if new_cluster_id(failure) else None)
         or (errors.NoLeader if _says_no_leader(failure) else None)
         or (errors.ClientClosed if _was_closed(failure) else None)
         or _CONNECTION_FAILURES.get(failure.code)
@@ -116,6 +130,21 @@ def error_of(failure: Failure) -> KvError:
         or errors.ServerFailed
     )
     return kind(code=failure.code, text=failure.text, endpoint=failure.endpoint)
+
+
+def cluster_change(*, old: int, new: int, endpoint: str) -> Failure:
+    """Describe a change of the cluster id in the words that a server uses to reject a request for the old cluster."""
+    text = (
+        f"kvstore: cluster id changed from {old:x} to {new:x}: the cluster was restored from a backup or replaced; "
+        "read the current state before continuing"
+    )
+    return Failure(Code.FAILED_PRECONDITION, text, endpoint)
+
+
+def new_cluster_id(failure: Failure) -> int:
+    """Return the server's cluster id if `failure` reports a change of the cluster id, otherwise 0."""
+    match = _CLUSTER_CHANGED.match(failure.text)
+    return int(match[1], 16) if match else 0
 
 
 def _never_sent(failure: Failure) -> bool:

@@ -14,6 +14,9 @@
                 FutureRevision  the revision does not exist yet
         ServerFailed            a read failed in a way that has no name above, at every endpoint
         LeaseLost               a lease, or a lock that hung on it, ended while it was needed
+        ClusterChanged          the cluster was restored from a backup or replaced
+            ClusterChangedLeaseLost         also a LeaseLost
+            ClusterChangedUnknownOutcome    also an UnknownOutcome
         NotAcquired             somebody else held the lock for longer than one wanted to wait
         ClientClosed            the client was closed before the call, or during a read
 
@@ -27,6 +30,9 @@ from functools import partial
 __all__ = [
     "AlreadyExists",
     "ClientClosed",
+    "ClusterChanged",
+    "ClusterChangedLeaseLost",
+    "ClusterChangedUnknownOutcome",
     "Code",
     "Compacted",
     "DeadlineExceeded",
@@ -187,6 +193,22 @@ class ServerFailed(KvError):
 
 class LeaseLost(KvError):
     """The lease ended while somebody counted on it: whatever it guarded may since have been somebody else's."""
+
+
+class ClusterChanged(KvError):
+    """The cluster id changed: the cluster was restored from a backup or replaced.
+
+    Acknowledged writes may be gone. Discard cached keys and revisions, then read again. The client stays usable: new
+    calls go to the new cluster. A write that raises this error was not applied, unless it is also an `UnknownOutcome`.
+    """
+
+
+class ClusterChangedLeaseLost(ClusterChanged, LeaseLost):
+    """A lease, lock or leadership ended because it belonged to the previous cluster."""
+
+
+class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
+    """A write was sent to the previous cluster without a response, so the backup may or may not contain it."""
 
 
 class NotAcquired(KvError):

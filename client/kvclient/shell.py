@@ -3,18 +3,18 @@
 import random
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TypeVar, cast
 
 import grpc
 
 from kvclient.attempts import Attempts, checked_timeout
 from kvclient.calls import Call
-from kvclient.decisions import CLOSED_DURING_THE_CALL, Failure
+from kvclient.decisions import CLOSED_DURING_THE_CALL, Failure, cluster_change, error_of
 from kvclient.endpoints import channel_options, parse_endpoints
 from kvclient.errors import Code
 
-__all__ = ["DEFAULT_TIMEOUT_S", "Shell", "answer_of", "closed_failure", "failure_of", "remaining"]
+__all__ = ["DEFAULT_TIMEOUT_S", "ClusterIdentity", "Shell", "answer_of", "closed_failure", "failure_of", "remaining"]
 
 DEFAULT_TIMEOUT_S = 5.0
 
@@ -27,6 +27,39 @@ SILENCE_ALONE_S = 10.0
 T = TypeVar("T")
 
 
+class ClusterIdentity:
+    """Tracks which cluster a client is talking to. Used only on the client's event loop.
+
+    Attributes:
+        id: The cluster id in the latest response from a node with a leader; 0 before the first one.
+        listeners: Callbacks that receive a description of each change of `id`.
+    """
+
+    def __init__(self) -> None:
+        self.id = 0
+        self.listeners: set[Callable[[Failure], None]] = set()
+
+    def observe(self, cluster_id: int, *, endpoint: str, expected: int = 0) -> None:
+        """Record the cluster id of a response and notify the listeners if it changed.
+
+        Args:
+            cluster_id: The id in the response; 0 is ignored.
+            endpoint: The server that responded.
+            expected: The cluster that the caller's watch or lease belongs to, or 0 for any.
+
+        Raises:
+            ClusterChanged: If the response is not from the expected cluster.
+        """
+        if not cluster_id:
+            return
+        old, self.id = self.id, cluster_id
+        if old not in (0, cluster_id):
+            for listener in list(self.listeners):
+                listener(cluster_change(old=old, new=cluster_id, endpoint=endpoint))
+        if expected not in (0, cluster_id):
+            raise error_of(cluster_change(old=expected, new=cluster_id, endpoint=endpoint))
+
+
 class Shell:
     """The settings of a client, and the endpoint that answered last."""
 
@@ -35,6 +68,7 @@ class Shell:
         self.timeout_s = checked_timeout(timeout_s)
         self.channel_options = channel_options(self.endpoints, timeout_s=timeout_s)
         self.preferred = 0
+        self.cluster = ClusterIdentity()
         alone = len(self.endpoints) == 1
         share_s = timeout_s / (len(self.endpoints) + 1)
         self.silence_s = SILENCE_ALONE_S if alone else min(SILENCE_MAX_S, max(SILENCE_MIN_S, share_s))

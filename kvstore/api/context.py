@@ -5,10 +5,14 @@ import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from kvstore.api.errors import ApiError
+from kvstore.mvcc.errors import Code
+
 __all__ = ["Context"]
 
 _LEADER_KEY = "hasleader"
 _LEADER_VALUE = "true"
+_CLUSTER_ID_KEY = "kvstore-cluster-id"
 
 
 @dataclass(slots=True)
@@ -23,6 +27,22 @@ class Context:
     metadata: Iterable[tuple[str, str | bytes]] = ()
     stopping: "asyncio.Future[None] | None" = None
     has_room: Callable[[], bool] = lambda: True
+
+    @property
+    def cluster_id(self) -> int:
+        """The cluster that the client restricts this call to, or 0 for any.
+
+        Raises:
+            ApiError: If the metadata value is not hexadecimal.
+        """
+        for key, value in self.metadata:
+            if key == _CLUSTER_ID_KEY:
+                try:
+                    return int(value, 16)
+                except ValueError:
+                    text = f"kvstore: metadata {key} must be hexadecimal, got {value[:32]!r}"
+                    raise ApiError(Code.INVALID_ARGUMENT, text) from None
+        return 0
 
     @property
     def requires_leader(self) -> bool:

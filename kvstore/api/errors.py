@@ -9,6 +9,7 @@ from kvstore.mvcc.errors import Code, Refused
 
 __all__ = [
     "ApiError",
+    "ClusterIdMismatch",
     "LeaderNotMoved",
     "NoLeader",
     "NotProposed",
@@ -54,6 +55,17 @@ class NotReady(ApiError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(Code.UNAVAILABLE, f"etcdserver: not proposed: {reason}; retry, or use another endpoint")
+
+
+class ClusterIdMismatch(ApiError):
+    """The request was meant for another cluster and was not executed. kvclient parses the two hexadecimal ids."""
+
+    def __init__(self, *, expected: int, actual: int) -> None:
+        super().__init__(
+            Code.FAILED_PRECONDITION,
+            f"kvstore: cluster id changed from {expected:x} to {actual:x}: the cluster was restored from a backup or "
+            "replaced; read the current state before continuing",
+        )
 
 
 class TooManyRequests(ApiError):

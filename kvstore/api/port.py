@@ -109,7 +109,7 @@ class ReplicaPort(StatePort, Protocol):
         """
         ...
 
-    async def open_session(self) -> int:
+    async def open_session(self, token_hash: bytes) -> int:
         """A new exactly-once session. Raises ApiError; waits without a limit otherwise."""
         ...
 

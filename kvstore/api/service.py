@@ -14,7 +14,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 
 from kvstore.api.context import Context
-from kvstore.api.errors import NoLeader, TimedOut
+from kvstore.api.errors import ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.api.port import ReplicaPort
 from kvstore.api.time_limits import TimeLimits
 from kvstore.api.vacancy import Vacancy
@@ -53,6 +53,13 @@ class Service:
         """Before anything else, so that a client which asked for it learns of a missing leader whatever it sent."""
         if context.requires_leader and self._port.status().leader is None:
             raise NoLeader
+        if expected := context.cluster_id:
+            self._check_cluster_id(expected)
+
+    def _check_cluster_id(self, expected: int) -> None:
+        actual = self._port.header_fields().cluster_id
+        if expected != actual:
+            raise ClusterIdMismatch(expected=expected, actual=actual)
 
     async def _write(self, entry: Entry, context: Context) -> Message:
         return await self._in_time(self._port.write(entry), context)

@@ -3,18 +3,24 @@
 A stream speaks for one session. Its writes go to the replica as they come and are answered as they are applied, all
 that a turn applied in one message; plain puts in columns. For its reads see ``session_reads``.
 
+**Ownership.** Session ids are sequential and repeat after a restore, so resuming a session also takes the cluster id
+and a random token. Only the token's hash is replicated: logs and backups do not reveal it. A node's own sessions have
+no token and cannot be resumed.
+
 **Flow control (L13).** The client may have ``REQUESTS_MAX`` requests and ``BYTES_MAX`` bytes of them unanswered; more
 ends the stream. Where the replica itself has too much to do, the stream reads on when there is room again; meanwhile
 HTTP/2 holds the client back.
 """
 
 import asyncio
+import hashlib
+import secrets
 from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
-from kvproto.session_pb2 import ClientBatch, ServerBatch
+from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
 from kvstore.api.context import Context
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
@@ -36,6 +42,8 @@ PUT_RUN_MAX: Final = 512
 """Puts in one entry, which is never cut: it must leave room for others in a slot."""
 
 _OPEN_S: Final = 1.0
+_TOKEN_BYTES: Final = 16
+_SEQUENCE_END: Final = 2**63
 
 T = TypeVar("T")
 
@@ -46,6 +54,8 @@ class Sessions(Service):
     def __init__(self, port: ReplicaPort) -> None:
         super().__init__(port)
         self.vacancy = Vacancy(port)
+        self._readers: dict[int, asyncio.Task[None]] = {}
+        """The task that reads each session's newest stream on this node."""
 
     async def stream(self, batches: AsyncIterator[ClientBatch], context: Context) -> AsyncIterator[ServerBatch]:
         """Raises ApiError where the client breaks the protocol, or no session can be opened in time."""
@@ -53,30 +63,63 @@ class Sessions(Service):
         first = await anext(batches, None)
         if first is None:
             return
-        if not first.HasField("open") or first.entries or first.reads:
+        if not first.HasField("open") or first.entries or first.reads or first.HasField("gets"):
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session stream begins with open, and nothing else")
-        session = first.open.session or await self._opened(context)
+        if first.open.session:
+            await self._authorize_resume(first.open)
+            session, token = first.open.session, first.open.token
+        else:
+            token = secrets.token_bytes(_TOKEN_BYTES)
+            session = await self._opened(token, context)
+        if session in self._readers:
+            self._readers[session].cancel()
         stream = _Stream(self._port, session, self)
         self._port.attach(session, stream.answered)
         stop_watching = self._port.watch_leadership(stream.leadership_changed)
         stop_telling = self.vacancy.tell(stream.hand_back)
-        reading = asyncio.get_running_loop().create_task(stream.read(batches))
+        reading = self._readers[session] = asyncio.get_running_loop().create_task(stream.read(batches))
         reading.add_done_callback(lambda _: stream.outbox.wake())
         try:
-            yield stream.opened()
+            yield stream.opened(token)
             async for answers in stream.answers(reading):
                 yield answers
         finally:
             reading.cancel()
+            if self._readers.get(session) is reading:
+                del self._readers[session]
             stop_watching()
             stop_telling()
             self._port.detach(session, stream.answered)
             await asyncio.gather(reading, stream.reads.close(), return_exceptions=True)
 
-    async def _opened(self, context: Context) -> int:
+    async def _authorize_resume(self, request: Open) -> None:
+        """Raise ApiError unless the request proves that its client owns the session."""
+        if self._owns_session(request):
+            return
+        # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
+        # opening, or from a leftover node of a replaced cluster.
+        await self.confirm()
+        if request.cluster_id:
+            self._check_cluster_id(request.cluster_id)
+        if not self._owns_session(request):
+            raise ApiError(
+                Code.NOT_FOUND,
+                f"kvstore: cannot resume session {request.session}: it has expired, or the cluster id or token is "
+                "missing or wrong; open a new session",
+            )
+
+    def _owns_session(self, request: Open) -> bool:
+        return request.cluster_id == self._port.header_fields().cluster_id and secrets.compare_digest(
+            _hash_token(request.token), self._port.store.session_token_hash(request.session)
+        )
+
+    async def _opened(self, token: bytes, context: Context) -> int:
         """A new session. Where nobody leads the client hears of it soon, and may ask another node."""
+        if self.vacancy.is_long:
+            raise NoLeader  # otherwise abandoned openings would pile up until there is a leader
+        opening = self._port.open_session(_hash_token(token))
         try:
-            return await self._in_time(self._port.open_session(), Context(min(context.timeout_s, _OPEN_S)))
+            return await self._in_time(opening, Context(min(context.timeout_s, _OPEN_S)))
         except TimedOut:
             if self._port.status().leader is None:
                 raise NoLeader from None
@@ -120,9 +163,10 @@ class _Stream:
 
     # Out
 
-    def opened(self) -> ServerBatch:
+    def opened(self, token: bytes) -> ServerBatch:
         batch = self.outbox.batch
         batch.opened.session = self._session
+        batch.opened.token = token
         batch.opened.requests_max = REQUESTS_MAX
         batch.opened.bytes_max = BYTES_MAX
         return self._take()
@@ -131,6 +175,8 @@ class _Stream:
         """Until the client has closed its side and everything is answered. Raises what ``reading`` raised."""
         while True:
             await self.outbox.news()
+            if reading.cancelled():
+                raise ApiError(Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream")
             if reading.done():
                 reading.result()
             batch = self._take()
@@ -238,10 +284,15 @@ class _Stream:
                 Code.INVALID_ARGUMENT,
                 f"kvstore: the stream of session {self._session} got request {entry.sequence} of {entry.session}",
             )
+        if entry.sequence in self._taken:
+            return False  # the response to the pending copy answers this one too
         taken = _Taken(1, entry.ByteSize())
         command = entry.WhichOneof("command")
         if command == "put_run":
             taken = _Taken(self._length_of_run(entry), taken.size)
+        if entry.sequence + taken.requests > _SEQUENCE_END:
+            last = entry.sequence + taken.requests - 1
+            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: sequence {last} is not below 2^63; open a new session")
         self._count(taken.requests, taken.size)
         try:
             match command:
@@ -301,6 +352,10 @@ class _Taken(NamedTuple):
 
     requests: int
     size: int
+
+
+def _hash_token(token: bytes) -> bytes:
+    return hashlib.sha256(token).digest()
 
 
 def _refused(requests: int, refusal: Refusal) -> Result:

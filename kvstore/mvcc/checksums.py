@@ -24,7 +24,8 @@ ROW: Final = f"id, revision, key, value, create_revision, version, lease, {CHECK
 def row_checksum(  # noqa: PLR0917 - called for every row that is written or read
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
 ) -> int:
-    return crc32(value, crc32(key, row ^ revision ^ create_revision ^ version ^ lease ^ (lease >> 32)))
+    wide = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
+    return crc32(value, crc32(key, row ^ version ^ wide ^ (wide >> 32)))
 
 
 def check_row(  # noqa: PLR0917 - called for every row that is read

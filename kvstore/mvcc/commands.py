@@ -132,7 +132,7 @@ class Commands:
             case "publish_member":
                 return self._members.publish(entry.publish_member)
             case "open_session":
-                return self._sessions.open(slot)
+                return self._sessions.open(slot, entry.open_session.token_hash)
             case "expire_sessions":
                 return self._sessions.expire(entry.expire_sessions.unused_since_slot)
             case unknown:

@@ -164,6 +164,19 @@ class Revisions:
         self.compacted_revision = revision
         self._hash.fact("compacted", revision)
 
+    def bump(self, revision: int) -> None:
+        """Advance to `revision` and mark all earlier history compacted.
+
+        Watches and verification rely on every readable revision having a row. The new revision gets a tombstone of
+        the empty key, which no request can address and the next compaction removes.
+        """
+        assert revision >= self.revision, f"revision {self.revision} cannot go back to {revision}"
+        if revision > self.revision:
+            self.revision = revision - 1
+            self._append(b"", b"", 0, 0, 0, self.head(b""))
+            self.end_write()
+        self.compacted_revision = revision
+
     def oldest_read(self) -> int:
         """The oldest revision that one of the readers is at; the current one if there is none."""
         return min((reader.revision for reader in self.readers), default=self.revision)
@@ -371,7 +384,8 @@ class Revisions:
                 ordinal += 1
                 if lease:
                     self.leases.moved(key, old=lease, new=0)
-            checksum = crc32(value, crc32(key, row ^ revision ^ create_revision ^ version))  # row_checksum, inline
+            wide = revision ^ create_revision
+            checksum = crc32(value, crc32(key, row ^ version ^ wide ^ (wide >> 32)))  # row_checksum, inline
             checksum += previous + milestone + ordinal
             k, v = bytearray(key), bytearray(value)
             waits((row, revision, k, v, create_revision, version, 0, previous, milestone, ordinal, checksum))

@@ -6,7 +6,7 @@
 - ``alarms``: what members found wrong.
 - ``members``, ``configurations``, ``sessions``, ``answers``: the rest of the replicated state.
 - ``progress``: one row of counters, changed in the same transaction as all the rest (L9).
-- ``meta``: the format version and the limits under which the state was made.
+- ``meta``: the format version and the limits under which the state was made; hashes of session tokens.
 
 The views ``current_keys`` and ``history`` are for people with ``sqlite-utils`` or Datasette; no code here reads them.
 

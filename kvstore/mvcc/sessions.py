@@ -29,10 +29,17 @@ from kvstore.mvcc.errors import AnswerForgotten, SequenceInvalid, SessionExpired
 from kvstore.mvcc.limits import BUFFER_BYTES_MAX, CACHED_BYTES_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES, Limits
 from kvstore.mvcc.put_answers import PutAnswers
 from kvstore.mvcc.results import Answer, SessionOpened, SessionsExpired
-from kvstore.mvcc.seals import ANSWERS, SESSIONS
+from kvstore.mvcc.seals import ANSWERS, META, SESSIONS
 from kvstore.mvcc.state_hash import StateHash
 
-__all__ = ["Sessions"]
+__all__ = ["TOKEN_HASH_PREFIX", "Sessions"]
+
+TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
+"""Prefix of the `meta` rows that hold token hashes, one per client session.
+
+The rows are checksummed but not part of the state hash, so the file format and the state hash stay compatible with
+versions that had no tokens.
+"""
 
 _INTEGER_MAX = 2**63 - 1
 
@@ -85,7 +92,7 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    def open(self, slot: int) -> SessionOpened:
+    def open(self, slot: int, token_hash: bytes) -> SessionOpened:
         """A new session; its id was never used before."""
         if len(self._sessions) >= self._limits.sessions_max:
             self._drop(self._longest_unused())
@@ -93,7 +100,14 @@ class Sessions:
         session = _Session(self.opened, slot)
         self._sessions[session.id] = self._changed[session.id] = session
         self._hash.fact("session opened", session.id)
+        if token_hash:
+            META.write(self._connection, [(f"{TOKEN_HASH_PREFIX}{session.id}", token_hash.hex())])
         return SessionOpened(session.id)
+
+    def token_hash(self, session_id: int) -> bytes:
+        """Return the hash of the session's token, or empty bytes if no client may resume the session."""
+        rows = META.read(self._connection, "WHERE name = ?", f"{TOKEN_HASH_PREFIX}{session_id}")
+        return next((bytes.fromhex(value) for _, value in rows), b"")
 
     @property
     def oldest_use(self) -> float:
@@ -226,6 +240,7 @@ class Sessions:
         del self._sessions[session.id]
         self._changed.pop(session.id, None)
         self._dropped.append(session.id)
+        self._connection.execute("DELETE FROM meta WHERE name = ?", (f"{TOKEN_HASH_PREFIX}{session.id}",))
         self._hash.fact("session dropped", session.id)
 
     def flush(self) -> None:

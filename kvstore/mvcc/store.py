@@ -274,6 +274,20 @@ class Store:
         except (sqlite3.Error, UnicodeDecodeError) as error:
             raise unreadable(error) from error
 
+    def bump_revision(self, revision: int) -> None:
+        """Advance to `revision`, mark all earlier history compacted, and commit.
+
+        This bypasses the log, so every node of a restored cluster must make the same call before it applies a slot.
+        It joins a transaction that is open on the connection.
+
+        Args:
+            revision: New current revision; not lower than the present one.
+        """
+        self.begin()
+        self._revisions.bump(revision)
+        self.commit()
+        self._load()  # discards the input to the state hash, which belongs to no slot
+
     def close(self) -> None:
         """Again: nothing."""
         self._connection.close()
@@ -464,6 +478,10 @@ class Store:
     def take_lease_changes(self) -> list[Lease]:
         """The leases that the last turn granted, and with ``ttl_s`` 0 those that it ended: for the leader's timers."""
         return self._leases.take_changes()
+
+    def session_token_hash(self, session: int) -> bytes:
+        """Return the hash of the session's token, or empty bytes if no client may resume the session."""
+        return self._sessions.token_hash(session)
 
     def has_session_unused_since(self, slot: int) -> bool:
         """Whether there is a session that was last used in a slot below this one."""

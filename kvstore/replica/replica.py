@@ -166,9 +166,9 @@ class Replica:
         """A write of a client without a session. Answered or WriteFailed will name the ticket. Raises Overloaded."""
         return self._unary.add(entry)
 
-    def open_session(self) -> int:
+    def open_session(self, token_hash: bytes = b"") -> int:
         """Opens a session for a client, through the log. SessionOpenedHere will name the number that this returns."""
-        return self._writes.open_session()
+        return self._writes.open_session(token_hash)
 
     def attach(self, session: int) -> None:
         """From now on this node answers requests of the session that are submitted here, in SessionAnswers."""

@@ -131,11 +131,11 @@ class Writes:
             self._pending_count -= total(attached.pending.values())
             self._sweep()
 
-    def open_session(self) -> int:
+    def open_session(self, token_hash: bytes = b"") -> int:
         """Has a new session opened by the log. ``take_opened`` will have it, under the number that this returns."""
         number = self._next_opening
         self._next_opening += 1
-        asked = OpenSession(node_id=self._me, incarnation=self._incarnation, number=number)
+        asked = OpenSession(node_id=self._me, incarnation=self._incarnation, number=number, token_hash=token_hash)
         self._openings[number] = entry = Entry(open_session=asked)
         self.propose(entry)
         return number

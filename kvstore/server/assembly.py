@@ -33,7 +33,7 @@ from kvstore.bootstrap import (
 from kvstore.front import Front
 from kvstore.mvcc import Store
 from kvstore.mvcc.errors import StateDamaged
-from kvstore.mvcc.restore import origin_of
+from kvstore.mvcc.restore import finish_restore, origin_of
 from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId
@@ -155,7 +155,8 @@ class Server:
         with _listening("--listen-peer"):
             await mesh.listen()
         has_formed_before = log.formation is not None
-        formed = await self._form(formation, log)
+        formed = await self._form(formation, log, store)
+        finish_restore(connection, store, formed_at_ms=formed.formed_at_ms)
         replica = await self._recover(log, store, peers)
 
         copies = StateCopies(log.directory.state)
@@ -288,11 +289,16 @@ class Server:
         """Before there are links. Raises SnapshotBroken."""
         await fetch_snapshot(peers[source], self._introduce(log, source, Lane.BULK), into)
 
-    async def _form(self, formation: Formation, log: SqliteAcceptorLog) -> StoredFormation:
+    async def _form(self, formation: Formation, log: SqliteAcceptorLog, store: Store) -> StoredFormation:
         if log.formation is None:
             outcome = await form(formation, rng=self._rng)
             if isinstance(outcome, FormationRefused):
                 raise FormationFailed(outcome.reason)
+            if store.members():  # a restore removes them
+                raise FormationFailed(
+                    f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
+                    "kv-admin recover on this directory and kv-admin restore on the result"
+                )
             log.form(
                 cluster_id=outcome.cluster_id,
                 births=outcome.births,

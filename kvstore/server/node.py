@@ -206,9 +206,9 @@ class Node:
             return PossiblyLost()
         return NoLeader() if self._replica.status().leader is None else NotProposed()
 
-    async def open_session(self) -> int:
+    async def open_session(self, token_hash: bytes) -> int:
         """A new session, which is in the log and applied here."""
-        number = self._replica.open_session()
+        number = self._replica.open_session(token_hash)
         self._has_arrived(1)
         return await self._openings.answer_to(number)
 

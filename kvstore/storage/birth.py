@@ -7,6 +7,7 @@ nothing was said in this identity's name before the log was open.
 
 import secrets
 import sqlite3
+import time
 from pathlib import Path
 
 from kvstore.paxos.types import NodeId
@@ -18,7 +19,7 @@ from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.errors import MixedFiles, WrongNode
 from kvstore.storage.high_water import HighWaterFile, Mark
 from kvstore.storage.meta import Meta, read_meta, write_anchor, write_identity
-from kvstore.storage.port import BIRTH_ID_BYTES, Identity
+from kvstore.storage.port import BIRTH_ID_BYTES, BIRTH_TIME_BYTES, Identity
 from kvstore.storage.recovery import prove_both
 
 __all__ = ["finish_birth", "read_or_bear", "refuse_mixed_files", "refuse_other_node"]
@@ -44,7 +45,7 @@ def read_or_bear(connection: sqlite3.Connection, data: DataDirectory, mark: Mark
     """What the database says, after the first step of a birth where there is nobody yet. Raises Amnesia."""
     new = schema.is_new(connection)
     if new and mark is None:
-        identity = Identity(node_id=node_id, birth_id=secrets.token_bytes(BIRTH_ID_BYTES), incarnation=0)
+        identity = Identity(node_id=node_id, birth_id=_new_birth_id(), incarnation=0)
         connection.execute("BEGIN IMMEDIATE")
         schema.migrate(connection)
         write_identity(connection, identity)
@@ -53,6 +54,11 @@ def read_or_bear(connection: sqlite3.Connection, data: DataDirectory, mark: Mark
         sync_directory(data.path)
     meta = None if new and mark is not None else read_meta(connection)
     return prove_both(meta, mark, witness=data.high_water)
+
+
+def _new_birth_id() -> bytes:
+    now_ms = time.time_ns() // 1_000_000
+    return now_ms.to_bytes(BIRTH_TIME_BYTES, "big") + secrets.token_bytes(BIRTH_ID_BYTES - BIRTH_TIME_BYTES)
 
 
 def finish_birth(data: DataDirectory, meta: Meta) -> Mark:

@@ -12,8 +12,10 @@ from kvstore.paxos.durable import AcceptedValue, Write
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Ballot, NodeId, Slot
 
-__all__ = ["BIRTH_ID_BYTES", "AcceptorLog", "Formation", "Identity", "LogStats", "RecoveredLog"]
+__all__ = ["BIRTH_ID_BYTES", "BIRTH_TIME_BYTES", "AcceptorLog", "Formation", "Identity", "LogStats", "RecoveredLog"]
 
+BIRTH_TIME_BYTES = 6
+"""Like a ULID, a birth id starts with its Unix creation time in milliseconds; the other bytes are random."""
 BIRTH_ID_BYTES = 16
 
 
@@ -43,6 +45,14 @@ class Formation:
     peers: Mapping[NodeId, str]
     alpha: int
     lease_ms: int = 0
+
+    @property
+    def formed_at_ms(self) -> int:
+        """Unix time at which the last initial member first started; equal on all nodes.
+
+        Meaningless for clusters formed by versions whose birth ids were entirely random.
+        """
+        return int.from_bytes(max(self.births.values())[:BIRTH_TIME_BYTES], "big")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -75,14 +75,16 @@ class PublishMember(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., peer_urls: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OpenSession(_message.Message):
-    __slots__ = ("node_id", "incarnation", "number")
+    __slots__ = ("node_id", "incarnation", "number", "token_hash")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_HASH_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     incarnation: int
     number: int
-    def __init__(self, node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    token_hash: bytes
+    def __init__(self, node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., token_hash: _Optional[bytes] = ...) -> None: ...
 
 class ExpireSessions(_message.Message):
     __slots__ = ("unused_since_slot",)

@@ -22,10 +22,14 @@ class ClientBatch(_message.Message):
     def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[_command_pb2.Entry, _Mapping]]] = ..., reads: _Optional[_Iterable[_Union[Read, _Mapping]]] = ..., unanswered_from: _Optional[int] = ..., gets: _Optional[_Union[Gets, _Mapping]] = ...) -> None: ...
 
 class Open(_message.Message):
-    __slots__ = ("session",)
+    __slots__ = ("session", "token", "cluster_id")
     SESSION_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     session: int
-    def __init__(self, session: _Optional[int] = ...) -> None: ...
+    token: bytes
+    cluster_id: int
+    def __init__(self, session: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster_id: _Optional[int] = ...) -> None: ...
 
 class Read(_message.Message):
     __slots__ = ("number", "range", "txn")
@@ -84,14 +88,16 @@ class Found(_message.Message):
     def __init__(self, numbers: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., mod_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Opened(_message.Message):
-    __slots__ = ("session", "requests_max", "bytes_max")
+    __slots__ = ("session", "requests_max", "bytes_max", "token")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_MAX_FIELD_NUMBER: _ClassVar[int]
     BYTES_MAX_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
     session: int
     requests_max: int
     bytes_max: int
-    def __init__(self, session: _Optional[int] = ..., requests_max: _Optional[int] = ..., bytes_max: _Optional[int] = ...) -> None: ...
+    token: bytes
+    def __init__(self, session: _Optional[int] = ..., requests_max: _Optional[int] = ..., bytes_max: _Optional[int] = ..., token: _Optional[bytes] = ...) -> None: ...
 
 class Leader(_message.Message):
     __slots__ = ("node_id", "client_urls", "is_this_node")

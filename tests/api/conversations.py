@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 
 from kvproto.command_pb2 import Entry
-from kvproto.session_pb2 import ClientBatch, Gets, Read, ServerBatch, WriteAnswer
+from kvproto.session_pb2 import ClientBatch, Gets, Open, Read, ServerBatch, WriteAnswer
 
 from kvstore.api import Context
 from kvstore.api.session import Sessions
@@ -19,17 +19,17 @@ WAIT_S = 20.0
 class Conversation:
     """The client's end of one stream."""
 
-    def __init__(self, stream: Callable[..., AsyncIterator[ServerBatch]], *, session: int = 0) -> None:
+    def __init__(self, stream: Callable[..., AsyncIterator[ServerBatch]], *, resume: Open | None = None) -> None:
         self._in: asyncio.Queue[ClientBatch | None] = asyncio.Queue()
-        first = ClientBatch()
-        first.open.session = session
-        self._in.put_nowait(first)
+        self._in.put_nowait(ClientBatch(open=resume or Open()))
         self._out = stream(self._incoming(), Context())
         self.session = 0
+        self.credentials = Open()
 
     async def opened(self) -> ServerBatch:
         batch = await self.next()
         self.session = batch.opened.session
+        self.credentials = Open(session=self.session, token=batch.opened.token, cluster_id=batch.header.cluster_id)
         return batch
 
     def send(self, *entries: Entry, reads: tuple[Read, ...] = (), unanswered_from: int = 0) -> None:
@@ -67,8 +67,8 @@ class Conversation:
 
 
 @asynccontextmanager
-async def conversation(replica: FakeReplica, *, session: int = 0) -> AsyncIterator[Conversation]:
-    talk = Conversation(Sessions(replica).stream, session=session)
+async def conversation(replica: FakeReplica, *, resume: Open | None = None) -> AsyncIterator[Conversation]:
+    talk = Conversation(Sessions(replica).stream, resume=resume)
     try:
         yield talk
     finally:

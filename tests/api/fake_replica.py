@@ -68,9 +68,9 @@ class FakeReplica:
         refusals = {place: ApiError(refusal.code, refusal.text) for place, refusal in result.refusals.items()}
         return [refusals.get(place, revision) for place, revision in enumerate(result.revisions)]
 
-    async def open_session(self) -> int:
+    async def open_session(self, token_hash: bytes) -> int:
         await self._wait()
-        opened = self.apply(Entry(open_session=OpenSession()))
+        opened = self.apply(Entry(open_session=OpenSession(token_hash=token_hash)))
         assert isinstance(opened, SessionOpened)
         return opened.session
 

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 
 import pytest
-from kvproto.command_pb2 import Entry, OpenSession, PutRun
+from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutRun
 from kvproto.session_pb2 import ClientBatch, Read
 
 from kvstore.api import ApiError, Context
@@ -120,7 +120,7 @@ def test_a_request_sent_again_is_answered_again_and_applied_once():
             session = (await talk.opened()).opened.session
             talk.send(talk.write(1, put=put(b"a")))
             first = await talk.next()
-        async with conversation(replica, session=session) as talk:
+        async with conversation(replica, resume=talk.credentials) as talk:
             assert (await talk.opened()).opened.session == session
             talk.send(talk.write(1, put=put(b"a")), talk.write(2, put=put(b"a")))
             again = await talk.next()
@@ -150,8 +150,10 @@ def test_what_could_not_succeed_is_refused_at_once_and_costs_no_slot():
 
 def test_an_expired_session_says_so():
     async def story() -> None:
-        async with conversation(FakeReplica(), session=77) as talk:
+        replica = FakeReplica()
+        async with conversation(replica) as talk:
             await talk.opened()
+            replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
             talk.send(talk.write(1, put=put(b"a")))
             (answer,) = (await talk.next()).writes
             assert (answer.sequence, answer.refusal.session_expired, answer.refusal.code) == (1, True, 9)
@@ -197,13 +199,13 @@ def test_where_nobody_has_led_for_long_a_new_stream_hands_back_at_once():
         replica = FakeReplica()
         sessions = Sessions(replica)
         first = Conversation(sessions.stream)
-        session = (await first.opened()).opened.session
+        await first.opened()
         replica.leads = False
         replica.tell_leadership()
         await sessions.vacancy.wait()
         await first.end()
 
-        second = Conversation(sessions.stream, session=session)
+        second = Conversation(sessions.stream, resume=first.credentials)
         await second.opened()
         second.send(second.write(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
         answer = await second.next_write_answer()

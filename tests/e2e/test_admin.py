@@ -29,7 +29,7 @@ def test_a_new_cluster_goes_on_from_a_backup(tmp_path: Path) -> None:
         admin("backup", cluster.endpoint(1), backup)
         client.put("key", "too late")
     for node_id in (1, 2, 3):
-        admin("restore", backup, "--data-dir", tmp_path / "new" / str(node_id))
+        admin("restore", backup, "--bump-revision", 0, "--data-dir", tmp_path / "new" / str(node_id))
     with running(tmp_path / "new") as cluster, Client(",".join(cluster.endpoints), timeout=WAIT_S) as client:
         found = client.get("key")
         assert found is not None

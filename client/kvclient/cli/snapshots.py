@@ -77,8 +77,15 @@ def status(ctx: click.Context, file: Path) -> None:
 @snapshot.command()
 @click.argument("file", type=FILE)
 @click.option("--data-dir", type=click.Path(), required=True, metavar="DIR", help="The node's, which is created.")
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Add N to the backup's revision; 0 keeps the revision and the history.  [default: derived from the clock]",
+)
+@click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
 @click.pass_context
-def restore(ctx: click.Context, file: Path, data_dir: str) -> None:
+def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int | None, mark_compacted: bool) -> None:
     """Make a node's data directory from FILE, for a new cluster: once for each of its nodes.
 
     kv-admin, which comes with the server, does the work.
@@ -91,7 +98,10 @@ def restore(ctx: click.Context, file: Path, data_dir: str) -> None:
     admin = str(beside) if beside.exists() else shutil.which("kv-admin")
     if admin is None:
         raise click.UsageError("kv-admin is not installed here: it comes with the server", ctx)
-    code = run([os.fsencode(one) for one in (admin, "restore", file, "--data-dir", data_dir)], {})
+    options = [] if bump_revision is None else [f"--bump-revision={bump_revision}"]
+    if mark_compacted:
+        options.append("--mark-compacted")
+    code = run([os.fsencode(one) for one in (admin, "restore", file, "--data-dir", data_dir, *options)], {})
     ctx.exit(ExitCode.FAILED if code == 1 else code)  # 1 is kv-admin's for whatever went wrong
 
 

@@ -5,7 +5,7 @@ from typing import Self
 
 from kvclient.background import Runner
 from kvclient.core import Core
-from kvclient.errors import ClientClosed, Compacted
+from kvclient.errors import ClientClosed, ClusterChanged, Compacted
 from kvclient.keys import Interval, Text, to_bytes
 from kvclient.leasing import queue
 from kvclient.leasing.keeper import repeatedly
@@ -57,8 +57,11 @@ class AsyncLeadership(AsyncLock):
     async def proclaim(self, value: Text) -> None:
         """Change the value that others see of the leader. Raises ``LeaseLost`` if somebody else leads by now."""
         call = queue.announce(self.key, to_bytes(value), self.lease_id, self.fencing_token)
-        if not await repeatedly(self._core, call, self._timeout_s):
-            raise self._held().error()
+        keeper = self._held()
+        with suppress(ClusterChanged):  # reported as the loss of the leadership
+            if await repeatedly(self._core, call, self._timeout_s, cluster_id=keeper.cluster_id):
+                return
+        raise keeper.error()
 
 
 class AsyncLeaders:
@@ -69,6 +72,7 @@ class AsyncLeaders:
         self._interval = interval
         self._timeout_s = timeout_s
         self._watch: AsyncWatch | None = None
+        self._cluster_id = 0
         self._seen = False
         self._leader: KeyValue | None = None
 
@@ -79,7 +83,9 @@ class AsyncLeaders:
         while True:
             if self._watch is not None and not await self._has_changed(self._watch):
                 raise StopAsyncIteration
-            leader, revision = await self._core.run_alone(queue.oldest(self._interval), self._timeout_s)
+            call = queue.oldest(self._interval)
+            leader, revision = await self._core.run_alone(call, self._timeout_s, cluster_id=self._cluster_id)
+            self._cluster_id = self._core.shell.cluster.id
             if self._watch is None:
                 cursor = Cursor(self._interval, start_revision=revision + 1, prev_kv=False)
                 self._watch = AsyncWatch(self._core, cursor, timeout_s=self._timeout_s)

@@ -9,8 +9,17 @@ from typing import Any, Final, TypeVar
 
 from kvclient.calls import Call
 from kvclient.core import Core
-from kvclient.decisions import Failure
-from kvclient.errors import Code, FailedPrecondition, KvError, LeaseLost, UnknownOutcome
+from kvclient.decisions import Failure, new_cluster_id
+from kvclient.errors import (
+    ClusterChanged,
+    ClusterChangedLeaseLost,
+    ClusterChangedUnknownOutcome,
+    Code,
+    FailedPrecondition,
+    KvError,
+    LeaseLost,
+    UnknownOutcome,
+)
 from kvclient.leasing import calls
 from kvclient.leasing.body import Body
 from kvclient.leasing.term import Term
@@ -26,14 +35,21 @@ T = TypeVar("T")
 clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
 
 
-async def repeatedly(core: Core, call: Call[T], timeout_s: float) -> T:
+async def repeatedly(core: Core, call: Call[T], timeout_s: float, *, cluster_id: int = 0) -> T:
     """A write that may be done twice: sent again where nobody knows whether it was done. Raises a ``KvError``."""
     deadline = clock() + timeout_s
     share_s = max(ATTEMPT_MIN_S, timeout_s / (len(core.shell.endpoints) + 1))
+    cluster_id = cluster_id or core.shell.cluster.id
+    in_doubt = False
     while True:
         try:
-            return await core.run_alone(call, min(share_s, max(0.001, deadline - clock())))
+            return await core.run_alone(call, min(share_s, max(0.001, deadline - clock())), cluster_id=cluster_id)
+        except ClusterChanged as error:
+            if in_doubt:
+                raise ClusterChangedUnknownOutcome(code=error.code, text=error.text, endpoint=error.endpoint) from None
+            raise
         except UnknownOutcome:
+            in_doubt = True
             if clock() + PAUSE_S >= deadline:
                 raise
         await asyncio.sleep(PAUSE_S)
@@ -52,6 +68,7 @@ class Keeper:
 
     def __init__(self, core: Core, *, ttl_s: int) -> None:
         self.lease_id = core.shell.new_lease_id()
+        self.cluster_id = 0  # of the cluster that granted the lease
         self.ttl_s = ttl_s
         self.is_over = asyncio.Event()
         self.when_lost: Callable[[], None] | None = None
@@ -75,7 +92,8 @@ class Keeper:
         """How it was lost."""
         failure = self._failure
         text = f"lease {self.lease_id:x} of {self.ttl_s} s is lost: {failure.text}"
-        return LeaseLost(code=failure.code, text=text, endpoint=failure.endpoint)
+        kind = ClusterChangedLeaseLost if new_cluster_id(failure) else LeaseLost
+        return kind(code=failure.code, text=text, endpoint=failure.endpoint)
 
     async def begin(self, timeout_s: float) -> None:
         """Gets the lease. Raises a ``KvError``."""
@@ -83,6 +101,10 @@ class Keeper:
         self.ttl_s = await grant(self._core, self.lease_id, self.ttl_s, timeout_s)
         self._term.begins(self.ttl_s, asked_at=asked_at)
         self._task = self._core.spawn(self._keep())
+        cluster = self._core.shell.cluster
+        self.cluster_id = cluster.id
+        cluster.listeners.add(self._cluster_changed)
+        self._task.add_done_callback(lambda _: cluster.listeners.discard(self._cluster_changed))
 
     async def end(self, timeout_s: float) -> None:
         """Gives the lease back, with all its keys. Where that cannot be done, it ends with its time."""
@@ -101,7 +123,7 @@ class Keeper:
         try:
             result = await work
         except BaseException as error:
-            if await body.end(type(error)):
+            if await body.end(type(error)) or isinstance(error, ClusterChanged):
                 raise self.error() from None
             raise
         finally:
@@ -122,15 +144,28 @@ class Keeper:
         except asyncio.CancelledError:
             pass  # kept by the task, its traceback would keep connections alive
         finally:
-            if not self.is_over.is_set():
-                self.is_over.set()
-                if self.when_lost is not None:
-                    self.when_lost()
+            self._mark_lost()
+
+    def _cluster_changed(self, failure: Failure) -> None:
+        """Give the lease up even if the backup contains it: the data that it guarded has been rolled back."""
+        assert self._task is not None, "the listener is registered after the task starts"
+        self._failure = failure
+        self._task.cancel()
+        self._mark_lost()
+
+    def _mark_lost(self) -> None:
+        if not self.is_over.is_set():
+            self.is_over.set()
+            if self.when_lost is not None:
+                self.when_lost()
 
     async def _renew(self, now: float) -> None:
         """Asks for more time, for as long as there is some."""
         try:
-            ttl_s = await self._core.run_alone(calls.keep_alive(self.lease_id), self._term.ends_at - now)
+            call = calls.keep_alive(self.lease_id)
+            ttl_s = await self._core.run_alone(call, self._term.ends_at - now, cluster_id=self.cluster_id)
+        except ClusterChanged:
+            self._term.begins(0, asked_at=now)  # `_cluster_changed` has recorded the reason
         except KvError as error:
             self._failure = Failure(error.code, f"nobody kept it alive in time: {error.text}", error.endpoint)
             await asyncio.sleep(min(PAUSE_S, max(0.0, self._term.ends_at - clock())))

@@ -24,7 +24,7 @@ class AsyncLeases:
 
     async def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> int:
         """Renew the lease once. Returns how many seconds it has left now; 0 if there is no such lease."""
-        return await self._core.run_alone(calls.keep_alive(lease_id), timeout)
+        return await self._core.run_alone(calls.keep_alive(lease_id), timeout, cluster_id=self._core.shell.cluster.id)
 
     async def time_to_live(
         self, lease_id: int, *, keys: bool = False, timeout: float | None = None

@@ -54,6 +54,8 @@ class AsyncLock(AsyncHolding):
         """Joins the queue and waits for its end. Raises a ``KvError``."""
         keeper = await self._begin_lease()
         number = await repeatedly(self._core, queue.enter(self.key, self._value, keeper.lease_id), self._timeout_s)
+        if keeper.is_lost:
+            raise keeper.error()
         await keeper.while_held(self._wait_for_turn(number))
         self._number = number
 

@@ -65,6 +65,7 @@ class Engine:
         self._failure: Failure | None = None  # of the last stream, while none is open
         self._queue: deque[Pending] = deque()  # some may be done: they are passed over when their turn comes
         self._writes = Writes()
+        self._token = b""  # required to resume the session
         self._reads = Reads()
         self._deadline = math.inf  # not later than any call's
         self._done: list[tuple[Pending, Any]] = []
@@ -112,6 +113,8 @@ class Engine:
             self._renew("the session was idle")
         batch = ClientBatch()
         batch.open.session = self._writes.session
+        if self._writes.session:
+            batch.open.token = self._token
         return batch
 
     def opened(self, opened: Opened, *, endpoint: str, now: float) -> None:
@@ -120,6 +123,7 @@ class Engine:
         if opened.session != self._writes.session:
             self._renew("the session is not known any more")
             self._writes.session = opened.session
+            self._token = opened.token
             self._writes.written_at = now
         self.endpoint = endpoint
         self._failure = None
@@ -155,6 +159,18 @@ class Engine:
         if self._writes.is_over:
             self._renew("the session has expired")
         self.tick(now)
+
+    def resume_rejected(self, failure: Failure) -> None:
+        """Abandon a session that the server no longer knows. Call only while no stream is open."""
+        self._renew(failure.text)
+
+    def cluster_changed(self, failure: Failure) -> None:
+        """Fail all pending writes and abandon the session; reads are retried. Call only while no stream is open."""
+        for call in list(self._living()):
+            if not call.is_read:
+                kind = errors.ClusterChangedUnknownOutcome if call.doubted else errors.ClusterChanged
+                self._fail(call, kind(code=failure.code, text=failure.text, endpoint=failure.endpoint))
+        self._renew(failure.text)
 
     def hold(self, now: float) -> None:
         """Before a move: sends nothing new, until the stream is drained or time is up; see ``is_drained``."""

@@ -20,7 +20,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
-from kvclient.decisions import Failure
+from kvclient.decisions import Failure, new_cluster_id
 from kvclient.errors import Code, KvError
 from kvclient.session.engine import Engine, Leave
 from kvclient.session.pending import Pending
@@ -61,6 +61,7 @@ class Pipeline:
         self._ended: set[asyncio.Task[None]] = set()
         self._served = False
         self.is_supported = True
+        shell.cluster.listeners.add(self._cluster_changed)
 
     @property
     def is_open(self) -> bool:
@@ -93,6 +94,7 @@ class Pipeline:
             await asyncio.wait(self._ended)
 
     def _end(self, failure: Failure, error: KvError | None) -> None:
+        self._shell.cluster.listeners.discard(self._cluster_changed)
         self._engine.end(failure, error)
         for handle in (self._timer, self._reconnect):
             if handle is not None:
@@ -113,7 +115,9 @@ class Pipeline:
                 return
             self._engine.hold(self.loop.time())
         else:
-            self._serve(stream, batch)
+            self._shell.cluster.observe(batch.header.cluster_id, endpoint=stream.endpoint)
+            if stream is self._stream:  # a change of the cluster id drops all streams
+                self._serve(stream, batch)
         self._settle()
 
     def received(self, stream: "_Stream", batch: ServerBatch) -> None:
@@ -134,8 +138,22 @@ class Pipeline:
                 self.is_supported = False
                 self._end(failure, StreamUnsupported(code=failure.code, text=failure.text, endpoint=failure.endpoint))
                 return
+            self._shell.cluster.observe(new_cluster_id(failure), endpoint=stream.endpoint)
+            if stream is not self._stream:
+                return
             self._lose(failure)
+            if stream.first is None and failure.code is Code.NOT_FOUND:
+                self._engine.resume_rejected(failure)
             self._settle()
+
+    def _cluster_changed(self, failure: Failure) -> None:
+        if self._stream is not None:
+            self._drop(self._stream)
+            self._stream = None
+        self._drop_next()
+        self._engine.lost(None, self.loop.time())
+        self._engine.cluster_changed(failure)
+        self._settle()
 
     def next_batch(self, stream: "_Stream") -> bytes | None:
         """What it shall write, if it serves."""
@@ -157,6 +175,7 @@ class Pipeline:
 
     def _open(self, endpoint: str) -> "_Stream":
         request = self._engine.open_request(self.loop.time())
+        request.open.cluster_id = self._shell.cluster.id
         open_timeout_s = min(OPEN_TIMEOUT_S, self._shell.silence_s)
         return _Stream(self, endpoint, self._channel(endpoint), request, open_timeout_s=open_timeout_s)
 

@@ -27,6 +27,7 @@ class Cursor:
     """``next_revision``: the first one that may still bring events; 0 while the watch waits to be told what is now.
 
     ``has_begun``: a server has agreed once. Those that do not agree later are only the wrong ones.
+    ``cluster_id``: the cluster that the revisions refer to; 0 while unknown.
     """
 
     def __init__(
@@ -34,6 +35,7 @@ class Cursor:
     ) -> None:
         self.next_revision = start_revision
         self.has_begun = False
+        self.cluster_id = 0
         self._request = rpc.WatchCreateRequest(
             key=interval.key,
             range_end=interval.range_end,

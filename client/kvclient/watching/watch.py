@@ -25,12 +25,15 @@ class AsyncWatch:
 
     It begins when it is entered, or else with the first event asked for; from then on nothing is missed, whatever
     happens to servers and connections. It ends with the block, with ``close``, or as garbage. Iterating raises
-    ``Compacted`` where changes that are still due are no longer kept, and ``ClientClosed``. One reader at a time.
+    ``Compacted`` where changes that are still due are no longer kept, ``ClusterChanged`` after a restore, and
+    ``ClientClosed``. One reader at a time.
     """
 
     def __init__(self, core: Core, cursor: Cursor, *, timeout_s: float) -> None:
         self._core = core
         self._cursor = cursor
+        if cursor.next_revision:
+            cursor.cluster_id = core.shell.cluster.id  # a start revision comes from an earlier response
         self._timeout_s = timeout_s
         self._reader = Reader(max(0, cursor.next_revision - 1))
         self._watcher: Watcher | None = None
@@ -103,7 +106,8 @@ class Watch:
 
     It begins when it is entered, or else with the first event asked for; from then on nothing is missed, whatever
     happens to servers and connections. It ends with the block, with ``close``, or as garbage. Iterating raises
-    ``Compacted`` where changes that are still due are no longer kept, and ``ClientClosed``. One reader at a time.
+    ``Compacted`` where changes that are still due are no longer kept, ``ClusterChanged`` after a restore, and
+    ``ClientClosed``. One reader at a time.
     """
 
     def __init__(self, watch: AsyncWatch, run: Runner) -> None:

@@ -127,6 +127,10 @@ class Watcher:
                     response = rpc.WatchResponse.FromString(answer)
                 except DecodeError as error:
                     return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
+                if response.created:
+                    cluster_id = response.header.cluster_id
+                    self._core.shell.cluster.observe(cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id)
+                    self._cursor.cluster_id = cluster_id
                 events = self._cursor.received(response, endpoint=endpoint)
                 if isinstance(events, Failure):
                     return events

@@ -1,8 +1,8 @@
 """A data directory for a new cluster, made from a backup.
 
 A backup is what ``Maintenance/Snapshot`` streams: a whole ``state.db``, with or without its SHA-256 behind it, as
-``etcdctl snapshot save`` writes it. Every node of the new cluster begins with the same one. Revisions go on where they
-were; the cluster has an id of its own, since its nodes are born anew.
+``etcdctl snapshot save`` writes it. Every node of the new cluster begins with the same one. The new cluster
+gets a new id when its nodes first meet; `kvstore.mvcc.restore` explains how its first revision is chosen.
 """
 
 import hashlib
@@ -29,6 +29,8 @@ _PAGE_BYTES: Final = 512
 """What every SQLite file is a multiple of."""
 
 _CHUNK_BYTES: Final = 1 << 20
+_REVISION_MAX: Final = 1 << 62
+"""Highest revision after a bump; leaves half of the int64 range for later writes."""
 
 
 class AdminError(Exception):
@@ -43,10 +45,28 @@ class Restored:
     """The first 16 hex digits of the backup's SHA-256."""
 
 
-def restore(backup: Path, data_dir: Path, *, progress: Callable[[int], None] = lambda _bytes: None) -> Restored:
-    """Makes ``data_dir`` from ``backup``. ``progress`` hears of bytes as they are copied. Raises AdminError.
+def restore(
+    backup: Path,
+    data_dir: Path,
+    *,
+    bump_revision: int | None = None,
+    mark_compacted: bool = False,
+    progress: Callable[[int], None] = lambda _bytes: None,
+) -> Restored:
+    """Create the data directory of one node of a new cluster, atomically.
 
-    The state appears in the directory whole, or not at all.
+    Args:
+        backup: The backup file.
+        data_dir: A missing or empty directory.
+        bump_revision: Amount to add to the revision. None derives the revision from the clock at the first start.
+        mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
+        progress: Called with the size in bytes of each copied chunk.
+
+    Returns:
+        A summary of the backup.
+
+    Raises:
+        AdminError: If the backup is corrupt, the directory is unusable or the bump is too large.
     """
     if data_dir.exists() and any(data_dir.iterdir()):
         raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
@@ -61,9 +81,18 @@ def restore(backup: Path, data_dir: Path, *, progress: Callable[[int], None] = l
             if verdict != "ok":
                 raise AdminError(f"{backup} is damaged: {' '.join(str(verdict).split())}")
             store = Store(connection)
-            begin_anew(connection, origin=origin)
             (keys,) = connection.execute("SELECT count(*) FROM head WHERE deleted = 0").fetchone()
             restored = Restored(revision=store.revision, keys=keys, origin=origin)
+            if bump_revision is not None:
+                origin += f" --bump-revision {bump_revision}"
+                if bump_revision > (bump_max := _REVISION_MAX - store.revision):
+                    raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
+                if bump_revision or mark_compacted:
+                    origin += " --mark-compacted"
+                    store.bump_revision(store.revision + bump_revision)
+            else:
+                origin += " with the default revision bump"
+            begin_anew(connection, origin=origin, bump_at_start=bump_revision is None)
         finally:
             connection.close()
         with incoming.open("rb") as file:

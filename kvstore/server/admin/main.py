@@ -181,14 +181,31 @@ def backup(*, endpoint: str, backup: Path) -> None:
 @cli.command("restore")
 @_backup
 @_data_dir
-def restore_command(*, backup: Path, data_dir: Path) -> None:
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Add N to the backup's revision; 0 keeps the revision and the history.  [default: derived from the clock]",
+)
+@click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
+def restore_command(*, backup: Path, data_dir: Path, bump_revision: int | None, mark_compacted: bool) -> None:
     """Make a node's data directory for a new cluster from a backup.
 
-    Once for each node, with the same FILE; then start them as ever, with --peers. Revisions go on where they were; the
-    cluster is another one, so that nobody takes it for the old.
+    Run this once per node with the same FILE and options, then start the nodes with --peers. The cluster gets a new id.
+
+    By default the revision jumps to the time of the first start, in microseconds since 1970, and history is marked
+    compacted. Watchers then re-list and fencing tokens keep rising, even if the same backup is restored again.
     """
     with _copying(backup) as advance:
-        restored = restore(backup, data_dir, progress=advance)
+        restored = restore(
+            backup, data_dir, bump_revision=bump_revision, mark_compacted=mark_compacted, progress=advance
+        )
+    if bump_revision is None:
+        click.echo("the revision will be bumped and history marked compacted when the cluster first starts")
+    elif bump_revision:
+        click.echo(f"bumped the revision to {restored.revision + bump_revision} and marked history compacted")
+    else:
+        click.echo("warning: without a bump, etcd clients can miss watch events and fencing tokens can fall", err=True)
     click.echo(
         f"{data_dir} has {restored.keys} keys at revision {restored.revision}, from backup {restored.origin}; "
         "restore the same one for every other node, then start them"

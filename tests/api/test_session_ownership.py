@@ -1,0 +1,109 @@
+"""Only the client that opened a session can resume it, and only in the same cluster."""
+
+import asyncio
+
+import pytest
+from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession
+
+from kvstore.api import ApiError, Context
+from kvstore.api.kv import Kv
+from kvstore.api.session import Sessions
+from kvstore.mvcc.errors import Code
+from tests.api.conversations import Conversation, conversation, run
+from tests.api.fake_replica import FakeReplica
+from tests.mvcc.helpers import put
+
+
+@pytest.mark.parametrize(
+    ("forged", "code"),
+    [
+        ({"token": b""}, Code.NOT_FOUND),
+        ({"token": bytes(16)}, Code.NOT_FOUND),
+        ({"cluster_id": 0}, Code.NOT_FOUND),
+        ({"cluster_id": 5}, Code.FAILED_PRECONDITION),
+        pytest.param({"session": 1, "token": b""}, Code.NOT_FOUND, id="the node's session"),
+        pytest.param({"session": 2}, Code.NOT_FOUND, id="another client's session"),
+        pytest.param({"session": 4}, Code.NOT_FOUND, id="a future session"),
+        ({"session": 2**64 - 1}, Code.NOT_FOUND),
+    ],
+)
+def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code):
+    async def scenario() -> None:
+        replica = FakeReplica()
+        replica.apply(Entry(open_session=OpenSession()))
+        sessions = Sessions(replica)
+        owners = [Conversation(sessions.stream), Conversation(sessions.stream)]
+        for owner in owners:
+            await owner.opened()
+        request = owners[1].credentials
+        for field, value in forged.items():
+            setattr(request, field, value)
+        with pytest.raises(ApiError) as caught:
+            await Conversation(sessions.stream, resume=request).opened()
+        assert caught.value.code is code
+        for owner in owners:
+            owner.send(owner.write(1, put=put(b"key")))
+            assert (await owner.next()).put_sequences == [1]
+            await owner.end()
+
+    run(scenario)
+
+
+def test_token_is_absent_from_backups_and_expires_with_its_session():
+    async def scenario() -> None:
+        replica = FakeReplica()
+        async with conversation(replica) as owner:
+            token = (await owner.opened()).opened.token
+        async with replica.snapshot() as snapshot:
+            backup = b"".join([chunk async for chunk in snapshot])
+        assert token not in backup
+        assert token.hex().encode() not in backup
+        replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
+        async with conversation(replica, resume=owner.credentials) as late:
+            with pytest.raises(ApiError, match="cannot resume session"):
+                await late.opened()
+
+    run(scenario)
+
+
+def test_lagging_node_catches_up_before_it_rejects_a_resume():
+    async def scenario() -> None:
+        leader, follower = FakeReplica(), FakeReplica()
+        async with conversation(leader) as owner:
+            await owner.opened()
+        follower.go.clear()
+        async with conversation(follower, resume=owner.credentials) as resumed:
+            opening = asyncio.create_task(resumed.opened())
+            await follower.someone_waits.wait()
+            follower.apply(Entry(open_session=OpenSession(token_hash=leader.store.session_token_hash(owner.session))))
+            follower.go.set()
+            assert (await opening).opened.session == owner.session
+
+    run(scenario)
+
+
+def test_resume_ends_the_previous_stream():
+    async def scenario() -> None:
+        sessions = Sessions(FakeReplica())
+        old = Conversation(sessions.stream)
+        await old.opened()
+        new = Conversation(sessions.stream, resume=old.credentials)
+        await new.opened()
+        with pytest.raises(ApiError, match="resumed on another stream"):
+            await old.next()
+        new.send(new.write(1, put=put(b"key")))
+        assert (await new.next()).put_sequences == [1]
+        await new.end()
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("value", "error"), [("c2", "changed from c2 to c1"), ("xyz", "must be hexadecimal")])
+def test_unary_write_for_another_cluster_is_not_proposed(value, error):
+    async def scenario() -> None:
+        replica = FakeReplica()
+        with pytest.raises(ApiError, match=error):
+            await Kv(replica).put(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
+        assert not replica.proposed
+
+    run(scenario)

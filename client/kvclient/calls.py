@@ -72,7 +72,7 @@ class Call(Generic[T]):
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """A node that knows no leader then says so at once, before it does anything, instead of waiting for one."""
-        return (("hasleader", "true"),) if self.needs_leader else ()
+        return (("hasleader", "true"), ("kvstore-fail-fast", "true")) if self.needs_leader else ()
 
 
 # Reads

@@ -15,7 +15,7 @@ __all__ = ["AnswerStream"]
 
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
-_NEEDS_LEADER: Final = (("hasleader", "true"),)
+_NEEDS_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 
 class AnswerStream:

@@ -35,7 +35,7 @@ class Cluster(Service):
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
         """By node id. A member that has not published anything yet has no name: etcdctl calls it unstarted."""
-        self._admit(context)
+        await self._admit(context)
         if request.linearizable:
             await self._linearizable(context)
         store = self._port.store
@@ -65,6 +65,6 @@ def _member(configured: ConfiguredMember, published: PublishMember | None) -> Me
         member.name = published.name
         member.clientURLs.extend(published.client_urls)
         member.peerURLs.extend(published.peer_urls)
-    if not member.peerURLs:
+    if not member.peerURLs and not configured.peer_address.startswith(("0.0.0.0:", "[::]:")):
         member.peerURLs.append(f"http://{configured.peer_address}")
     return member

@@ -13,6 +13,7 @@ __all__ = ["Context"]
 _LEADER_KEY = "hasleader"
 _LEADER_VALUE = "true"
 _CLUSTER_ID_KEY = "kvstore-cluster-id"
+_FAIL_FAST = ("kvstore-fail-fast", "true")
 
 
 @dataclass(slots=True)
@@ -46,8 +47,13 @@ class Context:
 
     @property
     def requires_leader(self) -> bool:
-        """Whether the client wants an error at once where no leader is known. As in etcd, the first value counts."""
+        """Whether the client wants an error if no leader gets elected. As in etcd, the first value counts."""
         for key, value in self.metadata:
             if key == _LEADER_KEY:
                 return value == _LEADER_VALUE
         return False
+
+    @property
+    def fails_fast(self) -> bool:
+        """Whether a client that requires a leader would rather try another node than wait for an election."""
+        return _FAIL_FAST in self.metadata

@@ -44,7 +44,7 @@ class TimedOut(ApiError):
 
 
 class NoLeader(ApiError):
-    """The client asked to be refused at once where no leader is known (metadata ``hasleader``)."""
+    """No leader was elected in time for a client that requires one (metadata ``hasleader``)."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: no leader")

@@ -39,7 +39,7 @@ class Kv(Service):
     """``etcdserverpb.KV``. Handlers raise ApiError."""
 
     async def range(self, request: RangeRequest, context: Context) -> RangeResponse:
-        self._admit(context)
+        await self._admit(context)
         try:
             check_range(request)
             if not request.serializable:
@@ -51,7 +51,7 @@ class Kv(Service):
         return self._signed(response)
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
-        self._admit(context)
+        await self._admit(context)
         try:
             check_put(request)
             check_size(request)
@@ -62,7 +62,7 @@ class Kv(Service):
         return self._signed(response)
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
-        self._admit(context)
+        await self._admit(context)
         try:
             check_delete_range(request)
             check_size(request)
@@ -73,7 +73,7 @@ class Kv(Service):
         return self._signed(response)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
-        self._admit(context)
+        await self._admit(context)
         try:
             check_txn(request, self._port.store.limits)
             if txn_is_readonly(request):
@@ -89,7 +89,7 @@ class Kv(Service):
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """With ``physical`` it ends when this node has also deleted the old rows, however long that takes."""
-        self._admit(context)
+        await self._admit(context)
         response = await self._write(Entry(compaction=request), context)
         assert isinstance(response, CompactionResponse), f"a compaction was answered with {type(response).__name__}"
         if request.physical:

@@ -41,7 +41,7 @@ class Leases(Service):
 
     async def grant(self, request: LeaseGrantRequest, context: Context) -> LeaseGrantResponse:
         """Picks an ID where the client has none in mind."""
-        self._admit(context)
+        await self._admit(context)
         if not request.ID:
             request.ID = random.SystemRandom().randrange(1, 1 << 63)
         response = await self._write(Entry(lease_grant=request), context)
@@ -49,7 +49,7 @@ class Leases(Service):
         return self._signed(response)
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
-        self._admit(context)
+        await self._admit(context)
         response = await self._write(Entry(lease_revoke=request), context)
         assert isinstance(response, LeaseRevokeResponse), f"a revocation was answered with {type(response).__name__}"
         return self._signed(response)
@@ -58,7 +58,7 @@ class Leases(Service):
         self, requests: AsyncIterator[LeaseKeepAliveRequest], context: Context
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
         """Answers in the order of the requests, and ends when they do. All that came meanwhile are renewed at once."""
-        self._admit(context)
+        await self._admit(context)
         async with aclosing(_in_rounds(requests)) as rounds:
             while (renewed := await self._while_led(anext(rounds, None), context)) is not None:
                 lease_ids = [request.ID for request in renewed]
@@ -68,7 +68,7 @@ class Leases(Service):
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """``TTL`` is −1 where there is no such lease: no error, as in etcd."""
-        self._admit(context)
+        await self._admit(context)
         left_s = await self._in_time(self._port.time_to_live(request.ID), context)
         await self._linearizable(context)
         try:
@@ -90,7 +90,7 @@ class Leases(Service):
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
         """By ID."""
-        self._admit(context)
+        await self._admit(context)
         await self._linearizable(context)
         store = self._port.store
         response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease.id) for lease in store.leases()])

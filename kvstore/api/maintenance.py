@@ -48,7 +48,7 @@ class Maintenance(Service):
 
     async def status(self, _request: StatusRequest, context: Context) -> StatusResponse:
         """Answers from this node alone, so also while it knows no leader. Slots stand in for Raft's indexes."""
-        self._admit(context)
+        await self._admit(context)
         status = self._port.status()
         store = self._port.store
         response = StatusResponse(
@@ -75,7 +75,18 @@ class Maintenance(Service):
 
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Raises alarms, ends them, or lists them."""
-        self._admit(context)
+        await self._admit(context)
+        if request.action == AlarmRequest.GET:  # a read, because `etcdctl endpoint health` sends it with every probe
+            await self._linearizable(context)
+            listed = AlarmResponse(
+                alarms=[
+                    alarm
+                    for alarm in self._port.store.alarms()
+                    if request.memberID in (0, alarm.memberID) and request.alarm in (AlarmType.NONE, alarm.alarm)
+                ]
+            )
+            listed.header.revision = self._port.store.revision
+            return self._signed(listed)
         response = await self._write(Entry(alarm=request), context)
         assert isinstance(response, AlarmResponse), f"an alarm was answered with {type(response).__name__}"
         return self._signed(response)
@@ -86,7 +97,7 @@ class Maintenance(Service):
 
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
         """Of everything that this node has applied: the same on all that have applied as much."""
-        self._admit(context)
+        await self._admit(context)
         await self._between_slots()
         store = self._port.store
         response = HashResponse(hash=int.from_bytes(store.state_hash[:4], "big"))
@@ -95,7 +106,7 @@ class Maintenance(Service):
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Of the keys up to a revision, by which nodes can be compared that were compacted alike."""
-        self._admit(context)
+        await self._admit(context)
         await self._sweep()
         store = self._port.store
         try:
@@ -111,7 +122,7 @@ class Maintenance(Service):
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
         """This node's ``state.db``, and then the SHA-256 of it. It has every revision up to that of the headers."""
-        self._admit(context)
+        await self._admit(context)
         await self._between_slots()  # only then can the current revision be committed for the copy
         revision = self._port.store.revision
         async with self._port.snapshot() as copy:
@@ -125,7 +136,7 @@ class Maintenance(Service):
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
         """Only the node that leads can hand over. Returns once the other one leads."""
-        self._admit(context)
+        await self._admit(context)
         leader = self._port.status().leader
         if leader != self._port.header_fields().member_id:
             raise NotLeader

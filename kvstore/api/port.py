@@ -41,6 +41,8 @@ class NodeStatus:
     leader: int | None
     decided_end: int
     is_learner: bool
+    election_grace_s: float = 0.0
+    """Without a leader: for how many more seconds that still counts as an ordinary election."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -49,10 +49,10 @@ class Service:
         self._work_queue = asyncio.Lock()
         self._vacancy: Vacancy | None = None
 
-    def _admit(self, context: Context) -> None:
+    async def _admit(self, context: Context) -> None:
         """Before anything else, so that a client which asked for it learns of a missing leader whatever it sent."""
         if context.requires_leader and self._port.status().leader is None:
-            raise NoLeader
+            await self._wait_for_election(context)
         if expected := context.cluster_id:
             self._check_cluster_id(expected)
 
@@ -60,6 +60,27 @@ class Service:
         actual = self._port.header_fields().cluster_id
         if expected != actual:
             raise ClusterIdMismatch(expected=expected, actual=actual)
+
+    async def _wait_for_election(self, context: Context) -> None:
+        """Wait for a leader during the election grace period, leaving the client half its time to try another node.
+
+        Raises:
+            NoLeader: If there is still none.
+        """
+        wait_s = min(self._port.status().election_grace_s, context.timeout_s / 2)
+        if context.fails_fast or wait_s <= 0:
+            raise NoLeader
+        changed = asyncio.Event()
+        stop_watching = self._port.watch_leadership(changed.set)
+        try:
+            async with asyncio.timeout(wait_s):
+                while self._port.status().leader is None:
+                    changed.clear()
+                    await changed.wait()
+        except TimeoutError:
+            raise NoLeader from None
+        finally:
+            stop_watching()
 
     async def _write(self, entry: Entry, context: Context) -> Message:
         return await self._in_time(self._port.write(entry), context)
@@ -100,7 +121,7 @@ class Service:
     def _when_leaderless(self, tell: Callable[[], None]) -> Callable[[], None]:
         """``tell`` is called whenever nobody has led for long, until the returned function is."""
         if self._vacancy is None:
-            self._vacancy = Vacancy(self._port)
+            self._vacancy = Vacancy(self._port, waits_for_election=True)
         return self._vacancy.tell(tell)
 
     async def _run(self, work: Work[T]) -> T:

@@ -59,7 +59,7 @@ class Sessions(Service):
 
     async def stream(self, batches: AsyncIterator[ClientBatch], context: Context) -> AsyncIterator[ServerBatch]:
         """Raises ApiError where the client breaks the protocol, or no session can be opened in time."""
-        self._admit(context)
+        await self._admit(context)
         first = await anext(batches, None)
         if first is None:
             return

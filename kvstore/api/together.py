@@ -38,13 +38,13 @@ class Together(Service):
     """Both raise ApiError where none of the requests was done, or nobody knows of any."""
 
     async def put(self, puts: Sequence[PutRequest], context: Context) -> Answers:
-        self._admit(context)
+        await self._admit(context)
         run = PutRun(keys=[put.key for put in puts], values=[put.value for put in puts])
         done = await self._in_time(self._port.write_run(Entry(put_run=run)), context)
         return self._each_put(done)
 
     async def get(self, gets: Sequence[RangeRequest], context: Context) -> Answers:
-        self._admit(context)
+        await self._admit(context)
         await self._linearizable(context)
         return self._each_get(gets, context)
 

@@ -19,7 +19,9 @@ VACANT_AFTER_S: Final = 0.5
 class Vacancy:
     """Belongs to the event loop that it is made in, and watches as long as ``port`` lives."""
 
-    def __init__(self, port: ReplicaPort) -> None:
+    def __init__(self, port: ReplicaPort, *, waits_for_election: bool = False) -> None:
+        """With `waits_for_election`, the delay is the node's election grace period instead of `VACANT_AFTER_S`."""
+        self._waits_for_election = waits_for_election
         self._port = port
         self._timer: asyncio.TimerHandle | None = None
         self._vacant = asyncio.Event()
@@ -46,13 +48,15 @@ class Vacancy:
         return stop
 
     def _changed(self) -> None:
-        if self._port.status().leader is not None:
+        status = self._port.status()
+        if status.leader is not None:
             self._vacant.clear()
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
         elif self._timer is None and not self._vacant.is_set():
-            self._timer = asyncio.get_running_loop().call_later(VACANT_AFTER_S, self._became_long)
+            delay_s = status.election_grace_s if self._waits_for_election else VACANT_AFTER_S
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._became_long)
 
     def _became_long(self) -> None:
         self._timer = None

@@ -10,6 +10,8 @@ in which its key was created, which grows from holder to holder.
 """
 
 import asyncio
+import math
+from collections.abc import Coroutine
 from contextlib import aclosing, suppress
 from typing import Final, NamedTuple
 
@@ -29,7 +31,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api.context import Context
-from kvstore.api.errors import ApiError, TooManyRequests
+from kvstore.api.errors import ApiError, PossiblyLost, TooManyRequests
 from kvstore.api.inner_watch import follow
 from kvstore.api.kv import Kv
 from kvstore.api.lease import Leases
@@ -43,6 +45,7 @@ __all__ = ["WAITING_MAX", "KeyGone", "WaitingLines", "line"]
 WAITING_MAX: Final = 1024
 _OWN_TTL_S: Final = 60
 _RENEW_EVERY_S: Final = 20.0
+_LEAVE_RETRY_S: Final = 0.1
 _NOPUT: Final = WatchCreateRequest.NOPUT
 
 
@@ -57,6 +60,7 @@ class _Place(NamedTuple):
 
     key: LeaderKey
     revision: int
+    version: int
 
 
 def line(name: bytes) -> RangeRequest:
@@ -73,14 +77,19 @@ class WaitingLines(Service):
         self._leases = leases
         self._watches = watches
         self._waiting = 0
+        self._untimed_kv = Kv(port, request_timeout_s=math.inf)
+        self._cleanups: set[asyncio.Task[None]] = set()
+        self._leaving: set[tuple[bytes, int, int]] = set()
+        """Key, create revision and version of the places whose deletion is in flight."""
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Returns once the lease's key is the first in its line. Who gives no lease (0) gets one, for a minute.
 
         A lease that stands in the line already keeps its place, and its key gets the value. Raises ApiError; then, and
-        where the call is cancelled, the place is free.
+        where the call is cancelled, the key is deleted as soon as the cluster accepts writes.
         """
-        if self._waiting >= WAITING_MAX:
+        await self._admit(context)
+        if self._waiting + len(self._cleanups) >= WAITING_MAX:
             raise TooManyRequests
         self._waiting += 1
         try:
@@ -116,7 +125,13 @@ class WaitingLines(Service):
                 await self._in_time(self._port.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
-        place = await self._join(name, lease, value, context)
+        # The put may be applied after the call has ended, and only its response says what to delete then.
+        joining = asyncio.create_task(self._join(name, lease, value))
+        try:
+            place = await self._in_time(asyncio.shield(joining), context)
+        except BaseException:
+            self._clean_up(self._undo_join(joining))
+            raise
         try:
             while True:
                 header, before = await self._look(place.key, context)
@@ -125,15 +140,15 @@ class WaitingLines(Service):
                 await self._until_deleted((before, place.key.key), after=header.revision, context=context)
         except BaseException:
             with suppress(ApiError):
-                await self._leave(place)
+                await self._in_time(asyncio.shield(self._clean_up(self._leave(place))), Context())
             raise
 
-    async def _join(self, name: bytes, lease: int, value: bytes, context: Context) -> _Place:
+    async def _join(self, name: bytes, lease: int, value: bytes) -> _Place:
         key = name + f"/{lease:x}".encode()
         put = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
-        joined = await self._kv.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), context)
+        joined = await self._untimed_kv.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), Context())
         (kv,) = joined.responses[1].response_range.kvs
-        return _Place(LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision)
+        return _Place(LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision, kv.version)
 
     async def _look(self, place: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
         """The key right before this one, in one linearizable read with it. Raises KeyGone."""
@@ -153,12 +168,39 @@ class WaitingLines(Service):
         async with aclosing(follow(self._watches, wanted, context)) as deletions:
             await anext(deletions, None)
 
+    def _clean_up(self, cleanup: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """Run `cleanup` independently of the call that needs it. It counts towards `WAITING_MAX` meanwhile."""
+        task = asyncio.create_task(cleanup)
+        self._cleanups.add(task)
+        task.add_done_callback(self._cleanups.discard)
+        return task
+
+    async def _undo_join(self, joining: asyncio.Task[_Place]) -> None:
+        """Delete the key of an abandoned call if that call created it, or took it over from another abandoned call.
+
+        Otherwise a retry with the same lease may have overtaken this put, and may be holding the lock.
+        """
+        with suppress(ApiError):
+            place = await joining
+            if place.version == 1 or (place.key.key, place.key.rev, place.version - 1) in self._leaving:
+                await self._leave(place)
+
     async def _leave(self, place: _Place) -> None:
         """Unless somebody has taken it over."""
         key = place.key.key
         unchanged = Compare(target=Compare.MOD, key=key, mod_revision=place.revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
-        await self._write(Entry(txn=TxnRequest(compare=[unchanged], success=[delete])), Context())
+        leaving = (key, place.key.rev, place.version)
+        self._leaving.add(leaving)
+        try:
+            with suppress(ApiError):  # if the node cannot write at all, the key ends with its lease
+                while True:
+                    with suppress(TooManyRequests, PossiblyLost):
+                        await self._port.write(Entry(txn=TxnRequest(compare=[unchanged], success=[delete])))
+                        return
+                    await asyncio.sleep(_LEAVE_RETRY_S)
+        finally:
+            self._leaving.remove(leaving)
 
 
 def _range(request: RangeRequest) -> RequestOp:

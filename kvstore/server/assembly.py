@@ -14,7 +14,6 @@ import contextlib
 import logging
 import os
 import signal
-import time
 from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from random import Random
@@ -44,7 +43,7 @@ from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpace
 from kvstore.server.endings import begin_anew, die
 from kvstore.server.metrics import metrics_of
-from kvstore.server.node import Node
+from kvstore.server.node import Node, monotonic_clock
 from kvstore.server.ports import is_free
 from kvstore.server.recognition import disowned
 from kvstore.server.retreat import withdraw_when_quarantined
@@ -160,7 +159,15 @@ class Server:
         replica = await self._recover(log, store, peers)
 
         copies = StateCopies(log.directory.state)
-        node = self._node = Node(replica, log, mesh, copies, clock=time.monotonic, free_space=space.release)
+        node = self._node = Node(
+            replica,
+            log,
+            mesh,
+            copies,
+            clock=monotonic_clock,
+            free_space=space.release,
+            election_timeout_s=config.election_timeout_ms / 1000,
+        )
         snapshots = self._snapshots = SnapshotShelf(node)
         self._undo.callback(snapshots.close)
         fetcher = SnapshotFetcher(
@@ -336,13 +343,13 @@ class Server:
         )
         recover = partial(recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng)
         try:
-            replica = recover(now=time.monotonic())
+            replica = recover(now=monotonic_clock())
         except SnapshotNeeded as gap:
             logger.warning("waiting for a snapshot from a peer", extra={"reason": gap})
             fetch = partial(self._fetch_early, log, peers)
             fetcher = SnapshotFetcher(log.directory.state, store, fetch=fetch, between_turns=_at_once)
             await fetcher.rebuild([peer for peer in peers if peer != config.node_id], needed=gap.first_slot)
-            replica = recover(now=time.monotonic())
+            replica = recover(now=monotonic_clock())
         logger.info(
             "recovered",
             extra={
@@ -375,7 +382,7 @@ class Server:
             node_id=config.node_id,
             name=config.name or f"node{config.node_id}",
             client_urls=config.advertise_client.split(","),
-            peer_urls=[f"http://{config.peers[config.node_id]}"],
+            peer_urls=[f"http://{config.advertise_peer}"],
         )
 
     # Ends

@@ -1,8 +1,10 @@
 """What a node is told when it starts, by flags, ``KV_…`` variables and a TOML file: checked before anything runs."""
 
 import re
+import socket
 import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ from kvstore.api.watch import PROGRESS_INTERVAL_S
 from kvstore.paxos.types import NodeId
 from kvstore.replica.history import EVERYTHING, HistoryKept
 from kvstore.replica.retention import LOG_BYTES_MAX, LOG_SLOTS_MAX
+from kvstore.sockets import is_wildcard
 
 __all__ = ["Address", "ConfigError", "ServerConfig", "load_toml", "parse_history", "parse_peers"]
 
@@ -135,6 +138,12 @@ class ServerConfig:
     watch_progress_s: float = PROGRESS_INTERVAL_S
     """How often quiet watches are told how far they are."""
 
+    @property
+    def advertise_peer(self) -> Address:
+        """This node's entry in `peers`, with a wildcard host replaced by an address of this machine."""
+        own = self.peers[self.node_id]
+        return Address(_default_host(), own.port) if is_wildcard(own.host) else own
+
     @classmethod
     def build(
         cls,
@@ -196,7 +205,7 @@ class ServerConfig:
             peers=members,
             listen_client=client,
             listen_peer=peer,
-            advertise_client=advertise_client or f"http://{client}",
+            advertise_client=_advertised_urls(advertise_client or f"http://{client}", peer_host=own.host),
             data_dir=Path(data_dir) if data_dir else Path("kv-data") / str(me),
             heartbeat_ms=heartbeat_ms,
             election_timeout_ms=election_timeout_ms,
@@ -210,6 +219,31 @@ class ServerConfig:
             ),
             watch_progress_s=watch_progress_s,
         )
+
+
+def _advertised_urls(urls: str, *, peer_host: str) -> str:
+    """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to one.
+
+    The replacement is the host by which peers reach this node, unless that is only meaningful on this machine.
+    """
+    is_local = is_wildcard(peer_host) or peer_host in ("localhost", "[::1]") or peer_host.startswith("127.")
+    advertised = []
+    for url in filter(None, map(str.strip, urls.split(","))):
+        scheme, host, rest = re.findall(r"(\w+://)?(\[.*?\]|[^:]*)(.*)", url)[0]
+        if is_wildcard(host):
+            host = _default_host() if is_local else peer_host
+        advertised.append(scheme + host + rest)
+    return ",".join(dict.fromkeys(advertised))
+
+
+def _default_host() -> str:
+    """Return this machine's address on the default route, as etcd does, or the loopback address if there is none."""
+    for family, remote in ((socket.AF_INET, "203.0.113.1"), (socket.AF_INET6, "2001:db8::1")):
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((remote, 9))  # selects a route and sends nothing
+            host: str = probe.getsockname()[0]
+            return host if family == socket.AF_INET else f"[{host}]"
+    return "127.0.0.1"
 
 
 def _names(peers: Mapping[NodeId, Address]) -> str:

@@ -22,6 +22,7 @@ from kvstore.server.assembly import serve
 from kvstore.server.config import HISTORY_KEPT, QUOTA_BYTES, WATCH_PROGRESS_INTERVAL, Address, ConfigError, ServerConfig
 from kvstore.server.entry import run_command, run_node
 from kvstore.server.logs import configure
+from kvstore.sockets import is_wildcard
 
 __all__ = ["config_of", "main"]
 
@@ -167,7 +168,9 @@ def _only(text: str, flag: str) -> Address:
 
 
 def _addresses(text: str, flag: str) -> list[Address]:
-    return [_address(url, flag) for url in text.split(",")]
+    """Parse URLs and drop duplicates. Both wildcards are the same address, since either covers IPv4 and IPv6."""
+    addresses = [_address(url, flag) for url in text.split(",")]
+    return list({("" if is_wildcard(one.host) else one.host, one.port): one for one in addresses}.values())
 
 
 def _address(url: str, flag: str) -> Address:

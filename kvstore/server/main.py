@@ -64,7 +64,11 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option("--peers", metavar="ID=HOST:PORT,…", help="Every node of the cluster with its peer address.")
 @click.option("--listen-client", metavar="HOST:PORT", help="Where clients connect.  [default: own peer port - 1]")
 @click.option("--listen-peer", metavar="HOST:PORT", help="Where other nodes connect.  [default: own entry in --peers]")
-@click.option("--advertise-client", metavar="URL", help="What clients are told.  [default: http://LISTEN_CLIENT]")
+@click.option(
+    "--advertise-client",
+    metavar="URL",
+    help="Client URL in the member list. A wildcard host is replaced.  [default: http://LISTEN_CLIENT]",
+)
 @click.option("--data-dir", metavar="DIR", help="The node's data, made 0700.  [default: kv-data/ID]")
 @click.option("--heartbeat-ms", type=int, default=100, show_default=True, help="How often a leader is heard.")
 @click.option("--election-timeout-ms", type=int, default=1000, show_default=True, help="Silence before it is doubted.")

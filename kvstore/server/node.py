@@ -13,6 +13,7 @@ wrong replica must stop, not vote).
 import asyncio
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -70,7 +71,7 @@ from kvstore.server.state_copies import OpenCopy, StateCopies
 from kvstore.storage.errors import DiskFull, StorageError
 from kvstore.storage.port import AcceptorLog
 
-__all__ = ["Node", "Peers"]
+__all__ = ["Node", "Peers", "monotonic_clock"]
 
 logger = logging.getLogger(__name__)
 
@@ -78,6 +79,16 @@ _LOG_PAGE_BYTES_MAX = 1 << 20
 _GATHER_PASSES_MAX = 16
 _GATHER_ENTRIES_MAX = 512
 _INBOX_MAX = 65536
+_BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
+_ELECTION_GRACE_TIMEOUTS = 3  # etcd ends require-leader streams after as many election timeouts
+
+
+def monotonic_clock() -> float:
+    """Return monotonic seconds, including any that the machine spent suspended.
+
+    On Linux `time.monotonic` stops during suspend, so a leader would wake up trusting an expired read lease.
+    """
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Peers(Protocol):
@@ -96,6 +107,7 @@ class Node:
         copies: Makes copies of the state database, for snapshots and backups.
         clock: Returns monotonic time in seconds.
         free_space: Called when the disk is full; returns whether it freed any space.
+        election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
 
     Attributes:
         corruption: Why the node is quarantined, or None if it is not.
@@ -110,6 +122,7 @@ class Node:
         *,
         clock: Callable[[], float],
         free_space: Callable[[], bool],
+        election_timeout_s: float = 1.0,
     ) -> None:
         assert log.formation is not None, "a node runs only in a formed cluster"
         self._replica = replica
@@ -121,6 +134,9 @@ class Node:
         self._log = log
         self._peers = peers
         self._clock = clock
+        self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
+        self._leaderless_since: float | None = clock()
+        self._backups = asyncio.Semaphore(_BACKUPS_MAX)
         self._inbox: deque[Callable[[float], None]] = deque()
         self._work = asyncio.Event()
         self.dropped = 0
@@ -293,8 +309,12 @@ class Node:
     def status(self) -> NodeStatus:
         status = self._replica.status()
         newest = self._replica.configurations()[-1].configuration
+        leaderless_s = 0.0 if self._leaderless_since is None else self._clock() - self._leaderless_since
         return NodeStatus(
-            leader=status.leader, decided_end=status.decided_end, is_learner=status.node_id in newest.learners
+            leader=status.leader,
+            decided_end=status.decided_end,
+            is_learner=status.node_id in newest.learners,
+            election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
         )
 
     def configuration(self) -> list[ConfiguredMember]:
@@ -310,14 +330,17 @@ class Node:
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[OpenCopy]:
-        self._check_not_quarantined()
-        self.store.commit()  # a copy has what was committed
-        try:
-            file = await self.copy_state()
-        except StorageError as error:
-            raise SnapshotFailed(str(error)) from error
-        with file:
-            yield OpenCopy(file)
+        if self._backups.locked():
+            raise SnapshotFailed(f"{_BACKUPS_MAX} are being downloaded already; retry later")
+        async with self._backups:
+            self._check_not_quarantined()
+            self.store.commit()  # a copy has what was committed
+            try:
+                file = await self.copy_state()
+            except StorageError as error:
+                raise SnapshotFailed(str(error)) from error
+            with file:
+                yield OpenCopy(file)
 
     async def copy_state(self) -> BufferedReader:
         """Return a verified copy of the committed state, for a peer or a backup. The caller closes it.
@@ -581,6 +604,10 @@ class Node:
             logger.info("follows node %s in ballot %s", change.leader, change.ballot)
         else:
             logger.info("knows no leader; %s in ballot %s", change.role.value, change.ballot)
+        if change.leader is not None:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = self._clock()
         self._leadership_changed.set()
         self._on_leadership.tell()
 

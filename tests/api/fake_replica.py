@@ -36,6 +36,7 @@ class FakeReplica:
         self.go = asyncio.Event()
         self.go.set()
         self.leads = True
+        self.election_grace_s = 0.0
         self.members = [ConfiguredMember(node_id=1, peer_address="127.0.0.1:2380")]
         self.is_learner = False
         self.proposed: list[Entry] = []
@@ -132,7 +133,10 @@ class FakeReplica:
 
     def status(self) -> NodeStatus:
         return NodeStatus(
-            leader=1 if self.leads else None, decided_end=self.store.applied_end, is_learner=self.is_learner
+            leader=1 if self.leads else None,
+            decided_end=self.store.applied_end,
+            is_learner=self.is_learner,
+            election_grace_s=self.election_grace_s,
         )
 
     def configuration(self) -> list[ConfiguredMember]:

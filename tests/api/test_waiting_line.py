@@ -1,7 +1,7 @@
 """Locks and elections: who is first is told so, who waits is next, who leaves is forgotten."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 
 import pytest
 from google.protobuf.message import Message
@@ -20,7 +20,7 @@ from kvstore.api import ApiError, Context, etcd_methods, waiting_line
 from kvstore.mvcc.errors import Code
 from tests.api.fake_replica import FakeReplica
 from tests.mvcc.helpers import delete, get, grant, put, revoke
-from tests.waiting import underway, until
+from tests.waiting import until
 
 CONTEXT = Context()
 
@@ -45,6 +45,13 @@ class Node(FakeReplica):
     async def campaign(self, lease: int, value: bytes) -> LeaderKey:
         request = CampaignRequest(name=b"x", lease=lease, value=value)
         return (await self.call("/v3electionpb.Election/Campaign", request)).leader
+
+    async def enqueue(self, call: Coroutine) -> asyncio.Task:
+        """Start a Lock or Campaign call, and wait until it has proposed its key and, if possible, read the queue."""
+        proposed, confirmations = len(self.proposed), self.confirmations
+        task = asyncio.create_task(call)
+        await until(lambda: self.confirmations > confirmations if self.go.is_set() else len(self.proposed) > proposed)
+        return task
 
     async def election(self, method: str, request: Message) -> Message:
         return await self.call(f"/v3electionpb.Election/{method}", request)
@@ -72,7 +79,7 @@ def test_a_lock_is_held_by_one_after_the_other():
     async def story() -> None:
         node = Node()
         first = await node.lock(0xA)
-        second, third = await underway(node.lock(0xB)), await underway(node.lock(0xC))
+        second, third = await node.enqueue(node.lock(0xB)), await node.enqueue(node.lock(0xC))
         assert node.line == [b"x/a", b"x/b", b"x/c"]
 
         unlocked = await node.call("/v3lockpb.Lock/Unlock", UnlockRequest(key=first.key))
@@ -103,8 +110,8 @@ def test_who_holds_a_lock_and_asks_again_holds_it():
     async def story() -> None:
         node = Node()
         await node.lock(0xA)
-        lost = await underway(node.lock(0xB))
-        again = await underway(node.lock(0xB))
+        lost = await node.enqueue(node.lock(0xB))
+        again = await node.enqueue(node.lock(0xB))
         lost.cancel()
         await asyncio.gather(lost, return_exceptions=True)
         assert node.line == [b"x/a", b"x/b"]
@@ -118,7 +125,7 @@ def test_who_gives_up_leaves_the_line():
     async def story() -> None:
         node = Node()
         await node.lock(0xA)
-        second, third = await underway(node.lock(0xB)), await underway(node.lock(0xC))
+        second, third = await node.enqueue(node.lock(0xB)), await node.enqueue(node.lock(0xC))
         second.cancel()
         await until(lambda: node.line == [b"x/a", b"x/c"])
         assert not third.done()
@@ -132,7 +139,7 @@ def test_who_waits_hears_at_once_that_its_lease_has_ended():
     async def story() -> None:
         node = Node()
         await node.lock(0xA)
-        waiting = await underway(node.lock(0xB))
+        waiting = await node.enqueue(node.lock(0xB))
         node.apply(Entry(lease_revoke=revoke(0xB)))
         with pytest.raises(ApiError) as caught:
             await waiting
@@ -154,14 +161,14 @@ def test_a_lock_without_a_lease_gets_one_that_is_renewed_while_it_waits(monkeypa
     async def story() -> None:
         node = Node()
         await node.lock(0xA)
-        waiting = await underway(node.lock())
+        waiting = await node.enqueue(node.lock())
         own = next(lease for lease in node.store.leases() if lease.id not in (0xA, 0xB, 0xC))
         assert own.ttl_s == 60
         await until(lambda: node.renewed[-3:] == [own.id] * 3)
         node.apply(Entry(delete_range=delete(b"x/a")))
         assert (await waiting).key == b"x/%x" % own.id
 
-        given_up = await underway(node.lock())
+        given_up = await node.enqueue(node.lock())
         assert len(node.store.leases()) == 5
         given_up.cancel()
         await until(lambda: len(node.store.leases()) == 4)
@@ -175,7 +182,7 @@ def test_a_bounded_number_waits(monkeypatch):
     async def story() -> None:
         node = Node()
         await node.lock(0xA)
-        waiting = await underway(node.lock(0xB))
+        waiting = await node.enqueue(node.lock(0xB))
         with pytest.raises(ApiError, match="etcdserver: too many requests"):
             await node.lock(0xC)
         waiting.cancel()
@@ -188,7 +195,7 @@ def test_an_election_has_one_leader_after_the_other():
         node = Node()
         leader = await node.campaign(0xA, b"one")
         assert leader == LeaderKey(name=b"x", key=b"x/a", rev=2, lease=0xA)
-        next_one = await underway(node.campaign(0xB, b"two"))
+        next_one = await node.enqueue(node.campaign(0xB, b"two"))
         assert (await node.election("Leader", LeaderRequest(name=b"x"))).kv.value == b"one"
 
         await node.election("Proclaim", ProclaimRequest(leader=leader, value=b"one and a half"))
@@ -240,3 +247,44 @@ def test_observers_hear_every_proclamation_of_every_leader():
         assert [one.header.revision for one in heard] == [5, 7, 9]
 
     asyncio.run(story())
+
+
+class CommittingNode(Node):
+    """Applies a proposed write even if its caller is cancelled, as a real cluster does."""
+
+    async def write(self, entry: Entry) -> Message:
+        return await asyncio.shield(super().write(entry))
+
+
+@pytest.mark.parametrize("attempts", [1, 3])
+@pytest.mark.parametrize("kind", ["lock", "campaign", "deadline"])
+def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
+    async def scenario() -> None:
+        node = CommittingNode()
+        node.go.clear()
+        for _ in range(attempts):
+            if kind == "deadline":
+                call = node.methods["/v3lockpb.Lock/Lock"].handler(LockRequest(name=b"x", lease=0xA), Context(0.001))
+            else:
+                call = await node.enqueue(node.lock(0xA) if kind == "lock" else node.campaign(0xA, b"value"))
+                call.cancel()
+            await asyncio.gather(call, return_exceptions=True)
+        node.go.set()
+
+        await until(lambda: node.store.revision > attempts and node.line == [])
+
+    asyncio.run(scenario())
+
+
+def test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry():
+    async def scenario() -> None:
+        node = CommittingNode()
+        node.go.clear()
+        (await node.enqueue(node.lock(0xA))).cancel()
+        node.apply(Entry(put=put(b"x/a", lease=0xA)))  # the retry, through another node
+        node.go.set()
+
+        await until(lambda: len(asyncio.all_tasks()) == 1)
+        assert node.line == [b"x/a"]
+
+    asyncio.run(scenario())

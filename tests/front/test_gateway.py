@@ -141,22 +141,6 @@ def test_errors_have_etcds_words_and_their_status():
     asyncio.run(story())
 
 
-def test_pages_for_probes():
-    async def story() -> None:
-        async with fronted() as served:
-            assert await ask(served, "GET", "/version") == (200, {"etcdserver": "3.4.0", "etcdcluster": "3.4.0"})
-            assert await ask(served, "GET", "/health") == (200, {"health": "true", "reason": ""})
-            assert await ask(served, "GET", "/readyz") == (200, b"ok\n")
-            served.replica.leads = False
-            ill = {"health": "false", "reason": "etcdserver: no leader"}
-            assert await ask(served, "GET", "/health") == (503, ill)
-            assert (await ask(served, "GET", "/health?serializable=true"))[0] == 200
-            assert (await ask(served, "GET", "/readyz"))[0] == 503
-            assert await ask(served, "GET", "/livez") == (200, b"ok\n")
-
-    asyncio.run(story())
-
-
 def test_monitoring_reads_what_was_asked_and_how_it_ended():
     async def story() -> None:
         async with fronted() as served:

@@ -144,3 +144,16 @@ def test_a_file_that_is_no_toml_is_named(tmp_path: Path, content: bytes) -> None
 def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=f"--config {tmp_path}/none: No such file"):
         load_toml(tmp_path / "none")
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]", "0", "[0:0::0]", "[::ffff:0.0.0.0]"])
+def test_wildcard_is_never_advertised(wildcard: str) -> None:
+    node = {"node_id": 1, "peers": "1=db1:2380"}
+    assert build(**node, listen_client=f"{wildcard}:7").advertise_client == "http://db1:7"
+    assert (
+        build(**node, advertise_client=f"http://a:1,http://{wildcard}:7").advertise_client == "http://a:1,http://db1:7"
+    )
+
+    config = build(node_id=1, peers=f"1={wildcard}:2380")
+    assert config.advertise_peer.host not in (wildcard, "0.0.0.0", "[::]")
+    assert config.advertise_client == f"http://{config.advertise_peer.host}:2379"

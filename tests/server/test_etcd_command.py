@@ -110,3 +110,11 @@ def test_the_configuration_names_what_is_wrong():
             quota_backend_bytes=0,
             watch_progress_interval="10m",
         )
+
+
+def test_both_wildcards_share_one_socket_and_are_not_advertised(monkeypatch, served):
+    urls = "http://0.0.0.0:2379,http://[::]:2379"
+    flags = (f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}")
+    run(monkeypatch, *flags, "--initial-advertise-peer-urls=http://db1:2380")
+    (config,) = served
+    assert (config.listen_client_too, config.advertise_client) == ((), "http://db1:2379")

@@ -58,7 +58,7 @@ class Watches(Service):
 
         Raises ApiError.
         """
-        self._admit(context)
+        await self._admit(context)
         if self._progress is None:
             self._progress = asyncio.get_running_loop().call_later(self._progress_interval_s, self._notify_progress)
         conversation = _Conversation(self, self._hub)

@@ -1,90 +1,146 @@
-"""What probes and monitoring ask by GET: ``/version``, ``/health``, ``/livez``, ``/readyz``, ``/metrics``.
+"""HTTP endpoints for probes and monitoring: `/health`, `/livez`, `/readyz`, `/version` and `/metrics`.
 
-Health is what clients would see: an alarm, no leader, or a read that gets no answer. A read that need not be the newest
-asks this node alone.
+Checks, query parameters and response bodies follow etcd 3.5. Probes call the same handlers as clients do, and never
+write: alarms come from the local state.
 """
 
 import json
-from collections.abc import Mapping
-from typing import Final, NamedTuple
+import re
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs
 
-from kvproto.etcd.rpc_pb2 import AlarmRequest, AlarmResponse, AlarmType, RangeRequest
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
-from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NotReady
+from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
+from kvstore.api.errors import Quarantined
 
 __all__ = ["Page", "Pages"]
 
 _PROBE_TIMEOUT_S: Final = 2.0
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
+_ALARM: Final = re.compile(r"memberID:(\d+) alarm:(\w+)")
+"""How etcd's `StatusResponse.errors` reports an alarm."""
+
+_Check = Callable[[], Awaitable[None]]
+"""Fails by raising `ApiError` or `_CheckFailed`."""
+
+
+class _CheckFailed(Exception):
+    pass
 
 
 class Page(NamedTuple):
+    """An HTTP response."""
+
     status: int
     content_type: str
     body: bytes
 
 
 class Pages:
+    """Answers GET requests.
+
+    Args:
+        methods: The API's methods by path. They are looked up for every probe, because the server can suspend them.
+        metrics: Contents of `/metrics`.
+    """
+
     def __init__(self, methods: Mapping[str, Method], metrics: CollectorRegistry) -> None:
         self._methods = methods
         self._metrics = metrics
+        self._checks: dict[str, dict[str, _Check]] = {
+            "livez": {"serializable_read": self._check_alive},
+            "readyz": {
+                "data_corruption": self._check_not_corrupt,
+                "serializable_read": partial(self._check_read, serializable=True),
+                "linearizable_read": partial(self._check_read, serializable=False),
+                "non_learner": self._check_not_learner,
+            },
+        }
 
     async def get(self, path: str, query: str) -> Page | None:
-        """None: there is no such page."""
-        serializable = parse_qs(query).get("serializable") == ["true"]
-        match path:
-            case "/version":
-                version = {"etcdserver": ETCD_API_VERSION, "etcdcluster": ETCD_API_VERSION}
-                return Page(200, _JSON, _dumped(version))
-            case "/health":
-                reason = await self._ails(serializable=serializable)
-                told = {"health": "false" if reason else "true", "reason": reason}
-                return Page(503 if reason else 200, _JSON, _dumped(told))
-            case "/livez":
-                return _probe(await self._unread(serializable=True, may_be_starting=True))
-            case "/readyz":
-                return _probe(await self._ails(serializable=serializable))
-            case "/metrics":
+        """Return the page at `path`, or None if there is none."""
+        parameters = parse_qs(query, keep_blank_values=True)
+        excluded, verbose = parameters.get("exclude", []), "verbose" in parameters
+        match path.split("/"):
+            case ["", "version"]:
+                return _json_page(200, {"etcdserver": ETCD_API_VERSION, "etcdcluster": ETCD_API_VERSION})
+            case ["", "metrics"]:
                 return Page(200, CONTENT_TYPE_LATEST, generate_latest(self._metrics))
+            case ["", "health"]:
+                reason = await self._health(excluded, serializable=parameters.get("serializable", [""])[0] == "true")
+                return _json_page(503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
+            case ["", probe] if probe in self._checks:
+                checks = {name: check for name, check in self._checks[probe].items() if name not in excluded}
+                return await _run_checks(checks, verbose=verbose)
+            case ["", probe, name] if name in self._checks.get(probe, ()):
+                return await _run_checks({name: self._checks[probe][name]}, verbose=verbose)
             case _:
                 return None
 
-    async def _ails(self, *, serializable: bool) -> str:
-        """What is wrong; empty if nothing is."""
-        return await self._alarm() or await self._unread(serializable=serializable)
-
-    async def _alarm(self) -> str:
-        method = self._methods.get("/etcdserverpb.Maintenance/Alarm")
-        if method is None or method.handler is None:
-            return ""
+    async def _health(self, excluded_alarms: Collection[str], *, serializable: bool) -> str:
+        """Return why the node is unhealthy, or an empty string."""
         try:
-            response = await method.handler(AlarmRequest(), Context(_PROBE_TIMEOUT_S))
+            for _, alarm in _alarms(await self._call("Maintenance/Status")):
+                if alarm not in excluded_alarms:
+                    return f"ALARM {alarm}"
+            await self._check_read(serializable=serializable)
+        except NoLeader:
+            return "RAFT NO LEADER"
         except ApiError as error:
-            return error.text
-        assert isinstance(response, AlarmResponse), f"alarms were answered with {type(response).__name__}"
-        return "".join(f"ALARM {AlarmType.Name(alarm.alarm)}" for alarm in response.alarms[:1])
-
-    async def _unread(self, *, serializable: bool, may_be_starting: bool = False) -> str:
-        method = self._methods["/etcdserverpb.KV/Range"]
-        assert method.handler is not None, "reads are answered"
-        # Without a leader the answer need not take its time.
-        metadata = () if serializable else (("hasleader", "true"),)
-        try:
-            request = RangeRequest(key=b"health", limit=1, keys_only=True, serializable=serializable)
-            await method.handler(request, Context(_PROBE_TIMEOUT_S, metadata))
-        except NotReady as error:
-            return "" if may_be_starting else error.text
-        except ApiError as error:
-            return error.text
+            return f"RANGE ERROR:{error}"
         return ""
 
+    async def _check_alive(self) -> None:
+        try:
+            await self._check_read(serializable=True)
+        except (NotReady, Quarantined):
+            return  # a restart would only begin the recovery again
 
-def _probe(reason: str) -> Page:
-    return Page(503, _TEXT, f"{reason}\n".encode()) if reason else Page(200, _TEXT, b"ok\n")
+    async def _check_read(self, *, serializable: bool) -> None:
+        if not serializable and not (await self._call("Maintenance/Status")).leader:
+            raise NoLeader
+        await self._call("KV/Range", key=b"health", keys_only=True, serializable=serializable)
+
+    async def _check_not_corrupt(self) -> None:
+        """Unlike in etcd, the other members keep serving while a minority is corrupt, so they stay ready."""
+        status = await self._call("Maintenance/Status")
+        if corrupt := {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}:
+            members = (await self._call("Cluster/MemberList")).members
+            if status.header.member_id in corrupt or 2 * len(corrupt) >= len(members):
+                raise _CheckFailed("alarm activated: CORRUPT")
+
+    async def _check_not_learner(self) -> None:
+        if (await self._call("Maintenance/Status")).isLearner:
+            raise _CheckFailed("not supported for learner")
+
+    async def _call(self, name: str, **fields: object) -> Any:
+        method = self._methods[f"/etcdserverpb.{name}"]
+        assert method.handler is not None, f"{name} is unary"
+        return await method.handler(method.request_class(**fields), Context(_PROBE_TIMEOUT_S))
 
 
-def _dumped(value: object) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode()
+async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> Page:
+    report, failed = "", False
+    for name, check in checks.items():
+        try:
+            await check()
+        except (ApiError, _CheckFailed) as error:
+            report += f"[-]{name} failed: {error}\n"
+            failed = True
+        else:
+            report += f"[+]{name} ok\n"
+    if failed:
+        return Page(503, _TEXT, report.encode())
+    return Page(200, _TEXT, f"{report if verbose else ''}ok\n".encode())
+
+
+def _alarms(status: Any) -> list[tuple[int, str]]:
+    return [(int(found[1]), found[2]) for error in status.errors if (found := _ALARM.match(error))]
+
+
+def _json_page(status: int, value: object) -> Page:
+    return Page(status, _JSON, json.dumps(value, separators=(",", ":")).encode())

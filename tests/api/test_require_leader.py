@@ -1,0 +1,59 @@
+"""Calls and streams with `hasleader` metadata during an election."""
+
+import asyncio
+
+import pytest
+from kvproto.etcd.rpc_pb2 import WatchCreateRequest
+
+from kvstore.api import Context, NoLeader, vacancy
+from kvstore.api.inner_watch import follow
+from kvstore.api.kv import Kv
+from kvstore.api.watch import Watches
+from tests.api.fake_replica import FakeReplica
+from tests.mvcc.helpers import put
+from tests.waiting import underway
+
+HAS_LEADER = (("hasleader", "true"),)
+
+
+def test_calls_and_streams_outlast_an_election(monkeypatch):
+    monkeypatch.setattr(vacancy, "VACANT_AFTER_S", 0)  # the shorter delay of sessions must not apply
+
+    async def scenario() -> None:
+        replica, context = FakeReplica(), Context(metadata=HAS_LEADER)
+        watches, wanted = Watches(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
+        streams = [follow(watches, wanted, context) for _ in range(2)]
+        old_watch = await underway(anext(streams[0]))
+        replica.leads, replica.election_grace_s = False, 600
+        replica.tell_leadership()
+        new_watch = await underway(anext(streams[1]))
+        call = await underway(Kv(replica).put(put(b"a"), context))
+        done, _ = await asyncio.wait((old_watch, new_watch, call), timeout=0.02)
+        assert not done
+
+        replica.leads = True
+        replica.tell_leadership()
+
+        assert (await call).header.revision == 2
+        assert (await old_watch).events == (await new_watch).events
+        for stream in streams:
+            await stream.aclose()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("grace_s", "context"),
+    [
+        (0.01, Context(metadata=HAS_LEADER)),
+        (600, Context(0.02, HAS_LEADER)),
+        (600, Context(metadata=(*HAS_LEADER, ("kvstore-fail-fast", "true")))),
+    ],
+    ids=["grace period", "deadline", "fail fast"],
+)
+def test_wait_for_a_leader_is_bounded(grace_s, context):
+    replica = FakeReplica()
+    replica.leads, replica.election_grace_s = False, grace_s
+    with pytest.raises(NoLeader):
+        asyncio.run(asyncio.wait_for(Kv(replica).put(put(b"a"), context), 60))
+    assert (replica.proposed, replica.watchers) == ([], [])

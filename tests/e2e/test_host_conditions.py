@@ -1,0 +1,62 @@
+"""Real nodes with few file descriptors, and on a machine that is suspended."""
+
+import socket
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import grpc
+import pytest
+from kvclient import Client
+from kvproto.etcd.rpc_pb2 import RangeRequest
+
+from kvstore.http2.frames import PREFACE, SETTINGS, frame
+from tests.e2e.clusters import STEADY, WAIT_S, leader_of, running
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+
+def server_after(prelude: str) -> tuple[str, ...]:
+    return (sys.executable, "-c", f"{prelude}\nfrom kvstore.server.main import main\nmain()")
+
+
+def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Path) -> None:
+    command = server_after("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))")
+    with running(tmp_path, server_command=command) as cluster, ExitStack() as sockets:
+        leader = leader_of(cluster)
+        for endpoint in cluster.endpoints:
+            host, client_port = endpoint.split(":")
+            for port in [int(client_port), int(client_port) + 1] * 140:
+                sockets.enter_context(socket.create_connection((host, port))).sendall(PREFACE + frame(SETTINGS, 0, 0))
+
+        cluster.kill(leader)
+        with Client(cluster.endpoints, timeout=WAIT_S) as client:
+            client.put("key", "value")
+        cluster.restart(leader)
+        with Client(cluster.endpoint(leader), timeout=WAIT_S) as client:
+            assert client.get("key") is not None
+
+        for node_id in cluster.node_ids:
+            log = cluster.log_path(node_id).read_text()
+            assert "Too many open files" not in log
+            assert "Traceback" not in log
+            assert 0 < log.count("connection limit reached") < 150 or node_id == leader
+
+
+def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
+    resumed = tmp_path / "resumed"
+    command = server_after(
+        "import os, time; real = time.clock_gettime\n"
+        f"time.clock_gettime = lambda c: real(c) + 3600 * (c == time.CLOCK_BOOTTIME and os.path.exists('{resumed}'))"
+    )
+    with running(tmp_path / "data", flags=(*STEADY, "--read-mode=lease"), server_command=command) as cluster:
+        leader = leader_of(cluster)
+        with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
+            read = channel.unary_unary("/etcdserverpb.KV/Range", RangeRequest.SerializeToString)
+            read(RangeRequest(key=b"key"), timeout=WAIT_S)
+            for follower in set(cluster.node_ids) - {leader}:
+                cluster.kill(follower)
+            resumed.touch()
+
+            with pytest.raises(grpc.RpcError):
+                read(RangeRequest(key=b"key"), timeout=0.5)

@@ -23,8 +23,8 @@ def progress(world: World, up: Links, *, within_s: float) -> float:
     world.blocked = {(a, b) for a in nodes for b in nodes if a != b and (a, b) not in up}
     begun = world.now
     tries = 0
-    done_before = world.decided_end
-    while world.decided_end == done_before:
+    done_before = world.checker.decided_end
+    while world.checker.decided_end == done_before:
         assert world.now - begun < within_s, f"no progress within {within_s} s over {sorted(up)}"
         tries += 1
         for node_id in world.leaders():
@@ -92,7 +92,7 @@ def test_chained_both_ends_of_a_chain_keep_the_peace() -> None:
         world.run(1.0)
     assert world.core(1).status().ballot == ballot
     assert world.leaders() == [1]
-    assert world.core(3).status().decided_end == world.decided_end  # it learned from 2
+    assert world.core(3).status().decided_end == world.checker.decided_end  # it learned from 2
 
 
 def test_five_nodes_survive_random_cuts() -> None:

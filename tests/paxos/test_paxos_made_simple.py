@@ -27,7 +27,7 @@ def test_2_1_only_a_proposed_value_is_chosen_one_per_slot_and_learned_only_when_
         world.run(0.02)
     world.run(0.5)
     assert [v.data for v in world.log(3) if isinstance(v, Application)] == [b"%d" % n for n in range(20)]
-    assert world.log(1) == world.log(2) == world.log(3) == list(world.chosen.values())
+    assert world.log(1) == world.log(2) == world.log(3) == list(world.checker.chosen.values())
 
 
 def test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk() -> None:
@@ -40,7 +40,7 @@ def test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk() -> None
         world.crash(node(node_id))
     for node_id in (1, 2, 3):
         world.restart(node(node_id))
-    world.run_until(lambda: world.decided_end > 0 and len(world.log(2)) > 0, within_s=4.0)
+    world.run_until(lambda: world.checker.decided_end > 0 and len(world.log(2)) > 0, within_s=4.0)
     assert world.log(2)[0] == app("kept")
 
 
@@ -81,12 +81,12 @@ def test_2_2_p2_a_later_proposal_has_the_chosen_value() -> None:
     world.isolate(3)
     world.propose(1, b"v")
     world.flush()
-    assert world.chosen[slot(0)] == app("v")
+    assert world.checker.chosen[slot(0)] == app("v")
     world.heal()
     world.isolate(1)
     world.run_until(lambda: any(n != 1 for n in world.leaders()), within_s=4.0)
     world.run(0.2)
-    later = {b: v for (s, b), v in world.proposals.items() if s == 0}
+    later = {b: v for (s, b), v in world.checker.proposals.items() if s == 0}
     assert set(later.values()) == {app("v")}
 
 
@@ -178,8 +178,8 @@ def test_2_3_when_messages_are_lost_a_learner_may_not_know_and_a_new_proposal_fi
     world.persist(node(3))
     world.crash(node(1))
     world.wires.clear()
-    assert world.chosen == {slot(0): app("v")}
-    assert world.decided == {}
+    assert world.checker.chosen == {slot(0): app("v")}
+    assert world.checker.decided == {}
     world.run_until(lambda: world.log(2) == world.log(3) == [app("v")], within_s=4.0)
 
 
@@ -323,8 +323,8 @@ def test_3_a_configuration_chosen_in_slot_i_governs_from_i_plus_alpha() -> None:
     for number in range(6):
         world.propose(1, b"%d" % number)
         world.run(0.1)
-    voters_of = {s: world.configuration_at(slot(s)).voters for s in range(7)}
+    voters_of = {s: world.checker.configuration_at(slot(s)).voters for s in range(7)}
     assert all(voters_of[s] == (1, 2, 3) for s in range(4))
     assert all(voters_of[s] == (1, 2, 4) for s in range(4, 7))
     assert world.log(4) == world.log(1)
-    assert world.nodes[node(3)].applied_end < world.decided_end, "3 is out"
+    assert world.nodes[node(3)].applied_end < world.checker.decided_end, "3 is out"

@@ -20,7 +20,7 @@ from hypothesis.stateful import (
 )
 
 from kvstore.paxos.errors import NotLeader, WindowFull
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Slot
+from kvstore.paxos.types import Configuration, NodeId
 
 from .world import World
 
@@ -43,7 +43,6 @@ class FiveCores(RuleBasedStateMachine):
         """A past of up to three leaders: who stood, whom it asked, how many slots it proposed, whom they reached."""
         self.world = World(NODES, seed=seed, alpha=4, inflight_slots_max=2, page_entries_max=1, cached_slots_max=2)
         self.proposals = 0
-        self.promised: dict[NodeId, Ballot] = dict.fromkeys(NODES, ZERO_BALLOT)
         for node_id, voters, slots, reached in terms:
             self.stand(node_id, voters)
             for _ in range(slots):
@@ -219,32 +218,15 @@ class FiveCores(RuleBasedStateMachine):
         del self.world.wires[: max(0, len(self.world.wires) - IN_FLIGHT_MAX)]
 
     @invariant()
-    def each_core_is_consistent(self) -> None:
+    def reported_promises_are_durable(self) -> None:
         for node_id in self.world.up:
-            self.world.core(node_id).check_invariants()
-
-    @invariant()
-    def promises_only_rise(self) -> None:
-        """L1, across crashes as well; and no core reports a promise that its disk does not have (L2)."""
-        for node_id, node in self.world.nodes.items():
-            assert node.disk.promised >= self.promised[node_id]
-            self.promised[node_id] = node.disk.promised
-            if node.paxos is not None:
-                assert node.core.status().promised <= node.disk.promised
+            assert self.world.core(node_id).status().promised <= self.world.checker.durable_promise(node_id)
 
     @invariant()
     def one_leader_per_ballot(self) -> None:
         """L3: and only the node that the ballot names."""
         for node_id in self.world.leaders():
             assert self.world.core(node_id).status().ballot.node_id == node_id
-
-    @invariant()
-    def logs_agree(self) -> None:
-        """L5, L6: every replica's decided values are a prefix of the chosen ones; no slot of them is a hole."""
-        world = self.world
-        for node_id, node in world.nodes.items():
-            assert world.log(node_id) == [world.chosen[Slot(slot)] for slot in range(node.applied_end)]
-            assert [d.slot for d in node.applied] == sorted({d.slot for d in node.applied})
 
 
 NORMAL = settings(

@@ -1,44 +1,70 @@
-"""A small world for the core: nodes with disks that forget, a network that misbehaves, and a judge that knows the laws.
+"""A scripted driver for bare Paxos cores: the test decides when each message arrives and each write becomes durable.
 
-Everything random comes from the caller, time moves only when it is told to, so every run replays.
+The simulator's consensus checker sees everything that the cores do, and raises `Broken` on a violated invariant.
 """
 
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
 from random import Random
+from typing import TypeVar
 
 from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import (
-    AcceptRecord,
-    DurableState,
-    LearnRecord,
-)
-from kvstore.paxos.effects import Effects, Role
-from kvstore.paxos.messages import (
-    Decided,
-    Promise,
-    SnapshotOffer,
-)
-from kvstore.paxos.types import (
-    Application,
-    Configuration,
-    NodeId,
-    ProposalId,
-    ReadId,
-    Slot,
-    Value,
-    WriteId,
-)
+from kvstore.paxos.durable import AcceptRecord, DurableState, GoverningConfiguration, Write
+from kvstore.paxos.effects import Effects, LogRead, Role
+from kvstore.paxos.messages import Decided, Message, SnapshotOffer
+from kvstore.paxos.types import Configuration, NodeId, ProposalId, ReadId, Slot, Value, WriteId
+from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
+from kvstore.testing.sim.consensus_judge import ConsensusJudge
+from kvstore.testing.sim.laws import Ledger
+from kvstore.testing.sim.watched import WatchedPaxos
 
-from .judge import Disk, InFlight, Judge, Node
+__all__ = ["TIMEOUT_S", "InFlight", "World", "cluster"]
 
-__all__ = ["TIMEOUT_S", "World", "cluster"]
+T = TypeVar("T")
 
 TIMEOUT_S = 1.0
 """The election timeout, which is the default one."""
 
 
-class World(Judge):
+@dataclass(frozen=True, slots=True)
+class InFlight:
+    sender: NodeId
+    to: NodeId
+    message: Message
+
+
+@dataclass(slots=True)
+class Node:
+    """One node. Only `disk` and `checkpoint_end`, the durable end of its state machine, survive a crash."""
+
+    config: PaxosConfig
+    clock_rate: float
+    disk: MemoryDisk = field(default_factory=MemoryDisk)
+    checkpoint_end: Slot = Slot(0)
+    log: MemoryAcceptorLog = field(init=False)
+    pending: deque[Write] = field(default_factory=deque)
+    paxos: Paxos | None = None
+    applied_end: Slot = Slot(0)
+    reads_ready: dict[ReadId, Slot] = field(default_factory=dict)
+    reads_failed: list[ReadId] = field(default_factory=list)
+    log_reads: list[LogRead] = field(default_factory=list)
+    history: list[Effects] = field(default_factory=list)
+
+    @property
+    def core(self) -> Paxos:
+        assert self.paxos is not None, f"node {self.config.node_id} is down"
+        return self.paxos
+
+    @property
+    def first_slot(self) -> Slot:
+        assert self.disk.meta is not None
+        return self.disk.meta.anchor.first_slot
+
+
+class World:
     def __init__(
         self,
         voters: Iterable[int],
@@ -46,7 +72,6 @@ class World(Judge):
         learners: Iterable[int] = (),
         spare: Iterable[int] = (),
         seed: int = 0,
-        start: bool = True,
         lease_ms: int = 0,
         rates: Mapping[int, float] | None = None,
         **settings: float,
@@ -56,32 +81,34 @@ class World(Judge):
         ``lease_ms``: reads by a lease are on; ``rates`` says whose clocks run fast or slow.
         """
         self.first = Configuration(1, tuple(map(NodeId, voters)), tuple(map(NodeId, learners)), lease_ms=lease_ms)
-        super().__init__(self.first)
+        self.nodes: dict[NodeId, Node] = {}
         self.rng = Random(seed)
         self.now = 0.0
         self.wires: list[InFlight] = []
         self.blocked: set[tuple[NodeId, NodeId]] = set()
-        self.auto_snapshot = True
         self.keep_history = False
-        self.trace: list[str] | None = None
         for node_id in (*self.first.members, *map(NodeId, spare)):
             config = PaxosConfig(node_id=node_id, **settings)  # type: ignore[arg-type]
-            self.nodes[node_id] = Node(config, Disk(), rate=(rates or {}).get(node_id, 1.0))
-        self.alpha = next(iter(self.nodes.values())).config.alpha
-        if start:
-            for node_id in self.nodes:
-                self.restart(node_id)
+            self.nodes[node_id] = Node(config, clock_rate=(rates or {}).get(node_id, 1.0))
+        self.checker = ConsensusJudge(
+            Ledger(),
+            self.nodes,
+            self.first,
+            alpha=config.alpha,
+            inflight_slots_max=config.inflight_slots_max,
+            ran_s=self.clock,
+        )
+        for node_id in self.nodes:
+            self.restart(node_id)
 
     # What a story looks at
 
     def clock(self, node_id: int) -> float:
-        node = self.nodes[NodeId(node_id)]
-        return self.now * node.rate + node.skew_s
+        return self.now * self.nodes[NodeId(node_id)].clock_rate
 
     def time_at(self, node_id: int, clock: float) -> float:
         """When this node's clock shows that."""
-        node = self.nodes[NodeId(node_id)]
-        return (clock - node.skew_s) / node.rate
+        return clock / self.nodes[NodeId(node_id)].clock_rate
 
     def core(self, node_id: int) -> Paxos:
         return self.nodes[NodeId(node_id)].core
@@ -97,7 +124,7 @@ class World(Judge):
     @property
     def amnesiacs(self) -> list[NodeId]:
         """Who has lost its log and may not vote yet."""
-        return [node_id for node_id, node in self.nodes.items() if node.disk.is_amnesiac]
+        return sorted(self.checker.amnesia.forgetful)
 
     def leaders(self) -> list[NodeId]:
         return [n for n in self.up if self.core(n).status().role is Role.LEADER]
@@ -110,71 +137,76 @@ class World(Judge):
 
     def log(self, node_id: int) -> list[Value]:
         """The values that this node was given as decided, from slot 0 on."""
-        return [self.decided[Slot(slot)] for slot in range(self.nodes[NodeId(node_id)].applied_end)]
+        return [self.checker.decided[Slot(slot)] for slot in range(self.nodes[NodeId(node_id)].applied_end)]
 
     # What can happen
 
     def restart(self, node_id: NodeId) -> None:
         node = self.nodes[node_id]
         assert node.paxos is None
-        disk = node.disk
-        accepted = {slot: known for slot, known in disk.newest.items() if slot >= disk.applied_end}
+        node.log = MemoryAcceptorLog.open(node.disk, node_id=node_id, rng=Random(node_id))
+        end = node.applied_end = node.checkpoint_end
+        if node_id in self.amnesiacs:
+            node.log.cut(first_slot=end)
+        found = node.log.recover(from_slot=end)
         state = DurableState(
-            configurations=self.configurations_from(disk.applied_end),
-            promised=disk.promised,
-            accepted=accepted,
-            first_slot=disk.first_slot,
-            decided_end=disk.applied_end,
-            is_amnesiac=disk.is_amnesiac,
+            configurations=self._stored_configurations(node),
+            promised=found.promised,
+            accepted=found.accepted,
+            first_slot=found.first_slot,
+            decided_end=end,
+            is_amnesiac=found.is_amnesiac,
         )
-        node.applied_end = disk.applied_end
-        node.applied = []
-        node.ballots_recovered = disk.promised
-        for book in (node.proposed, node.reads, node.reads_ready):
-            book.clear()
-        node.reads_failed, node.log_reads = [], []
-        self._note(f"restart {node_id} promised={disk.promised} applied_end={disk.applied_end}")
-        node.paxos = Paxos(node.config, state, rng=Random(self.rng.random()), now=self.clock(node_id))
+        node.reads_ready, node.reads_failed, node.log_reads = {}, [], []
+        self.checker.process_started(node_id, promised=found.promised, decided_end=end)
+        node.paxos = WatchedPaxos(
+            node.config,
+            state,
+            rng=Random(self.rng.random()),
+            now=self.clock(node_id),
+            on_confirm=partial(self.checker.asks_to_confirm, node_id),
+            on_effects=partial(self._perform, node_id),
+        )
         self.drain(node_id)
 
     def crash(self, node_id: NodeId, *, synced: int = 0) -> None:
         """Power loss: of the writes under way only the first ``synced`` reach the disk, unreported."""
         node = self.nodes[node_id]
-        for _ in range(min(synced, len(node.disk.pending))):
+        for _ in range(min(synced, len(node.pending))):
             self._sync(node_id)
-        node.disk.pending.clear()
+        node.pending.clear()
         node.paxos = None
-        self._note(f"crash {node_id}")
 
     def lose_log(self, node_id: NodeId) -> None:
         """A node that is down has lost all that it promised and voted. Its state machine is as it was."""
         node = self.nodes[node_id]
         assert node.paxos is None
-        node.disk = Disk(first_slot=node.disk.applied_end, applied_end=node.disk.applied_end, is_amnesiac=True)
-        self._note(f"amnesia {node_id}")
+        node.disk.begin_anew(node_id, now_s=int(self.now))
+        self.checker.amnesia.is_damaged(node_id)
+        self.checker.begins_log_anew(node_id)
 
     def checkpoint(self, node_id: NodeId, *, applied_end: int | None = None) -> None:
         """The state machine becomes durable, as far as ``applied_end`` or as far as it is."""
         node = self.nodes[node_id]
         end = node.applied_end if applied_end is None else Slot(applied_end)
         assert end <= node.applied_end
-        node.disk.applied_end = max(node.disk.applied_end, end)
+        node.checkpoint_end = max(node.checkpoint_end, end)
 
     def compact(self, node_id: NodeId, *, first_slot: int | None = None) -> None:
         """Cuts the log where the durable state allows it (L10)."""
         node = self.nodes[node_id]
-        end = node.disk.applied_end if first_slot is None else Slot(first_slot)
-        assert end <= node.disk.applied_end
-        if end <= node.disk.first_slot:
+        end = node.checkpoint_end if first_slot is None else Slot(first_slot)
+        assert end <= node.checkpoint_end
+        if end <= node.first_slot:
             return
-        self._cut(node_id, end)
+        node.log.cut(first_slot=end)
         node.core.compacted(first_slot=end)
         self.drain(node_id)
 
     def persist(self, node_id: NodeId) -> bool:
         """The oldest write under way reaches the disk, and the core hears of it. False where there is none."""
         node = self.nodes[node_id]
-        if not node.disk.pending:
+        if not node.pending:
             return False
         write_id = self._sync(node_id)
         self.call(node_id, lambda core: core.persisted(write_id, self.clock(node_id)))
@@ -190,19 +222,21 @@ class World(Judge):
 
     def deliver(self, index: int = 0, *, keep: bool = False) -> None:
         """Delivers one message, or loses it where the link is cut or its receiver is down; ``keep`` duplicates it."""
-        wire = self.wires[index] if keep else self._take(index)
+        wire = self.wires[index] if keep else self.wires.pop(index)
         node = self.nodes.get(wire.to)
         if node is None or node.paxos is None or (wire.sender, wire.to) in self.blocked:
             return
-        self._note(f"{wire.sender} → {wire.to}: {wire.message}")
-        if isinstance(wire.message, Promise) and wire.message.ballot.node_id == wire.to:
-            self.hear_promise(wire.sender, wire.message)
-        self.call(wire.to, lambda core: core.receive(wire.sender, wire.message, self.clock(wire.to)))
-        if isinstance(wire.message, SnapshotOffer) and self.auto_snapshot:
+        self.receive(wire.sender, wire.to, wire.message)
+        if isinstance(wire.message, SnapshotOffer):
             self.install_snapshot(wire.sender, wire.to)
 
+    def receive(self, sender: int, to: int, message: Message) -> None:
+        """Hand a message to a node directly, bypassing the network."""
+        self.checker.takes(NodeId(to), NodeId(sender), message)
+        self.call(NodeId(to), lambda core: core.receive(NodeId(sender), message, self.clock(to)))
+
     def drop(self, index: int = 0) -> None:
-        self._take(index)
+        self.wires.pop(index)
 
     def install_snapshot(self, source: NodeId, target: NodeId) -> None:
         """Streams the state of ``source``, which becomes durable at ``target``, and then takes effect."""
@@ -212,11 +246,11 @@ class World(Judge):
         node = self.nodes[target]
         if end <= node.applied_end:
             return
-        self._note(f"snapshot {source} → {target}: {end}")
-        node.disk.applied_end = end
-        self._cut(target, end)
+        node.checkpoint_end = end
+        node.log.cut(first_slot=end)
         node.applied_end = end
-        configurations = self.configurations_from(end)
+        self.checker.installs(target, end)
+        configurations = self._stored_configurations(node)
         node.core.installed(decided_end=end, configurations=configurations, now=self.clock(target))
         node.core.compacted(first_slot=end)
         self.drain(target)
@@ -233,37 +267,16 @@ class World(Judge):
         self.call(NodeId(node_id), lambda core: core.tick(self.clock(node_id)))
 
     def propose(self, node_id: int, data: bytes) -> ProposalId:
-        """Raises what the core raises: NotLeader, WindowFull."""
-        self._note(f"propose {node_id}: {data!r}")
-        return self._propose(NodeId(node_id), Application(data), lambda core, now: core.propose(data, now))
+        return self.call(NodeId(node_id), lambda core: core.propose(data, self.clock(node_id)))
 
     def propose_configuration(self, node_id: int, configuration: Configuration) -> ProposalId:
-        self._note(f"propose {node_id}: {configuration}")
-        return self._propose(
-            NodeId(node_id), configuration, lambda core, now: core.propose_configuration(configuration, now)
-        )
-
-    def _propose(self, node_id: NodeId, value: Value, begin: Callable[[Paxos, float], ProposalId]) -> ProposalId:
-        node = self.nodes[node_id]
-        try:
-            proposal_id = begin(node.core, self.clock(node_id))
-            assert proposal_id not in node.proposed
-            node.proposed[proposal_id] = value
-            return proposal_id
-        finally:
-            self.drain(node_id)
+        return self.call(NodeId(node_id), lambda core: core.propose_configuration(configuration, self.clock(node_id)))
 
     def read(self, node_id: int) -> ReadId:
-        """Begins a linearizable read: the judge notes what it must see at least (L7)."""
-        node = self.nodes[NodeId(node_id)]
-        demanded = self.decided_end
-        read_id = node.core.confirm_leadership(self.clock(node_id))
-        node.reads[read_id] = demanded
-        self.drain(NodeId(node_id))
-        return read_id
+        """Begin a linearizable read."""
+        return self.call(NodeId(node_id), lambda core: core.confirm_leadership(self.clock(node_id)))
 
     def transfer(self, node_id: int, target: int) -> None:
-        self._note(f"transfer {node_id} → {target}")
         self.call(NodeId(node_id), lambda core: core.transfer(NodeId(target), self.clock(node_id)))
 
     def link_lost(self, node_id: int, lost: int) -> None:
@@ -283,9 +296,11 @@ class World(Judge):
 
     # Helpers that let time and messages flow
 
-    def call(self, node_id: NodeId, act: Callable[[Paxos], None]) -> None:
-        act(self.nodes[node_id].core)
-        self.drain(node_id)
+    def call(self, node_id: NodeId, act: Callable[[Paxos], T]) -> T:
+        try:
+            return act(self.core(node_id))
+        finally:
+            self.drain(node_id)
 
     def flush(self, *, steps_max: int = 100_000) -> None:
         """Delivers and persists everything, in order, until nothing moves; time stands still."""
@@ -325,74 +340,57 @@ class World(Judge):
         self.flush()
         assert core.status().role is Role.LEADER
 
-    # The judge
+    # Effects
 
-    def drain(self, node_id: NodeId) -> Effects:
+    def drain(self, node_id: NodeId) -> None:
+        core = self.core(node_id)
+        core.check_invariants()
+        core.take_effects()
+        core.check_invariants()
+        assert core.status().decided_end == self.nodes[node_id].applied_end
+
+    def _perform(self, node_id: NodeId, effects: Effects) -> None:
         node = self.nodes[node_id]
-        core = node.core
-        core.check_invariants()
-        effects = core.take_effects()
-        core.check_invariants()
+        for decided in effects.decided:
+            self.checker.decides(node_id, decided)
+        for ready in effects.reads_ready:
+            self.checker.read_is_ready(node_id, ready, decided_before=node.applied_end)
+            node.reads_ready[ready.read_id] = ready.index
+        node.applied_end = self.checker.decided_end_of(node_id)
+        node.reads_failed += [failed.read_id for failed in effects.reads_failed]
         if effects.write is not None:
             assert effects.write.records
-            for record in effects.write.records:
-                if isinstance(record, AcceptRecord):
-                    assert record.slot >= node.disk.first_slot, f"{record} below the first slot (L4)"
-            node.disk.pending.append(effects.write)
+            assert all(r.slot >= node.first_slot for r in effects.write.records if isinstance(r, AcceptRecord))
+            node.pending.append(effects.write)
         for envelope in effects.messages:
-            assert envelope.to != node_id
-            self.judge_message(node_id, envelope.message)
-            self.wires.append(InFlight(node_id, envelope.to, envelope.message))
-        for decided in effects.decided:
-            self.judge_decided(node_id, decided)
-            if decided.proposal_id is not None:
-                assert node.proposed.pop(decided.proposal_id) == decided.value, f"{decided} was proposed otherwise"
-        for proposal_id in effects.proposals_lost:
-            del node.proposed[proposal_id]
-        for ready in effects.reads_ready:
-            demanded = node.reads.pop(ready.read_id)
-            assert ready.index >= demanded, f"a read at {ready.index} misses what is decided below {demanded} (L7)"
-            node.reads_ready[ready.read_id] = ready.index
-        for failed in effects.reads_failed:
-            del node.reads[failed.read_id]
-            node.reads_failed.append(failed.read_id)
-        for log_read in effects.log_reads:
-            node.log_reads.append(log_read)
-            entries = node.disk.read_decided(log_read.start, log_read.end)[:16]
-            # A state that outran its log in a crash leaves a hole in it: what lies there exists only in the state.
-            offer = SnapshotOffer(log_read.end, log_read.end)
-            answer = Decided(entries, log_read.end) if entries else offer
-            self.wires.append(InFlight(node_id, log_read.requester, answer))
-        assert core.status().decided_end == node.applied_end
+            self._send(node_id, envelope.to, envelope.message)
+        for read in effects.log_reads:
+            node.log_reads.append(read)
+            entries = node.log.read_decided(read.start, read.end, bytes_max=1 << 20)[:16]
+            # A checkpoint that got ahead of the log before a crash leaves a hole, which only a snapshot can fill.
+            answer = Decided(entries, read.end) if entries else SnapshotOffer(read.end, read.end)
+            self._send(node_id, read.requester, answer)
         if self.keep_history:
             node.history.append(effects)
-        return effects
+
+    def _send(self, sender: NodeId, to: NodeId, message: Message) -> None:
+        assert to != sender
+        self.checker.lets_out(sender, message)
+        self.wires.append(InFlight(sender, to, message))
 
     def _sync(self, node_id: NodeId) -> WriteId:
-        """The oldest write reaches the disk: its votes count from now on, whether or not anyone hears of them."""
-        disk = self.nodes[node_id].disk
-        if disk.is_amnesiac:
-            self.judge_healing(node_id, disk.pending[0])
-        write = disk.sync()
-        for record in write.records:
-            if isinstance(record, AcceptRecord):
-                self.count_vote(node_id, record)
-            if isinstance(record, AcceptRecord | LearnRecord) and record.slot < self.nodes[node_id].applied_end:
-                assert record.value == self.chosen[record.slot], f"{record} overwrites what is decided (L5)"
+        """Make the oldest pending write durable without telling the core."""
+        write = self.nodes[node_id].pending.popleft()
+        self.checker.durable(node_id, write)
+        self.nodes[node_id].log.append(write)
         return write.write_id
 
-    def _cut(self, node_id: NodeId, first_slot: Slot) -> None:
-        disk = self.nodes[node_id].disk
-        disk.first_slot = max(disk.first_slot, first_slot)
-        for slot in [s for s in disk.newest if s < first_slot]:
-            del disk.newest[slot]
-
-    def _take(self, index: int) -> InFlight:
-        return self.wires.pop(index)
-
-    def _note(self, event: str) -> None:
-        if self.trace is not None:
-            self.trace.append(f"{self.now:9.3f} {event}")
+    def _stored_configurations(self, node: Node) -> tuple[GoverningConfiguration, ...]:
+        """Return the configurations that the node's state machine would hold."""
+        known = [g for g in self.checker.configurations if g.from_slot - node.config.alpha < node.applied_end]
+        while len(known) > 1 and known[1].from_slot <= node.applied_end:
+            del known[0]
+        return tuple(known)
 
 
 def cluster(*, size: int = 3, seed: int = 0, leader: int = 1, **settings: float) -> World:

@@ -1,50 +1,53 @@
-"""Whole replicas in one process: each over a memory log and an in-memory store, with a network that a story controls.
+"""A scripted facade over the simulator's nodes: the test decides when turns run, messages arrive and time passes.
 
-A node is assembled and driven as the server does it: what waits comes in, one turn runs, its steps are performed in
-order, and a commit is reported before the next step. Time moves only when it is told to.
+Start-up, the step loop, the disks and the invariant checkers are the simulator's. Its scheduler is used only as a clock
+and never run, so nothing happens unless the test asks for it.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from random import Random
-from typing import assert_never
+from typing import assert_never, cast
+from unittest.mock import Mock
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
 from kvstore.mvcc.limits import Limits
 from kvstore.mvcc.results import Result
-from kvstore.mvcc.store import Store
 from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import DurableState, GoverningConfiguration, Write
 from kvstore.paxos.effects import LeadershipChanged, Role
-from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import Configuration, NodeId, Slot
+from kvstore.paxos.messages import Message
+from kvstore.paxos.types import Configuration, NodeId
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import ReplicaMessage
-from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     Answer,
     AnswerAll,
     Answered,
-    Commit,
-    CutLog,
     Fenced,
     LeadershipStep,
     LeasesTold,
     ReadAllowed,
-    ReadLog,
-    Send,
     SessionAnswers,
     SessionOpenedHere,
     Step,
     Undone,
     WriteFailed,
 )
-from kvstore.storage.codec import decode_value, encode_value
-from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
+from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.testing.sim.boot import ProcessSettings
+from kvstore.testing.sim.clock import Clock
+from kvstore.testing.sim.consensus_judge import ConsensusJudge
+from kvstore.testing.sim.disk import SimulatedDisk
+from kvstore.testing.sim.laws import Ledger
+from kvstore.testing.sim.network import Network
+from kvstore.testing.sim.process import Process
+from kvstore.testing.sim.scheduler import Scheduler
+from kvstore.testing.sim.state_file import StateFile
+from kvstore.testing.sim.state_judge import StateJudge
+from kvstore.testing.sim.trace import Trace
 
 __all__ = ["Cluster", "Member", "Wire", "of_session", "put"]
 
@@ -62,10 +65,6 @@ def of_session(session: int, sequence: int, key: str, value: str = "") -> Entry:
     return entry
 
 
-def encoded(governing: Sequence[GoverningConfiguration]) -> list[tuple[int, bytes]]:
-    return [(one.from_slot, encode_value(one.configuration)) for one in governing]
-
-
 @dataclass(frozen=True, slots=True)
 class Wire:
     sender: NodeId
@@ -73,46 +72,120 @@ class Wire:
     message: Message | ReplicaMessage
 
 
-@dataclass(slots=True)
-class Member:
-    """One node: what survives a crash (``disk``, ``connection``), and the process, if it runs.
+class _SharedClock(Clock):
+    def now(self) -> float:
+        return self._scheduler.now
 
-    Tickets and the like are numbered afresh in each of its ``lives``, and what was told to clients is of the last one.
-    """
 
-    node_id: NodeId
-    disk: MemoryDisk = field(default_factory=MemoryDisk)
-    connection: sqlite3.Connection = field(default_factory=lambda: sqlite3.connect(":memory:"))
-    lives: int = 0
-    log: MemoryAcceptorLog | None = None
-    process: Replica | None = None
-    commits: list[Commit] = field(default_factory=list)
-    """Under way to a stalled disk: a crash loses them."""
-    results: dict[int, Result] = field(default_factory=dict)
-    """Of writes without a session, by ticket."""
-    undone: dict[int, Undone] = field(default_factory=dict)
-    allowed: dict[int, int] = field(default_factory=dict)
-    """Read tickets, and the applied end at which each was allowed."""
-    left_s: dict[int, Mapping[int, int]] = field(default_factory=dict)
-    """What was told about leases, by ticket."""
-    opened: dict[int, int] = field(default_factory=dict)
-    """Sessions that were asked for here, by number."""
-    answers: dict[tuple[int, int], list[Result]] = field(default_factory=dict)
-    """Of requests of attached sessions, by (session, sequence)."""
-    leaderships: list[LeadershipChanged] = field(default_factory=list)
-    fenced: list[Fenced] = field(default_factory=list)
-    """What the process said of its state, if that must not be used any more."""
-    turns: list[list[Step]] = field(default_factory=list)
-    """The steps of each turn that had any."""
+class Member(Process):
+    """A simulated node that records its steps, and the answers given since its last start."""
+
+    def __init__(self, node_id: NodeId, cluster: "Cluster") -> None:
+        rng, trace = Random(cluster.rng.random()), Trace()
+        self._disk_events = Scheduler()
+        self.state_file = StateFile(rng, checkpoint_chance=0.0)
+        super().__init__(
+            node_id,
+            settings=cluster.settings,
+            first=cluster.first,
+            scheduler=cluster.scheduler,
+            network=cast("Network", cluster),
+            disk=SimulatedDisk(
+                node_id,
+                alpha=cluster.settings.paxos.alpha,
+                peers={peer: f"node{peer}:2380" for peer in cluster.first.voters},
+                scheduler=self._disk_events,
+                rng=rng,
+                trace=trace,
+                judge=cluster.consensus,
+                commit_s=0.0,
+            ),
+            state_file=self.state_file,
+            consensus=cluster.consensus,
+            state_judge=cluster.states,
+            trace=trace,
+            rng=rng,
+            watch_rng=rng,
+            fetch_snapshot=lambda _to, source: self.receive_snapshot(source, cluster[source].committed_state()),
+        )
+        self.clock = _SharedClock(cluster.scheduler)
+        self.leaderships: list[LeadershipChanged] = []
+        self.turns: list[list[Step]] = []
+        """The steps of each turn that had any."""
+
+    def start(self) -> None:
+        self.results: dict[int, Result] = {}
+        """Results of writes without a session, by ticket."""
+        self.undone: dict[int, Undone] = {}
+        self.allowed: dict[int, int] = {}
+        """The applied end at which each read was allowed, by ticket."""
+        self.left_s: dict[int, Mapping[int, int]] = {}
+        """Remaining lease TTLs, by ticket."""
+        self.opened: dict[int, int] = {}
+        """Sessions opened through this node, by request number."""
+        self.answers: dict[tuple[int, int], list[Result]] = {}
+        """Results for attached sessions, by (session, sequence)."""
+        self.fenced: list[Fenced] = []
+        super().start()
+
+    def turn(self, *, stalled: bool) -> list[Step]:
+        """Run one turn and return its steps. Disk writes complete at once unless the disk is `stalled`."""
+        self.turns.append([])
+        while not stalled and self._disk_events.step():
+            pass
+        self._alive.run_turn(inline_commits=not stalled)
+        while not stalled and self._disk_events.step():
+            pass
+        return self.turns[-1] or self.turns.pop()
+
+    def observe(self, step: Step) -> None:
+        self.turns[-1].append(step)
+
+    def intercept(self, step: Step, /) -> bool:
+        self.observe(step)
+        match step:
+            case AnswerAll(answers):
+                for answer in answers:
+                    self._note(answer)
+            case LeadershipStep(change):
+                self.leaderships.append(change)
+            case Fenced():
+                self.fenced.append(step)
+            case _:
+                return False
+        return True
+
+    def _note(self, answer: Answer) -> None:
+        """Reads and writes have tickets of their own; each is answered once. So is a request that a node was given."""
+        match answer:
+            case Answered(ticket, result):
+                assert ticket not in self.results | self.undone, f"{answer} is a second answer"
+                self.results[ticket] = result
+            case WriteFailed(ticket, why):
+                assert ticket not in self.results | self.undone, f"{answer} is a second answer"
+                self.undone[ticket] = why
+            case ReadAllowed(ticket):
+                assert ticket not in self.allowed, f"{answer} is a second answer"
+                self.allowed[ticket] = self.store.applied_end
+            case LeasesTold(ticket, left_s):
+                assert ticket not in self.left_s, f"{answer} is a second answer"
+                self.left_s[ticket] = left_s
+            case SessionOpenedHere(number, session):
+                assert number not in self.opened, f"{answer} is a second answer"
+                self.opened[number] = session
+            case SessionAnswers(session, answers):
+                for sequence, result in answers:
+                    self.answers.setdefault((session, sequence), []).append(result)
+            case _:
+                assert_never(answer)
 
     @property
-    def replica(self) -> Replica:
-        assert self.process is not None, f"node {self.node_id} is down"
-        return self.process
+    def log(self) -> MemoryAcceptorLog:
+        return self._alive.booted.log
 
     @property
-    def store(self) -> Store:
-        return self.replica.store
+    def connection(self) -> sqlite3.Connection:
+        return self.state_file.connection
 
     @property
     def unanswered(self) -> int:
@@ -138,11 +211,15 @@ class Cluster:
         seed: int = 0,
         paxos: dict[str, float] | None = None,
         answers_max: int = 64,
+        check_state: bool = True,
         **limits: object,
     ) -> None:
-        """``limits`` go to every node's ReplicaConfig, ``paxos`` to its PaxosConfig, ``answers_max`` to its state."""
+        """``limits`` go to every node's ReplicaConfig, ``paxos`` to its PaxosConfig, ``answers_max`` to its state.
+
+        Tests that corrupt a state on purpose turn the state checker off with ``check_state``.
+        """
         self.rng = Random(seed)
-        self.now = 0.0
+        self.scheduler = Scheduler()
         self.wires: list[Wire] = []
         self.held: list[Wire] = []
         self.holds: Callable[[Wire], bool] = lambda _: False
@@ -152,11 +229,28 @@ class Cluster:
         """Nodes whose disks take their time."""
         self.sent: list[Wire] = []
         """Every message that ever left a node."""
-        self._limits = limits
-        self._paxos = {"clock_drift_max": 0.0} | (paxos or {})  # all are right here
-        self._state_limits = Limits(answers_per_session_max=answers_max)
-        self.first = Configuration(1, tuple(NodeId(n) for n in range(1, size + 1)))
-        self.members = {node_id: Member(node_id) for node_id in self.first.voters}
+        nodes = tuple(NodeId(n) for n in range(1, size + 1))
+        self.first = Configuration(1, nodes)
+        core = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
+        self.settings = ProcessSettings(
+            paxos=core,
+            replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
+            limits=Limits(answers_per_session_max=answers_max),
+            inline_commits=False,
+        )
+        self.consensus = ConsensusJudge(
+            Ledger(),
+            nodes,
+            self.first,
+            alpha=core.alpha,
+            inflight_slots_max=core.inflight_slots_max,
+            ran_s=lambda _: self.now,
+        )
+        states = StateJudge(
+            Ledger(), nodes, self.consensus, self.settings.limits, read_clocks=lambda: dict.fromkeys(nodes, self.now)
+        )
+        self.states = states if check_state else Mock(spec=states)
+        self.members = {node_id: Member(node_id, self) for node_id in nodes}
         for node_id in self.members:
             self.start(node_id)
 
@@ -166,72 +260,22 @@ class Cluster:
     # What can happen
 
     def start(self, node_id: int) -> None:
-        """As a node is assembled: from its log and its state."""
-        member = self[node_id]
-        assert member.process is None
-        member.lives += 1
-        for told in (member.results, member.undone, member.allowed, member.left_s, member.opened, member.answers):
-            told.clear()
-        member.fenced.clear()
-        member.log = MemoryAcceptorLog.open(member.disk, node_id=member.node_id, rng=self.rng)
-        store = Store(member.connection, self._state_limits)
-        if not store.configurations():
-            store.begin()
-            store.set_configurations(encoded([GoverningConfiguration(Slot(0), self.first)]))
-            store.commit()
-        governing = []
-        for from_slot, value in store.configurations():
-            configuration = decode_value(value)
-            assert isinstance(configuration, Configuration)
-            governing.append(GoverningConfiguration(Slot(from_slot), configuration))
-        recovered = member.log.recover(from_slot=Slot(store.applied_end))
-        state = DurableState(
-            configurations=tuple(governing),
-            promised=recovered.promised,
-            accepted=recovered.accepted,
-            first_slot=recovered.first_slot,
-            decided_end=Slot(store.applied_end),
-        )
-        member.process = Replica(
-            ReplicaConfig(
-                node_id=member.node_id,
-                incarnation=member.log.identity.incarnation,
-                retry_s=RETRY_S,
-                **self._limits,  # type: ignore[arg-type]
-            ),
-            Paxos(
-                PaxosConfig(node_id=member.node_id, **self._paxos),  # type: ignore[arg-type]
-                state,
-                rng=Random(self.rng.random()),
-                now=self.now,
-            ),
-            store,
-            encode_configurations=encoded,
-        )
-        for other in self.members.values():
-            if other.process is not None and other is not member:
-                other.process.link_up(member.node_id)
-                member.process.link_up(other.node_id)
+        member, others = self[node_id], self.up
+        member.start()
+        for other in others:
+            other.replica.link_up(member.node_id)
+            member.replica.link_up(other.node_id)
 
-    def crash(self, node_id: int, *, state: sqlite3.Connection | None = None) -> None:
-        """The process ends, and the state is as it was committed last. ``state``: or as in an older copy of it."""
+    def crash(self, node_id: int, *, state: bytes | None = None) -> None:
+        """Kill a node, losing its pending log writes. Its state is the last committed one, or the copy `state`."""
         member = self[node_id]
-        if member.connection.in_transaction:
-            member.connection.execute("ROLLBACK")
-        member.process = member.log = None
-        member.commits.clear()
+        member.disk.drop_pending()
+        member.kill("scripted crash", power_lost=state is not None)
         if state is not None:
-            member.connection = state
-        self.wires = [wire for wire in self.wires if node_id not in (wire.sender, wire.to)]
-        for other in self.members.values():
-            if other.process is not None:
-                other.process.link_lost(member.node_id, self.now)
+            member.state_file.overwrite(state)
 
-    def copy_of_state(self, node_id: int) -> sqlite3.Connection:
-        copy = sqlite3.connect(":memory:")
-        self[node_id].store.commit()
-        self[node_id].connection.backup(copy)
-        return copy
+    def copy_of_state(self, node_id: int) -> bytes:
+        return self[node_id].committed_state()
 
     def isolate(self, node_id: int) -> None:
         for other in self.members:
@@ -248,21 +292,7 @@ class Cluster:
 
     def turn(self, node_id: int) -> list[Step]:
         """Commits that have ended meanwhile are reported, and one turn runs."""
-        steps = list(self.steps(node_id))
-        if steps:
-            self[node_id].turns.append(steps)
-        return steps
-
-    def steps(self, node_id: int) -> Iterator[Step]:
-        """The steps of a turn, each as soon as it was performed."""
-        member = self[node_id]
-        if member.node_id not in self.stalled:
-            for commit in member.commits:
-                self._write(member, commit.write)
-            member.commits.clear()
-        for step in member.replica.turn(self.now):
-            self._perform(member, step)
-            yield step
+        return self[node_id].turn(stalled=node_id in self.stalled)
 
     def deliver(self) -> bool:
         """The oldest message arrives, or is lost on a cut link or at a node that is down. False: there is none."""
@@ -271,75 +301,39 @@ class Cluster:
         wire = self.wires.pop(0)
         if self.holds(wire):
             self.held.append(wire)
-        elif (wire.sender, wire.to) not in self.cut and self.members[wire.to].process is not None:
-            self.members[wire.to].replica.receive(wire.sender, wire.message, self.now)
+        elif (wire.sender, wire.to) not in self.cut and self.members[wire.to].is_up:
+            self.receive(wire)
         return True
 
-    def _perform(self, member: Member, step: Step) -> None:
-        assert member.log is not None
-        match step:
-            case Send(messages):
-                self._send(member, messages)
-            case Commit(write):
-                if member.node_id in self.stalled:
-                    member.commits.append(step)
-                else:
-                    self._write(member, write)
-            case ReadLog(read):
-                entries = member.log.read_decided(read.start, read.end, bytes_max=1 << 20)
-                self._send(member, [member.replica.log_page(read, entries)])
-            case AnswerAll(answers):
-                for answer in answers:
-                    self._note(member, answer)
-            case LeadershipStep(change):
-                member.leaderships.append(change)
-            case CutLog(first_slot):
-                member.log.cut(first_slot=first_slot)
-            case Fenced():
-                member.fenced.append(step)
-            case _:
-                assert_never(step)
+    def receive(self, wire: Wire) -> None:
+        """Hand a message to its receiver now, whatever is held or cut."""
+        self.consensus.takes(wire.to, wire.sender, wire.message)
+        self[wire.to].replica.receive(wire.sender, wire.message, self.now)
 
-    def _write(self, member: Member, write: Write) -> None:
-        assert member.log is not None
-        member.log.append(write)
-        member.replica.persisted(write.write_id, self.now)
+    # The network interface that the simulator's nodes call
 
-    def _send(self, member: Member, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
-        wires = [Wire(member.node_id, envelope.to, envelope.message) for envelope in messages]
-        assert all(wire.to != member.node_id for wire in wires)
-        self.wires += wires
-        self.sent += wires
+    def send(self, sender: NodeId, to: NodeId, message: Message | ReplicaMessage, **_: object) -> None:
+        assert to != sender
+        self.wires.append(Wire(sender, to, message))
+        self.sent.append(self.wires[-1])
 
-    def _note(self, member: Member, answer: Answer) -> None:
-        """Reads and writes have tickets of their own; each is answered once. So is a request that a node was given."""
-        match answer:
-            case Answered(ticket, result):
-                assert ticket not in member.results | member.undone, f"{answer} is a second answer"
-                member.results[ticket] = result
-            case WriteFailed(ticket, why):
-                assert ticket not in member.results | member.undone, f"{answer} is a second answer"
-                member.undone[ticket] = why
-            case ReadAllowed(ticket):
-                assert ticket not in member.allowed, f"{answer} is a second answer"
-                member.allowed[ticket] = member.store.applied_end
-            case LeasesTold(ticket, left_s):
-                assert ticket not in member.left_s, f"{answer} is a second answer"
-                member.left_s[ticket] = left_s
-            case SessionOpenedHere(number, session):
-                assert number not in member.opened, f"{answer} is a second answer"
-                member.opened[number] = session
-            case SessionAnswers(session, answers):
-                for sequence, result in answers:
-                    member.answers.setdefault((session, sequence), []).append(result)
-            case _:
-                assert_never(answer)
+    def reconnect(self) -> None:
+        """Do nothing: `start` connects a node at once."""
+
+    def process_ended(self, node_id: NodeId, **_: object) -> None:
+        self.wires = [wire for wire in self.wires if node_id not in (wire.sender, wire.to)]
+        for other in self.up:
+            other.replica.link_lost(node_id, self.now)
 
     # Time
 
     @property
+    def now(self) -> float:
+        return self.scheduler.now
+
+    @property
     def up(self) -> list[Member]:
-        return [member for member in self.members.values() if member.process is not None]
+        return [member for member in self.members.values() if member.is_up]
 
     def settle(self) -> None:
         """Messages arrive and turns run until nothing moves; time stands still."""
@@ -348,7 +342,7 @@ class Cluster:
                 pass
             moved = False
             for member in self.up:
-                has_news = bool(member.commits) and member.node_id not in self.stalled
+                has_news = bool(member.disk.pending) and member.node_id not in self.stalled
                 steps = self.turn(member.node_id)
                 moved = moved or has_news or bool(steps) or member.replica.next_deadline() <= self.now
             if not moved and not self.wires:
@@ -360,7 +354,7 @@ class Cluster:
         self.settle()
         while self.now < end:
             deadlines = [member.replica.next_deadline() for member in self.up]
-            self.now = min(max(min(deadlines, default=end), self.now + 0.001), end)
+            self.scheduler.now = min(max(min(deadlines, default=end), self.now + 0.001), end)
             self.settle()
 
     def run_until(self, done: Callable[[], bool], *, within_s: float = 10.0) -> None:

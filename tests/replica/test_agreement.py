@@ -76,7 +76,7 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def published(**limits: object) -> tuple[Cluster, Member, Member, Member]:
     """A cluster whose members have names, since only those have alarms; the leader comes first."""
-    cluster = Cluster(**limits)  # type: ignore[arg-type]
+    cluster = Cluster(check_state=False, **limits)  # type: ignore[arg-type]
     leader, second, third = cluster.ready()
     for member in (leader, second, third):
         cluster.write(leader, Entry(publish_member=PublishMember(node_id=member.node_id, name="a node")))

@@ -1,18 +1,16 @@
-"""Handing over, configurations in the state, restarts from state and log, and whole runs under faults."""
+"""Handing over, configurations in the state, and restarts from state and log."""
 
 import pytest
-from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.mvcc.store import Store
 from kvstore.paxos.durable import GoverningConfiguration
-from kvstore.paxos.effects import LogRead, Role
+from kvstore.paxos.effects import LogRead
 from kvstore.paxos.messages import CatchUp, Decided
 from kvstore.paxos.types import Configuration, NodeId, Noop, Slot
 from kvstore.replica.steps import ReadLog
-from kvstore.replica.writes import Overloaded
 from kvstore.storage.codec import decode_value
 
-from .cluster import Cluster, Member, encoded, put
+from .cluster import Cluster, Member, put
 
 # Handing over
 
@@ -100,6 +98,9 @@ def test_a_restarted_replica_goes_on_with_the_configurations_of_its_state() -> N
         cluster.crash(node_id)
     for node_id in (1, 2, 3):
         cluster.start(node_id)
+    cluster.isolate(3)  # it still votes on the next slots, so it could win the election
+    cluster.run_until(lambda: cluster[1].replica.status().leader in (1, 2))
+    cluster.heal()
     leader, *_ = cluster.elect()
     assert leader.node_id in (1, 2)
     for number in range(6):
@@ -172,7 +173,7 @@ def test_a_state_that_is_ahead_of_its_log_goes_on_from_there() -> None:
     cluster.run_until(cluster.agreed)
     end = leader.store.applied_end
     lost = Slot(end - 1)
-    assert leader.commits, "its log lacks the last slot"
+    assert leader.disk.pending, "its log lacks the last slot"
     leader.store.commit()
     cluster.crash(leader.node_id)
     cluster.stalled.clear()
@@ -184,7 +185,6 @@ def test_a_state_that_is_ahead_of_its_log_goes_on_from_there() -> None:
     again = leader.replica.write(put("l"))
     cluster.run_until(lambda: again in leader.results)
     assert leader.value("k") == "v"
-    assert leader.log is not None
     kept = leader.log.recover(from_slot=Slot(0)).accepted
     assert lost not in kept, "the hole stays: the state has what was there"
     assert max(kept) > lost
@@ -214,7 +214,6 @@ def test_a_page_of_the_log_says_how_far_its_sender_is() -> None:
         alone.replica.write(put(f"k{number}"))
         cluster.settle()
     end = Slot(alone.store.applied_end)
-    assert alone.log is not None
     entries = alone.log.read_decided(Slot(0), end, bytes_max=1)
     outgoing = alone.replica.log_page(LogRead(NodeId(2), Slot(0), end), entries)
     assert outgoing.to == 2
@@ -231,91 +230,3 @@ def test_no_ops_are_applied_like_everything_else() -> None:
     cluster.settle()
     assert (alone.store.revision, alone.store.applied_end) == (revision, end + 1)
     assert cluster.messages(CatchUp) == []
-
-
-# Whole runs
-
-
-class Clients:
-    """Writers of unique values and readers on random nodes, and what they were told."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
-        self.count = 0
-        self.asked: dict[tuple[int, int, int], str] = {}
-        self.answered: list[str] = []
-        self.newest_answered = 0
-        self.reads: dict[tuple[int, int, int], int] = {}
-        self.reads_allowed = 0
-
-    def act(self) -> None:
-        rng = self.cluster.rng
-        for member in self.cluster.up:
-            if rng.random() < 0.5:
-                try:
-                    ticket = member.replica.write(put(f"k{self.count}", str(self.count)))
-                    self.asked[member.node_id, member.lives, ticket] = f"k{self.count}"
-                except Overloaded:
-                    pass
-                self.count += 1
-            if rng.random() < 0.3:
-                ticket = member.replica.read()
-                self.reads[member.node_id, member.lives, ticket] = self.newest_answered
-
-    def listen(self) -> None:
-        """A read sees at least what was answered anywhere before it began (L7)."""
-        revisions = [r.header.revision for m in self.cluster.members.values() for r in m.results.values()]  # type: ignore[union-attr]
-        for member in self.cluster.up:
-            for ticket in member.allowed:
-                asked_at = self.reads.pop((member.node_id, member.lives, ticket), None)
-                if asked_at is not None:
-                    assert member.store.revision >= asked_at
-                    self.reads_allowed += 1
-            keys = ((self.asked[member.node_id, member.lives, t], r) for t, r in member.results.items())
-            self.answered += [key for key, result in keys if isinstance(result, PutResponse)]
-        self.newest_answered = max([self.newest_answered, *revisions])
-
-
-@pytest.mark.parametrize("seed", range(8))
-def test_what_was_answered_is_there_whatever_happens(seed: int) -> None:
-    """Crashes, cuts, lost messages and hand-overs; then a calm, in which all replicas agree and none is stuck.
-
-    What was answered is in every state; nothing is there twice, though much was sent on and proposed again.
-    """
-    cluster = Cluster(3, seed=seed, paxos={"cached_slots_max": 4, "inflight_slots_max": 4}, batch_entries_max=4)
-    cluster.elect()
-    clients = Clients(cluster)
-    rng = cluster.rng
-    for _ in range(150):
-        clients.act()
-        dice = rng.random()
-        if dice < 0.05:
-            cluster.isolate(rng.randint(1, 3))
-        elif dice < 0.15:
-            cluster.heal()
-        elif dice < 0.19 and len(cluster.up) > 1:
-            cluster.crash(rng.choice(cluster.up).node_id)
-        elif dice < 0.30:
-            for member in cluster.members.values():
-                if member.process is None:
-                    cluster.start(member.node_id)
-        elif dice < 0.33:
-            rng.choice(cluster.up).replica.hand_over(cluster.now)
-        elif dice < 0.40:
-            cluster.wires = [wire for wire in cluster.wires if rng.random() < 0.5]
-        cluster.run(rng.choice((0.01, 0.05, 0.3)))
-        clients.listen()
-    cluster.heal()
-    for member in cluster.members.values():
-        if member.process is None:
-            cluster.start(member.node_id)
-    cluster.run_until(lambda: any(m.replica.status().role is Role.LEADER for m in cluster.up))
-    cluster.write(cluster[1], put("last"))
-    cluster.run_until(cluster.agreed)
-    answered = list(dict.fromkeys(clients.answered))
-    assert len(answered) > 20
-    assert clients.reads_allowed > 10
-    for member in cluster.up:
-        assert all(member.value(key) == key[1:] for key in answered)
-        assert all(member.times_put(key) <= 1 for key in clients.asked.values())
-    assert encoded(cluster[1].replica.configurations()) == cluster[1].store.configurations()

@@ -4,12 +4,36 @@ A put that is alone pays it whole. What a replica asks itself in every turn, whe
 soon most of it.
 """
 
-from cProfile import Profile
-from pstats import Stats
+import sys
+from types import FrameType
+
+from kvstore.testing.sim.life import Life
 
 from .cluster import Cluster, of_session
 
-PUTS = 50
+PUTS = 20
+
+
+class CallCounter:
+    """Counts the calls made by the replica and its log, leaving out those of the simulator and its checkers."""
+
+    calls = 0
+
+    def __enter__(self) -> None:
+        sys.setprofile(self._count)
+
+    def __exit__(self, *_: object) -> None:
+        sys.setprofile(None)
+
+    def _count(self, frame: FrameType | None, event: str, _argument: object) -> None:
+        while frame and event in ("call", "c_call"):
+            module = frame.f_globals.get("__name__", "")
+            if module.startswith(("kvstore.replica", "kvstore.storage")):
+                self.calls += 1
+                return
+            if module == Life.__module__:
+                return
+            frame = frame.f_back
 
 
 def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
@@ -18,7 +42,7 @@ def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
     leader, follower, other = cluster.ready()
     session = cluster.open_session(leader)
     cluster.run_until(cluster.agreed)
-    profiles = {member.node_id: Profile() for member in cluster.up}
+    profiles = {member.node_id: CallCounter() for member in cluster.up}
     turns = dict.fromkeys(profiles, 0)
 
     def turn(node_id: int) -> None:
@@ -41,7 +65,8 @@ def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
             turn(wire.to)
         assert (session, sequence) in leader.answers
 
-    calls = {node_id: Stats(profile).total_calls / PUTS for node_id, profile in profiles.items()}
+    calls = {node_id: profile.calls / PUTS for node_id, profile in profiles.items()}
+    print("E  ", calls)
     assert turns == {leader.node_id: 2 * PUTS, follower.node_id: PUTS, other.node_id: PUTS}
     assert calls[leader.node_id] < 700
     assert calls[follower.node_id] < 400

@@ -111,7 +111,7 @@ def test_a_reply_to_an_earlier_round_confirms_nothing() -> None:
     earlier, cluster.held = cluster.held, []
     cluster.settle()
     for wire in earlier:
-        leader.replica.receive(wire.sender, wire.message, cluster.now)
+        cluster.receive(wire)
     cluster.turn(leader.node_id)
     assert leader.allowed == {}
     cluster.release()

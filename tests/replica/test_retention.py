@@ -59,7 +59,6 @@ def test_logs_are_cut_and_the_nodes_go_on_from_them() -> None:
     for member in cluster.members.values():
         status = member.replica.status()
         assert 0 < status.decided_end - status.first_slot <= 64 + 2
-        assert member.log is not None
         assert min(member.log.recover(from_slot=Slot(0)).accepted) == status.first_slot
     for node_id in (1, 2, 3):
         cluster.crash(node_id)

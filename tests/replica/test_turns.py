@@ -38,7 +38,7 @@ def test_a_single_replica_answers_nothing_before_its_own_commit() -> None:
     assert (alone.value("k"), ticket in alone.results) == ("v", True)
 
 
-def test_a_follower_says_that_it_accepted_before_it_applies_anything() -> None:
+def test_a_follower_says_that_it_accepted_before_it_applies_anything(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader waits for that, and nobody for the slot before, which the same message says is decided."""
     cluster = Cluster()
     leader, follower, _ = cluster.ready()
@@ -50,7 +50,9 @@ def test_a_follower_says_that_it_accepted_before_it_applies_anything() -> None:
     while cluster.deliver():
         pass
     assert follower.value("a") is None
-    seen = [(type(step), follower.value("a")) for step in cluster.steps(follower.node_id)]
+    seen = []
+    monkeypatch.setattr(follower, "observe", lambda step: seen.append((type(step), follower.value("a"))))
+    cluster.turn(follower.node_id)
     assert seen == [(Commit, None), (Send, None)]
     assert follower.value("a") == ""
 
@@ -75,7 +77,7 @@ def test_a_turn_answers_only_what_it_has_applied() -> None:
     cluster.settle()
     assert ticket in leader.results
     assert leader.value("k") == "v"
-    assert leader.commits, "its own disk still has not reported"
+    assert leader.disk.pending, "its own disk still has not reported"
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -167,7 +169,7 @@ def test_a_follower_wants_a_turn_once_what_it_forwarded_is_answered() -> None:
     assert follower.replica.next_deadline() > cluster.now
     cluster.holds = lambda _: False
     for wire in cluster.held:
-        follower.replica.receive(wire.sender, wire.message, cluster.now)
+        cluster.receive(wire)
     while follower.value("a3") is None:
         cluster.turn(follower.node_id)
     assert follower.unanswered == 1

@@ -60,8 +60,8 @@ class _Node:
     decided_end: Slot = Slot(0)
     answered: dict[NodeId, tuple[Ballot, int]] = field(default_factory=dict)
     """The newest read round of this node that each other has answered to it."""
-    reads: dict[ReadId, tuple[Ballot, int]] = field(default_factory=dict)
-    """Confirmations that were asked for: the newest round begun by then."""
+    reads: dict[ReadId, tuple[tuple[Ballot, int], Slot]] = field(default_factory=dict)
+    """Pending reads: the newest heartbeat round and the cluster-wide decided end when each arrived."""
     newest_round: tuple[Ballot, int] = (ZERO_BALLOT, 0)
     """Of the heartbeats that left this node."""
 
@@ -83,13 +83,13 @@ class ConsensusJudge:
         self._alpha = alpha
         self._inflight_slots_max = inflight_slots_max
         self._nodes = {node_id: _Node() for node_id in nodes}
-        self._proposals: dict[tuple[Slot, Ballot], Value] = {}
+        self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         self._ballots_of: dict[Slot, list[Ballot]] = {}
         self._voted: dict[tuple[Slot, Ballot], dict[NodeId, None]] = {}
         self._reports: dict[Ballot, dict[NodeId, Report]] = {}
         self._whole: dict[Ballot, list[NodeId]] = {}
         """Whose promise of a ballot has come whole, in that order."""
-        self._configurations = [GoverningConfiguration(Slot(0), first)]
+        self.configurations = [GoverningConfiguration(Slot(0), first)]
         self.chosen: dict[Slot, Value] = {}
         self.chosen_end = Slot(0)
         """Every slot below is chosen."""
@@ -104,13 +104,17 @@ class ConsensusJudge:
     def decided_end_of(self, node_id: NodeId) -> Slot:
         return self._nodes[node_id].decided_end
 
+    def durable_promise(self, node_id: NodeId) -> Ballot:
+        """Return the highest ballot that the node has promised on disk."""
+        return self._nodes[node_id].promised
+
     def configuration_at(self, slot: Slot) -> Configuration:
-        return next(g.configuration for g in reversed(self._configurations) if g.from_slot <= slot)
+        return next(g.configuration for g in reversed(self.configurations) if g.from_slot <= slot)
 
     def members(self) -> tuple[NodeId, ...]:
         """Everyone in a configuration that governs a slot in which nothing is chosen yet, or will."""
         end = self.chosen_end
-        later = (g.configuration for g in self._configurations if g.from_slot > end)
+        later = (g.configuration for g in self.configurations if g.from_slot > end)
         return tuple(sorted(dict.fromkeys(m for c in (self.configuration_at(end), *later) for m in c.members)))
 
     # What happens to a node
@@ -152,7 +156,7 @@ class ConsensusJudge:
             self._checked["L1"] += 1
             match record:
                 case PromiseRecord(ballot):
-                    if ballot < node.promised:
+                    if ballot <= node.promised:
                         self._broken("L1", f"node {node_id} promised {ballot} after {node.promised}")
                     node.promised = ballot
                 case AcceptRecord(slot, ballot, value):
@@ -223,7 +227,7 @@ class ConsensusJudge:
     def asks_to_confirm(self, node_id: NodeId, read_id: ReadId) -> None:
         """A linearizable read reached the leader."""
         node = self._nodes[node_id]
-        node.reads[read_id] = node.newest_round
+        node.reads[read_id] = (node.newest_round, self.decided_end)
 
     def read_is_ready(self, node_id: NodeId, ready: ReadReady, *, decided_before: Slot) -> None:
         """The leader says that it led after the read came: a quorum answered a round begun after that (L7), or a
@@ -233,9 +237,11 @@ class ConsensusJudge:
         acceptor counts as long as it has promised nobody else.
         """
         node = self._nodes[node_id]
-        begun_before = node.reads.pop(ready.read_id)
+        begun_before, required = node.reads.pop(ready.read_id)
         self._checked["L7"] += 1
-        passed = (g.configuration for g in self._configurations if decided_before < g.from_slot <= node.decided_end)
+        if ready.index < required:
+            self._broken("L7", f"node {node_id} returns read index {ready.index}; slots below {required} were decided")
+        passed = (g.configuration for g in self.configurations if decided_before < g.from_slot <= node.decided_end)
         configurations = (self.configuration_at(decided_before), *passed)
         after = dict.fromkeys(n for n, answered in node.answered.items() if answered > begun_before)
         if node.promised.node_id == node_id:
@@ -341,7 +347,7 @@ class ConsensusJudge:
         slot, ballot, value = accept.slot, accept.ballot, accept.value
         self._own_ballot(node_id, node, ballot)
         self._claims(node_id, accept.decided_end)
-        proposed = self._proposals.get((slot, ballot))
+        proposed = self.proposals.get((slot, ballot))
         if proposed is not None:
             if proposed != value:
                 self._broken("L3", f"two values in slot {slot} at {ballot}: {_words(proposed)} and {_words(value)}")
@@ -350,7 +356,7 @@ class ConsensusJudge:
         if slot >= node.decided_end + self._inflight_slots_max:
             self._broken("L13", f"node {node_id} proposes in slot {slot}, and has decided below {node.decided_end}")
         self._may_propose(node_id, node, accept)
-        self._proposals[slot, ballot] = value
+        self.proposals[slot, ballot] = value
         self._cannot_be_chosen_below(accept)
 
     # What it computes
@@ -391,7 +397,7 @@ class ConsensusJudge:
         slot, ballot = accept.slot, accept.ballot
         ballots = self._ballots_of.setdefault(slot, [])
         for other in ballots:
-            if self._proposals[slot, other] == accept.value:
+            if self.proposals[slot, other] == accept.value:
                 continue
             low, high = sorted((other, ballot))
             low_voters = self._voted.get((slot, low), {})
@@ -403,15 +409,15 @@ class ConsensusJudge:
             if _is_quorum(self.configuration_at(slot), could):
                 self._broken(
                     "L4",
-                    f"slot {slot}: {_words(self._proposals[slot, low])} at {low} may yet be chosen, "
-                    f"and {high} proposes {_words(self._proposals[slot, high])}",
+                    f"slot {slot}: {_words(self.proposals[slot, low])} at {low} may yet be chosen, "
+                    f"and {high} proposes {_words(self.proposals[slot, high])}",
                 )
         ballots.append(ballot)
 
     def _count_vote(self, node_id: NodeId, vote: AcceptRecord) -> None:
         slot, ballot, value = vote.slot, vote.ballot, vote.value
-        if vote.ballot.node_id != node_id or (slot, ballot) in self._proposals:
-            proposed = self._proposals.get((slot, ballot))
+        if vote.ballot.node_id != node_id or (slot, ballot) in self.proposals:
+            proposed = self.proposals.get((slot, ballot))
             if proposed is None or proposed != value:
                 self._broken(
                     "L3",
@@ -431,9 +437,9 @@ class ConsensusJudge:
                 self.chosen_end = Slot(self.chosen_end + 1)
         if isinstance(value, Configuration):
             governing = GoverningConfiguration(Slot(slot + self._alpha), value)
-            if governing not in self._configurations:
-                self._configurations.append(governing)
-                self._configurations.sort(key=lambda g: g.from_slot)
+            if governing not in self.configurations:
+                self.configurations.append(governing)
+                self.configurations.sort(key=lambda g: g.from_slot)
 
     def _broken(self, law: str, detail: str) -> None:
         self._ledger.broken(law, detail)

@@ -112,6 +112,15 @@ class SimulatedDisk:
         under_way = (record for write, _ in self._under_way for record in write.records)
         return any(not isinstance(record, PromiseRecord | HealedRecord) and record.slot == slot for record in under_way)
 
+    @property
+    def pending(self) -> list[Write]:
+        """The writes that have begun and are not durable yet."""
+        return [write for write, _ in self._under_way]
+
+    def drop_pending(self) -> None:
+        """Discard all pending writes, so that none survives the crash that follows."""
+        self._under_way.clear()
+
     def lose_process(self, *, power_lost: bool = False) -> None:
         """The process ends. Of the writes under way any part may have reached the disk, in any order: those before the
         first that is not whole are in the log."""

@@ -86,10 +86,12 @@ class Life:
         watch_rng: Random,
         die: Callable[[str], None],
         on_behind: Callable[[NodeId], None],
+        intercept: Callable[[Step], bool],
     ) -> None:
         """It begins with what the disk and the state file hold; nothing happens before ``wake``.
 
         ``die``: asks the node to end this life, and says why. ``on_behind``: that it needs the state of another one.
+        ``intercept``: sees each step first, and returns True if it has handled the step itself.
         """
         self._node_id = node_id
         self._inline_commits = settings.inline_commits
@@ -102,6 +104,7 @@ class Life:
         self._trace = trace
         self._die = die
         self._on_behind = on_behind
+        self._intercept = intercept
         self._applied_from = applied_end
         self.booted = booted = boot(
             settings=settings,
@@ -182,6 +185,15 @@ class Life:
 
     # The loop
 
+    def run_turn(self, *, inline_commits: bool) -> None:
+        """Run a turn now, for scripts that drive the node without the scheduler.
+
+        Args:
+            inline_commits: Whether the node blocks on disk writes from now on.
+        """
+        self._inline_commits = inline_commits
+        self._turn()
+
     def wake(self) -> None:
         """A turn will take place soon, if one can."""
         if self._turn_is_due or not self._can_turn:
@@ -229,7 +241,8 @@ class Life:
         assert self._steps is not None
         try:
             for step in self._steps:
-                self._perform(step)
+                if not self._intercept(step):
+                    self._perform(step)
                 if self._blocked or self._ended:
                     return
         except _Killed:

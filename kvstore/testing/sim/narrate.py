@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import assert_never
 
+from google.protobuf.message import DecodeError
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvproto.etcd.rpc_pb2 import (
@@ -209,7 +210,10 @@ def describe_value(value: Value) -> str:
         case Configuration():
             return f"configuration {value.epoch} of voters {' '.join(map(str, value.voters))}"
         case Application(data):
-            batch = CommandBatch.FromString(data)
+            try:
+                batch = CommandBatch.FromString(data)
+            except DecodeError:  # bare cores are tested with arbitrary bytes
+                return repr(data)
             origin = batch.origin
             entries = ", ".join(map(_entry, batch.entries))
             return f"batch {origin.node_id}.{origin.incarnation}.{origin.number} [{entries}]"

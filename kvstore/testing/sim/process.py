@@ -18,6 +18,7 @@ from kvstore.paxos.effects import Status
 from kvstore.paxos.errors import NotLeader, WindowFull
 from kvstore.paxos.types import Configuration, NodeId, Slot
 from kvstore.replica.replica import Replica
+from kvstore.replica.steps import Step
 from kvstore.testing.checking.history import Failed, Unknown
 from kvstore.testing.sim.boot import ProcessSettings
 from kvstore.testing.sim.calls import Call
@@ -122,6 +123,7 @@ class Process:
             watch_rng=self._watch_rng,
             die=self.kill,
             on_behind=lambda source: self._fetch_snapshot(self.node_id, source),
+            intercept=self.intercept,
         )
         recovered = life.booted.recovered
         self._states.log_begins(self.node_id, recovered.first_slot, applied_end=applied_end)
@@ -161,6 +163,10 @@ class Process:
             life.desk.process_ended()
             for call in in_services:
                 call.answer(Unknown("the node's process ended"))
+
+    def intercept(self, _step: Step, /) -> bool:
+        """Let a subclass observe a step before it is performed; returning True marks the step as handled."""
+        return False
 
     def end_services(self) -> None:
         """The run is over: nothing goes on in the background."""

@@ -58,6 +58,10 @@ class StateFile:
             survivors = [None, *self._copies] if len(self._copies) < _COPIES_KEPT else [*self._copies]
             self._reopen(self._rng.choice(survivors))
 
+    def overwrite(self, content: bytes) -> None:
+        """Replace the file with a copy while the node is down, as an operator would."""
+        self._reopen(content)
+
     def lose_everything(self) -> None:
         """As on a disk on which no checkpoint was ever completed."""
         self._copies.clear()

@@ -14,7 +14,7 @@ from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durable import DurableState
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import Configuration, ProposalId, ReadId
+from kvstore.paxos.types import Configuration, ProposalId, ReadId, Value
 from kvstore.testing.sim.state_file import StateFile
 
 __all__ = ["WatchedPaxos", "WatchedStore"]
@@ -35,6 +35,13 @@ class WatchedPaxos(Paxos):
         self._on_confirm = on_confirm
         self._on_effects = on_effects
         self._configurations_proposed: dict[ProposalId, None] = {}
+        self._unresolved: dict[ProposalId, Value] = {}
+
+    def _propose(self, value: Value, now: float) -> ProposalId:
+        proposal_id = super()._propose(value, now)
+        assert proposal_id not in self._unresolved, f"proposal id {proposal_id} is reused"
+        self._unresolved[proposal_id] = value
+        return proposal_id
 
     def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
         proposal_id = super().propose_configuration(configuration, now)
@@ -49,11 +56,21 @@ class WatchedPaxos(Paxos):
     def take_effects(self) -> Effects:
         effects = super().take_effects()
         self._on_effects(effects)
+        self._check_proposals(effects)
         if not self._configurations_proposed:
             return effects
         # The simulator proposed these, not the replica, which would not know what was lost.
         lost = tuple(p for p in effects.proposals_lost if p not in self._configurations_proposed)
         return replace(effects, proposals_lost=lost)
+
+    def _check_proposals(self, effects: Effects) -> None:
+        """Check that each proposal is resolved once, and is reported as decided only with its own value."""
+        for decided in effects.decided:
+            if decided.proposal_id is not None:
+                proposed = self._unresolved.pop(decided.proposal_id)
+                assert proposed == decided.value, f"{decided} is reported for a proposal of {proposed}"
+        for proposal_id in effects.proposals_lost:
+            del self._unresolved[proposal_id]
 
 
 class WatchedStore(Store):

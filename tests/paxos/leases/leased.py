@@ -63,6 +63,6 @@ def run_until_another_writes(world: World, *, within_s: float = 0.95) -> float:
     (other,) = others
     world.propose(other, b"elsewhere")
     world.flush()
-    assert Application(b"elsewhere") in world.decided.values()
+    assert Application(b"elsewhere") in world.checker.decided.values()
     assert world.core(1).status().role is Role.LEADER, "it has not noticed"
     return world.now - begun

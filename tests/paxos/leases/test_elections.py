@@ -47,7 +47,7 @@ def test_a_lease_counts_from_when_its_heartbeat_was_sent() -> None:
     hurry(world, 2, 3)
     world.run(0.4)
     for reply in late:
-        world.call(NodeId(1), lambda core, r=reply: core.receive(r.sender, r.message, world.clock(1)))  # type: ignore[misc]
+        world.receive(reply.sender, 1, reply.message)
     run_until_another_writes(world)
     assert world.now - sent < LEASE_S + 0.2
     assert not is_answered(world, 1)
@@ -75,14 +75,14 @@ def test_a_refused_candidate_is_told_nothing_and_wins_once_the_lease_has_ended()
     promised = world.core(2).status().promised
     candidacy = Prepare(Ballot(promised.round + 5, NodeId(3)), Slot(0))
     world.wires.clear()
-    world.call(NodeId(2), lambda core: core.receive(NodeId(3), candidacy, world.clock(2)))
+    world.receive(3, 2, candidacy)
     assert world.wires == []
     world.isolate(1)
     world.now += LEASE_S - 0.002
-    world.call(NodeId(2), lambda core: core.receive(NodeId(3), candidacy, world.clock(2)))
+    world.receive(3, 2, candidacy)
     assert world.wires == []
     world.now += 0.004
-    world.call(NodeId(2), lambda core: core.receive(NodeId(3), candidacy, world.clock(2)))
+    world.receive(3, 2, candidacy)
     world.persist(NodeId(2))
     assert [type(wire.message) for wire in world.wires] == [Promise]
 
@@ -91,5 +91,5 @@ def test_a_candidate_below_the_promise_is_told_so_all_the_same() -> None:
     world = leased()
     world.wires.clear()
     stale = Prepare(Ballot(0, NodeId(3)), Slot(0))
-    world.call(NodeId(2), lambda core: core.receive(NodeId(3), stale, world.clock(2)))
+    world.receive(3, 2, stale)
     assert [type(wire.message) for wire in world.wires] == [Nack]

@@ -6,8 +6,8 @@ from kvstore.paxos.gate import Gate
 from kvstore.paxos.lease import LeaseGrants
 from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Promise, Transfer
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, Slot
-from tests.paxos.judge import InFlight
 from tests.paxos.leases.leased import LEASE_S, is_answered, leadership, leased, run_until_another_writes
+from tests.paxos.world import InFlight
 
 
 @pytest.mark.parametrize("voters", [3, 5])
@@ -51,11 +51,12 @@ def test_only_the_ballot_that_holds_the_lease_can_release_it() -> None:
     for released in (None, Ballot(ballot.round, NodeId(3)), Ballot(ballot.round + 1, NodeId(1))):
         candidacy = Prepare(Ballot(ballot.round + 1, NodeId(3)), Slot(0), released)
         world.wires.clear()
-        world.call(NodeId(2), lambda core, p=candidacy: core.receive(NodeId(3), p, world.clock(2)))  # type: ignore[misc]
+        world.receive(3, 2, candidacy)
         assert world.wires == []
         assert not world.persist(NodeId(2)), "it promised nothing"
+    world.checker.lets_out(NodeId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
     candidacy = Prepare(Ballot(ballot.round + 1, NodeId(3)), Slot(0), ballot)
-    world.call(NodeId(2), lambda core: core.receive(NodeId(3), candidacy, world.clock(2)))
+    world.receive(3, 2, candidacy)
     world.persist(NodeId(2))
     assert [type(wire.message) for wire in world.wires] == [Promise]
 
@@ -79,10 +80,10 @@ def test_a_late_heartbeat_of_an_older_leader_does_not_take_a_lease_over() -> Non
     newer = Heartbeat(Ballot(old.round + 1, NodeId(2)), Slot(0), 1, world.clock(2))
     for sender, heartbeat in ((2, newer), (1, late)):
         world.wires.clear()
-        world.call(NodeId(4), lambda core, s=sender, h=heartbeat: core.receive(NodeId(s), h, world.clock(4)))  # type: ignore[misc]
+        world.receive(sender, 4, heartbeat)
         (reply,) = [wire.message for wire in world.wires if isinstance(wire.message, HeartbeatReply)]
         assert reply.lease_s == (LEASE_S if sender == 2 else 0.0)
     world.wires.clear()
-    world.call(NodeId(4), lambda core: core.receive(NodeId(1), Transfer(old), world.clock(4)))
+    world.receive(1, 4, Transfer(old))
     world.persist(NodeId(4))
     assert not any(isinstance(wire.message, Prepare) for wire in world.wires)

@@ -32,7 +32,7 @@ def test_a_grant_that_knew_only_the_former_lease_counts_for_no_more_than_the_new
     switch(world, 0)
     late = HeartbeatReply(ballot, 1, world.clock(1), Slot(0), LEASE_S)
     for follower in (2, 3):
-        world.call(NodeId(1), lambda core, f=follower: core.receive(NodeId(f), late, world.clock(1)))  # type: ignore[misc]
+        world.receive(follower, 1, late)
     assert not is_answered(world, 1)
 
 

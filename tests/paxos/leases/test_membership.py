@@ -9,7 +9,7 @@ from tests.paxos.world import World
 def heard_by_two(world: World, message: Message) -> list[Message]:
     """What node 2 answers to node 3, once its disk has it."""
     world.wires.clear()
-    world.call(NodeId(2), lambda core: core.receive(NodeId(3), message, world.clock(2)))
+    world.receive(3, 2, message)
     world.persist(NodeId(2))
     return [wire.message for wire in world.wires]
 
@@ -25,7 +25,7 @@ def test_a_leader_may_ask_new_voters_for_their_promise_though_they_granted_it_a_
     assert learner._lease_grants.until > world.clock(4)
     world.wires.clear()
     prepare = Prepare(leader.ballot, leader.decided_end)
-    world.call(NodeId(4), lambda core: core.receive(NodeId(1), prepare, world.clock(4)))
+    world.receive(1, 4, prepare)
     world.persist(NodeId(4))
     (promise,) = [wire.message for wire in world.wires]
     assert isinstance(promise, Promise)
@@ -47,6 +47,7 @@ def test_who_is_bound_by_an_accept_answers_no_prepare_before_the_lease_has_ended
     world = leased()
     newer = Ballot(world.core(1).status().ballot.round + 1, NodeId(3))
     accept = Accept(newer, Slot(0), Application(b"theirs"), Slot(0))
+    world.checker.proposals[accept.slot, newer] = accept.value  # forged: node 3 never ran phase 1
     assert heard_by_two(world, accept) == [Accepted(newer, Slot(0), Slot(1))]
     assert world.core(2).status().promised == newer
     assert heard_by_two(world, Prepare(newer, Slot(0))) == []

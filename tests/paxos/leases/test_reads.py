@@ -67,4 +67,4 @@ def test_a_new_leader_reads_by_its_lease_only_what_it_has_decided() -> None:
     read_id = world.read(leader)
     world.run(0.3)
     assert world.nodes[leader].reads_ready[read_id] >= 1
-    assert Application(b"found") in world.decided.values()
+    assert Application(b"found") in world.checker.decided.values()

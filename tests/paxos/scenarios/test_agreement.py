@@ -121,7 +121,7 @@ def test_a_state_that_outran_its_log_is_not_read_back_as_another_value() -> None
     world.crash(node(3))
     world.wires.clear()
     world.restart(node(3))
-    served = world.nodes[node(3)].disk.read_decided(slot(0), slot(1))
+    served = world.nodes[node(3)].log.read_decided(slot(0), slot(1), bytes_max=1)
     assert [e.value for e in served] == [app("new")]
 
 

@@ -12,14 +12,14 @@ def test_two_nodes_that_know_nothing_new_do_not_ask_each_other_in_circles() -> N
     world = World((1, 2, 3))
     world.elect(1)
     world.propose(1, b"v")
-    while not world.decided:
+    while not world.checker.decided:
         if world.wires:
             world.deliver()
         else:
             for n in world.up:
                 world.persist(n)
     world.wires.clear()
-    world.call(node(2), lambda core: core.receive(node(3), SuspectReply(99, False, ZERO_BALLOT, slot(9)), world.now))
+    world.receive(3, 2, SuspectReply(99, False, ZERO_BALLOT, slot(9)))
     world.crash(node(1))
     world.flush(steps_max=50)
     sent = sum(isinstance(w.message, CatchUp) for w in world.wires)

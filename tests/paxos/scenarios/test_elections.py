@@ -3,7 +3,7 @@
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import CatchUp, Decided, Heartbeat, Prepare, Promise, Suspect, SuspectReply
 from kvstore.paxos.types import ZERO_BALLOT
-from tests.paxos.bench import Bench, ballot, node, slot
+from tests.paxos.bench import Bench, ballot, slot
 from tests.paxos.world import World
 
 
@@ -106,7 +106,7 @@ def test_a_nack_from_a_node_that_once_stood_alone_costs_one_change_of_ballot() -
     world.elect(1)
     world.isolate(3)
     world.run(0.3)
-    world.call(node(3), lambda core: core.receive(node(2), Prepare(ballot(9, 2), slot(0)), world.now))
+    world.receive(2, 3, Prepare(ballot(9, 2), slot(0)))
     world.heal()
     took_s = world.run_until(
         lambda: bool(world.leaders()) and world.core(world.leader()).status().ballot > ballot(9, 2), within_s=4.0

@@ -29,7 +29,7 @@ def test_a_read_waits_for_a_configuration_that_phase_1_only_found() -> None:
     world.run_until(lambda: world.core(1).window_free > 0, within_s=0.9)
     world.propose(1, b"two")
     world.flush()
-    assert world.decided_end >= 3
+    assert world.checker.decided_end >= 3
     assert world.nodes[node(2)].applied_end == 0
     world.isolate(1)
     world.blocked -= {(node(2), node(3)), (node(3), node(2))}
@@ -40,8 +40,8 @@ def test_a_read_waits_for_a_configuration_that_phase_1_only_found() -> None:
     assert world.nodes[leader].reads_ready == {}, "nobody of 4, 5, 6 can be asked"
     world.heal()
     world.isolate(1)
-    world.run_until(lambda: read in world.nodes[leader].reads_ready or not world.nodes[leader].reads, within_s=5.0)
-    assert world.nodes[leader].reads_ready.get(read, world.decided_end) >= 3
+    world.run_until(lambda: read in (*world.nodes[leader].reads_ready, *world.nodes[leader].reads_failed), within_s=5.0)
+    assert world.nodes[leader].reads_ready.get(read, world.checker.decided_end) >= 3
 
 
 def test_a_read_covers_slots_that_a_configuration_decided_which_was_never_asked() -> None:

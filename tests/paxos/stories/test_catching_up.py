@@ -1,6 +1,5 @@
 """A replica that missed something asks for it: out of memory, out of the log, or the state as a whole."""
 
-from kvstore.paxos.durable import LearnRecord
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
 from kvstore.paxos.messages import CatchUp, Decided, DecidedEntry, Envelope, SnapshotOffer
 from tests.paxos.bench import Bench, app, ballot, node, slot
@@ -31,7 +30,7 @@ def test_it_catches_up_from_the_log_where_the_cache_is_too_short() -> None:
     assert world.log(3) == world.log(1)
     reads = world.nodes[node(1)].log_reads
     assert reads[0] == LogRead(node(3), slot(0), slot(40))
-    learned = [r for r in world.nodes[node(3)].disk.records if isinstance(r, LearnRecord)]
+    learned = [r for r in world.nodes[node(3)].disk.records.values() if not r.is_vote]
     assert [r.slot for r in learned] == list(range(40)), "and keeps what it learned in its own log"
 
 

@@ -50,7 +50,7 @@ def test_a_vote_that_it_forgot_is_not_lost() -> None:
     world.propose(1, b"chosen")
     world.propose(1, b"chosen too")
     world.flush()
-    assert set(world.chosen) == {Slot(0), Slot(1)}
+    assert set(world.checker.chosen) == {Slot(0), Slot(1)}
     forget(world, N2)
     world.heal()
     world.run_until(lambda: world.core(2).status().may_vote, within_s=6.0)
@@ -79,7 +79,7 @@ def test_it_has_a_vote_in_every_slot_at_once_however_narrow_its_window() -> None
     node.config = replace(node.config, inflight_slots_max=1)
     forget(world, N3)
     world.run_until(lambda: world.core(3).status().may_vote, within_s=6.0)
-    votes = world.nodes[N3].disk.newest
+    votes = world.nodes[N3].log.recover(from_slot=Slot(0)).accepted
     assert [votes[Slot(slot)].value for slot in range(3)] == [Application(data) for data in (b"a", b"b", b"c")]
 
 

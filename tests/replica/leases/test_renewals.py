@@ -166,7 +166,7 @@ def test_a_late_answer_to_an_earlier_round_confirms_no_renewal() -> None:
     earlier, cluster.held = cluster.held, []
     cluster.settle()
     for wire in earlier:
-        leader.replica.receive(wire.sender, wire.message, cluster.now)
+        cluster.receive(wire)
     cluster.turn(leader.node_id)
     assert leader.left_s == {}
     cluster.release()
@@ -238,7 +238,7 @@ def test_a_node_that_begins_to_lead_turns_to_the_renewals_that_wait_at_once() ->
     (alone,) = cluster.up
     ticket = alone.replica.keep_alive([7])
     while not any(change.role is Role.LEADER for change in alone.leaderships):
-        cluster.now = max(cluster.now, alone.replica.next_deadline() or 0.0)
+        cluster.scheduler.now = max(cluster.now, alone.replica.next_deadline() or 0.0)
         cluster.turn(1)
     assert alone.left_s == {}
     assert alone.replica.next_deadline() <= cluster.now

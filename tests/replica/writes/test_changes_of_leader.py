@@ -68,7 +68,6 @@ def test_a_leader_that_learns_in_one_turn_that_it_lost_its_slot_and_its_lead_sen
     assert isinstance(taken, PutResponse)
     cluster.holds = lambda wire: wire.to == old.node_id
     slot = Slot(old.store.applied_end)
-    assert follower.log is not None
     entries = follower.log.read_decided(slot, Slot(follower.store.applied_end), bytes_max=1 << 20)
     assert isinstance(entries[0], DecidedEntry)
     cluster.heal()

@@ -3,6 +3,5 @@
 - ``mutant``: a mistake, and how it is planted. ``hunt``: the search for a seed that shows it.
 - ``consensus``, ``durability``, ``damage``, ``healing``, ``replication``, ``leases``, ``watches``, ``holders``: the
   mistakes, by what they are about.
-- ``python -m tests.mutants`` hunts them all from the first seed on and writes ``caught.json`` and the table of
-  ``docs/testing.md``; the tests repeat each catch by its recorded seed.
+- ``python -m tests.mutants --help`` explains how to check them and how to refresh the seeds in ``caught.json``.
 """

@@ -1,73 +1,100 @@
-"""``python -m tests.mutants``: hunts every mutant from the first seed on, and records what caught it.
+"""Check that every mutant is caught, by the test that it names or by a simulation seed.
 
-``python -m tests.mutants WORDS`` hunts only those whose description contains the words, tells how each was caught and
-records nothing.
+The remembered seed is tried first, and others only if it is stale. Each new seed is saved to caught.json at once, so an
+interrupted run loses nothing. A test or seed that also fails without the mutant does not count.
 """
 
 import argparse
-import os
-import statistics
+import io
 import sys
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from typing import NamedTuple
 
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+import pytest
 
-from kvstore.testing.cli.seeds import in_order
-from tests.mutants.catalogue import FIRST_SEED, MUTANTS, hunt_from_first, write
-from tests.mutants.hunt import Catch
+from tests.mutants.catalogue import MUTANTS, recorded, remember
+from tests.mutants.hunt import fails_unmutated, hunt
+from tests.mutants.mutant import ROOT, Mutant
 
-_PAGE = Path(__file__).parents[2] / "docs" / "testing.md"
-_BEGIN, _END = "<!-- mutants: begin -->\n", "<!-- mutants: end -->\n"
+
+class _Outcome(NamedTuple):
+    ok: bool
+    text: str
+    seed: int | None = None
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.mutants", description="Hunt deliberate mistakes.")
-    parser.add_argument("words", nargs="?", default="", help="only mutants whose description contains this")
-    parser.add_argument("--seeds", type=int, default=1000, help="give up after so many (default: %(default)s)")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one per core)")
+    parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
+    parser.add_argument("words", nargs="*", help="select mutants whose description contains one of these")
+    parser.add_argument("--applies", action="store_true", help="only check that edits apply and named tests exist")
+    parser.add_argument("--only", choices=("scripted", "seeded"), help="select mutants with or without a named test")
+    parser.add_argument("--seeds", type=int, default=30, help="seeds to try per stale mutant (default: %(default)s)")
+    parser.add_argument("--first-seed", type=int, default=1, help="where that search begins (default: %(default)s)")
+    parser.add_argument("--find-test", nargs="+", metavar="PATH", help="look here for a test that catches each mutant")
+    parser.add_argument("--verbose", action="store_true", help="print the events that led to each violation")
     options = parser.parse_args()
-    chosen = [number for number, mutant in enumerate(MUTANTS) if options.words in mutant.about]
-    catches: dict[str, Catch] = {}
-    for number, caught in zip(chosen, _hunted(chosen, options.seeds, options.jobs), strict=True):
-        about = MUTANTS[number].about
-        print(f"{about}: {f'seed {caught.seed}, {caught.law}' if caught else 'SURVIVES'}", flush=True)
-        if caught and options.words:
-            print(caught.text)
-        if caught:
-            catches[about] = caught
-    if catches:
-        print(f"{len(catches)} of {len(chosen)} caught, seeds needed: median {statistics.median(_needed(catches)):g}")
-    if not options.words:
-        write(catches)
-        _write_table(catches)
-    return 0 if len(catches) == len(chosen) else 1
+    selected = [
+        mutant
+        for mutant in MUTANTS
+        if any(words in mutant.about for words in options.words or [""])
+        and options.only in (None, "scripted" if mutant.test else "seeded")
+    ]
+    if not selected:
+        parser.error(f"no mutant matches {options.words}")
+    failures = 0
+    for mutant in selected:
+        outcome = _check(mutant, options)
+        failures += not outcome.ok
+        if outcome.seed is not None:
+            remember(mutant, outcome.seed)
+        if outcome.text:
+            print(f"{'ok  ' if outcome.ok else 'FAIL'} {mutant.about}: {outcome.text}", flush=True)
+    print(f"{len(selected) - failures} of {len(selected)} {'apply' if options.applies else 'caught'}")
+    return 1 if failures else 0
 
 
-def _hunted(chosen: list[int], seeds: int, processes: int) -> Iterator[Catch | None]:
-    columns = (TextColumn("hunting"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    with Progress(*columns, transient=True) as progress:
-        task = progress.add_task("", total=len(chosen))
-        for caught in in_order(hunt_from_first, iter([(number, seeds) for number in chosen]), processes=processes):
-            progress.advance(task)
-            yield caught
+def _check(mutant: Mutant, options: argparse.Namespace) -> _Outcome:
+    try:
+        mutant.validate()
+    except (ValueError, SyntaxError) as error:
+        return _Outcome(False, f"out of date: {error}")
+    if options.applies:
+        return _Outcome(True, "")
+    if options.find_test or mutant.test:
+        return _check_tests(mutant, options.find_test or [mutant.test])
+    seeds = range(options.first_seed, options.first_seed + options.seeds)
+    caught = hunt(mutant, recorded().get(mutant.about), seeds)
+    if caught is None:
+        return _Outcome(False, f"survives; continue with --first-seed {seeds.stop}, or use --find-test")
+    if fails_unmutated(caught.seed):
+        return _Outcome(False, f"seed {caught.seed} fails without the mutant too")
+    return _Outcome(True, caught.text if options.verbose else f"seed {caught.seed}, {caught.law}", caught.seed)
 
 
-def _needed(catches: dict[str, Catch]) -> list[int]:
-    return [caught.seed - FIRST_SEED + 1 for caught in catches.values()]
+def _check_tests(mutant: Mutant, tests: Sequence[str]) -> _Outcome:
+    with mutant.planted():
+        run = _PytestRun(tests)
+    if not run.failed:
+        return _Outcome(False, f"no test fails:\n{run.output.getvalue()}")
+    if _PytestRun([run.failed]).status != pytest.ExitCode.OK:
+        return _Outcome(False, f"{run.failed} fails without the mutant too")
+    return _Outcome(True, f"{run.failed} ({run.reason})")
 
 
-def _write_table(catches: dict[str, Catch]) -> None:
-    rows = ["| the mistake | where | caught by | seeds needed |", "| --- | --- | --- | ---: |"]
-    for mutant in MUTANTS:
-        caught = catches.get(mutant.about)
-        law, needed = (caught.law, str(caught.seed - FIRST_SEED + 1)) if caught else ("looked for by `make e2e`", "")
-        places = ", ".join(f"`{edit.place}`" for edit in mutant.edits)
-        rows.append(f"| {mutant.about} | {places} | {law} | {needed} |")
-    text = _PAGE.read_text()
-    before, rest = text.split(_BEGIN)
-    _old, after = rest.split(_END)
-    _PAGE.write_text(before + _BEGIN + "\n".join(rows) + "\n" + _END + after)
+class _PytestRun:
+    """Runs tests in this process, where the mutant is planted, up to the first failure."""
+
+    def __init__(self, tests: Sequence[str]) -> None:
+        self.failed = self.reason = ""
+        self.output = io.StringIO()
+        flags = ["-xq", "--tb=no", "--assert=plain", "-p", "no:cacheprovider", "-m", "not long"]
+        with redirect_stdout(self.output):
+            self.status = pytest.main([*flags, *(f"{ROOT}/{test}" for test in tests)], plugins=[self])
+
+    def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+        if call.excinfo and not call.excinfo.errisinstance(pytest.skip.Exception):
+            self.failed, self.reason = item.nodeid, call.excinfo.typename
 
 
 if __name__ == "__main__":

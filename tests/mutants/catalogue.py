@@ -1,4 +1,4 @@
-"""All mutants, and by which seed each was caught when they were last hunted from the first seed on."""
+"""All mutants, and the seed that last caught each one that names no test."""
 
 import json
 from pathlib import Path
@@ -9,15 +9,12 @@ from tests.mutants.damage import DAMAGE
 from tests.mutants.durability import DURABILITY
 from tests.mutants.healing import HEALING
 from tests.mutants.holders import HOLDERS
-from tests.mutants.hunt import Catch, hunt
 from tests.mutants.leases import LEASES
 from tests.mutants.mutant import Mutant
 from tests.mutants.replication import REPLICATION
 from tests.mutants.watches import WATCHES
 
-__all__ = ["FIRST_SEED", "MUTANTS", "hunt_from_first", "recorded", "write"]
-
-FIRST_SEED: Final = 1
+__all__ = ["MUTANTS", "recorded", "remember"]
 
 MUTANTS: Final[tuple[Mutant, ...]] = (
     CONSENSUS + DURABILITY + DAMAGE + HEALING + REPLICATION + LEASES + WATCHES + HOLDERS
@@ -26,22 +23,15 @@ MUTANTS: Final[tuple[Mutant, ...]] = (
 _CAUGHT: Final = Path(__file__).with_name("caught.json")
 
 
-def hunt_from_first(job: tuple[int, int]) -> Catch | None:
-    """``job``: a mutant by its number, as it travels between processes, and after how many seeds to give up."""
-    number, seeds = job
-    return hunt(MUTANTS[number], range(FIRST_SEED, FIRST_SEED + seeds))
+def recorded() -> dict[str, int]:
+    """Return the remembered seeds by mutant description."""
+    return dict(json.loads(_CAUGHT.read_text()))
 
 
-def recorded() -> dict[str, tuple[int, str]]:
-    """The seed and the law, by what the mutant is about."""
-    return {about: (entry["seed"], entry["law"]) for about, entry in json.loads(_CAUGHT.read_text()).items()}
-
-
-def write(catches: dict[str, Catch]) -> None:
-    """In the order of the catalogue."""
-    entries = {
-        mutant.about: {"seed": catches[mutant.about].seed, "law": catches[mutant.about].law}
-        for mutant in MUTANTS
-        if mutant.about in catches
-    }
-    _CAUGHT.write_text(json.dumps(entries, indent=2) + "\n")
+def remember(mutant: Mutant, seed: int) -> None:
+    """Save a seed atomically, and drop the entries of mutants that no longer need one."""
+    seeds = recorded() | {mutant.about: seed}
+    kept = {one.about: seeds[one.about] for one in MUTANTS if one.about in seeds and not one.test}
+    temporary = _CAUGHT.with_suffix(".tmp")
+    temporary.write_text(json.dumps(kept, indent=2) + "\n")
+    temporary.replace(_CAUGHT)

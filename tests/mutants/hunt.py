@@ -4,12 +4,13 @@ import signal
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from types import FrameType
 
 from kvstore.testing.sim import LawBroken, Simulation
 from tests.mutants.mutant import Mutant
 
-__all__ = ["SEEDS_MAX", "Catch", "hunt"]
+__all__ = ["SEEDS_MAX", "Catch", "fails_unmutated", "hunt"]
 
 SEEDS_MAX = 200
 """A mutant that survives so many is a hole in the checks."""
@@ -30,14 +31,17 @@ class Catch:
     text: str
 
 
-def hunt(mutant: Mutant, seeds: Iterable[int]) -> Catch | None:
-    """Runs one seed after the other with the mutant planted; None where it survives them all."""
+def hunt(mutant: Mutant, remembered: int | None, seeds: Iterable[int]) -> Catch | None:
+    """Try the remembered seed and then `seeds`; return the first catch, or None if the mutant survives."""
     with mutant.planted():
-        for seed in seeds:
-            caught = _run(seed)
-            if caught is not None:
-                return caught
-    return None
+        candidates = seeds if remembered is None else dict.fromkeys((remembered, *seeds))
+        return next(filter(None, map(_run, candidates)), None)
+
+
+@cache
+def fails_unmutated(seed: int) -> bool:
+    """Return whether a seed fails on the real code too, in which case it proves nothing about a mutant."""
+    return _run(seed) is not None
 
 
 class _Endless(BaseException):

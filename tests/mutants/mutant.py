@@ -5,14 +5,19 @@ is not in its function any more says so: it is to be mended together with the co
 """
 
 import inspect
+import re
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
 
-__all__ = ["Edit", "Mutant"]
+__all__ = ["ROOT", "Edit", "Mutant"]
+
+ROOT = Path(__file__).parents[2]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,14 +49,38 @@ class Edit:
 
 @dataclass(frozen=True, slots=True, init=False)
 class Mutant:
-    """``about`` names the mistake in the field's words, and the mutant. Where two lines forbid it, both are edited."""
+    """``about`` names the mistake in the field's words, and the mutant. Where two lines forbid it, both are edited.
+
+    ``test`` is the pytest id of a deterministic, in-process test that fails with the mutant. Name one where random
+    simulation needs more than about ten seeds; without it the mutant must be caught by a seed.
+    """
 
     about: str
     edits: tuple[Edit, ...]
+    test: str
 
-    def __init__(self, about: str, *edits: Edit) -> None:
+    def __init__(self, about: str, *edits: Edit, test: str = "") -> None:
         object.__setattr__(self, "about", about)
         object.__setattr__(self, "edits", edits)
+        object.__setattr__(self, "test", test)
+
+    def validate(self) -> None:
+        """Check that the mutant still fits the code, without running anything.
+
+        Raises:
+            ValueError: If an edit does not apply or uses an unknown name, or the named test does not exist.
+        """
+        before = {edit: _names(edit.plain.__code__) for edit in self.edits}
+        with self.planted():
+            for edit, names in before.items():
+                # After a rename the mutant would be "caught" by a NameError or an AttributeError.
+                added = _names(edit.plain.__code__) - names
+                if unknown := added - _known_names():
+                    raise ValueError(f"the edit of {edit.place} uses unknown names: {sorted(unknown)}")
+        if self.test:
+            file, _, name = self.test.partition("[")[0].partition("::")
+            if not (ROOT / file).is_file() or f"def {name}(" not in (ROOT / file).read_text():
+                raise ValueError(f"there is no test {self.test}")
 
     @contextmanager
     def planted(self) -> Iterator[None]:
@@ -63,6 +92,15 @@ class Mutant:
             for function, edits in of_function.items():
                 exchanged.enter_context(_exchanged(function, edits))
             yield
+
+
+def _names(code: CodeType) -> set[str]:
+    return set(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+
+
+@cache
+def _known_names() -> set[str]:
+    return {word for path in (ROOT / "kvstore").rglob("*.py") for word in re.findall(r"\w+", path.read_text())}
 
 
 @contextmanager

@@ -1,33 +1,36 @@
-"""Every deliberate mistake is caught by the simulator."""
+"""Every deliberate mistake is caught by a simulation seed or by the test that it names."""
 
-import statistics
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
 
 from kvstore.testing.cli.main import cli as kv_sim
-from tests.mutants.catalogue import FIRST_SEED, MUTANTS, recorded
+from tests.mutants.catalogue import MUTANTS, recorded
 from tests.mutants.hunt import SEEDS_MAX, hunt
-from tests.mutants.mutant import Edit, Mutant
+from tests.mutants.mutant import ROOT, Edit, Mutant
 
 
 def _id(mutant: Mutant) -> str:
     return mutant.about.replace(" ", "-")
 
 
-@pytest.mark.parametrize("mutant", [mutant for mutant in MUTANTS if mutant.about in recorded()], ids=_id)
-def test_it_is_caught(mutant: Mutant) -> None:
-    """By the seed that did it when it was hunted last; where the code has moved since, by one of the first."""
-    seed, _law = recorded()[mutant.about]
-    assert hunt(mutant, (seed, *range(FIRST_SEED, FIRST_SEED + SEEDS_MAX))), f"survives: {mutant.about}"
+def test_every_mutant_applies() -> None:
+    for mutant in MUTANTS:
+        mutant.validate()
 
 
-@pytest.mark.long
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("mutant", [mutant for mutant in MUTANTS if mutant.about not in recorded()], ids=_id)
-def test_it_is_caught_in_the_end(mutant: Mutant) -> None:
-    """Nobody has written down a seed that does it, so it is looked for at length."""
-    assert hunt(mutant, range(FIRST_SEED, FIRST_SEED + 5 * SEEDS_MAX)), f"survives: {mutant.about}"
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", [mutant for mutant in MUTANTS if not mutant.test], ids=_id)
+def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
+    """A stale seed only makes this slower; `python -m tests.mutants` refreshes it."""
+    assert hunt(mutant, recorded().get(mutant.about), range(1, SEEDS_MAX + 1)), f"survives: {mutant.about}"
+
+
+@pytest.mark.slow
+def test_named_tests_catch_their_mutants() -> None:
+    subprocess.run([sys.executable, "-m", "tests.mutants", "--only", "scripted"], cwd=ROOT, check=True)
 
 
 @pytest.mark.parametrize(
@@ -52,11 +55,11 @@ def test_there_are_enough_of_them_and_none_twice() -> None:
     assert len({mutant.edits for mutant in MUTANTS}) == len(MUTANTS)
 
 
-def test_they_are_caught_soon() -> None:
-    """The median by one of the first 200 seeds, as recorded when all were hunted last."""
-    assert set(recorded()) <= {mutant.about for mutant in MUTANTS}
-    assert len(recorded()) >= 40
-    assert statistics.median(seed - FIRST_SEED + 1 for seed, _law in recorded().values()) <= 200
+def test_validation_finds_missing_tests_and_unknown_names() -> None:
+    with pytest.raises(ValueError, match="no test"):
+        Mutant("stale", test="tests/conftest.py::test_missing").validate()
+    with pytest.raises(ValueError, match="renamed_since"):
+        Mutant("stale", Edit(_id, "about", "renamed_since")).validate()
 
 
 def test_a_mutant_is_planted_only_within() -> None:

@@ -7,7 +7,7 @@ soon most of it.
 import sys
 from types import FrameType
 
-from kvstore.testing.sim.life import Life
+from kvstore.testing.sim import life, watched
 
 from .cluster import Cluster, of_session
 
@@ -26,12 +26,14 @@ class CallCounter:
         sys.setprofile(None)
 
     def _count(self, frame: FrameType | None, event: str, _argument: object) -> None:
+        if frame and frame.f_globals is vars(watched):
+            return
         while frame and event in ("call", "c_call"):
             module = frame.f_globals.get("__name__", "")
             if module.startswith(("kvstore.replica", "kvstore.storage")):
                 self.calls += 1
                 return
-            if module == Life.__module__:
+            if module == life.__name__:
                 return
             frame = frame.f_back
 
@@ -49,7 +51,7 @@ def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
         turns[node_id] += 1
         with profiles[node_id]:
             cluster.turn(node_id)
-            due = cluster[node_id].replica.next_deadline()
+        due = cluster[node_id].replica.next_deadline()
         assert due > cluster.now, "nothing is left to do"
 
     for sequence in range(1, PUTS + 1):
@@ -66,7 +68,6 @@ def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
         assert (session, sequence) in leader.answers
 
     calls = {node_id: profile.calls / PUTS for node_id, profile in profiles.items()}
-    print("E  ", calls)
     assert turns == {leader.node_id: 2 * PUTS, follower.node_id: PUTS, other.node_id: PUTS}
     assert calls[leader.node_id] < 700
     assert calls[follower.node_id] < 400

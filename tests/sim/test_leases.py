@@ -200,7 +200,7 @@ def test_a_lease_of_an_older_leader_binds_though_a_newer_one_has_been_granted_on
     with pytest.raises(Broken, match="L14"):
         promises(told, N2, newer)
     told.ran_s = 1.0
-    promises(told, N2, newer)
+    told.judge.lets_out(N2, Promise(newer, S0, (), None, S0, S0))
 
 
 def test_a_read_that_nobody_confirmed_or_granted_breaks_the_law_of_reads() -> None:

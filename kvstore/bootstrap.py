@@ -30,6 +30,7 @@ from kvstore.storage.port import AcceptorLog, Formation, RecoveredLog
 
 __all__ = [
     "SnapshotNeeded",
+    "is_marked_damaged",
     "mark_damaged",
     "mark_put_back",
     "open_log",
@@ -101,6 +102,11 @@ def mark_damaged(directory: Path) -> None:
     with using(directory / _MARK):
         (directory / _MARK).touch(mode=0o600)
         sync_directory(directory)
+
+
+def is_marked_damaged(directory: Path) -> bool:
+    """Return whether the state in a data directory was quarantined and has not been rebuilt since."""
+    return (directory / _MARK).exists()
 
 
 def open_store(log: SqliteAcceptorLog, *, has_others: bool) -> tuple[sqlite3.Connection, Store]:

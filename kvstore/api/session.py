@@ -175,6 +175,8 @@ class _Stream:
         """Until the client has closed its side and everything is answered. Raises what ``reading`` raised."""
         while True:
             await self.outbox.news()
+            if self.reads.failure is not None:
+                raise self.reads.failure
             if reading.cancelled():
                 raise ApiError(Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream")
             if reading.done():

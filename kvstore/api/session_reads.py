@@ -44,12 +44,20 @@ class SessionReads:
         self._outbox = outbox
         self._answered = answered
         self._tasks: set[asyncio.Task[None]] = set()
+        self.failure: BaseException | None = None
+        """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
 
     def take(self, batch: ClientBatch) -> None:
         """Those in the batch, of which there is one at least."""
         task = asyncio.get_running_loop().create_task(self._answer(batch))
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.failure = self.failure or error
+            self._outbox.wake()
 
     async def close(self) -> None:
         """Gives up those that are not answered."""

@@ -6,16 +6,17 @@ It knows nothing about keys. A handler's fault is logged, and the client learns 
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 
 from kvstore.api import ApiError, Method
+from kvstore.api.errors import Quarantined
 from kvstore.front.share import Stock
 from kvstore.front.unread import Unread
 from kvstore.http2 import Held
-from kvstore.mvcc.errors import Code
+from kvstore.mvcc.errors import Code, StateDamaged
 from kvstore.mvcc.validate import REQUEST_BYTES_MAX
 
 __all__ = [
@@ -47,7 +48,14 @@ class Stopping(ApiError):
 
 
 class Dispatcher:
-    def __init__(self, methods: Mapping[str, Method], *, in_flight_max: int = IN_FLIGHT_MAX) -> None:
+    def __init__(
+        self,
+        methods: Mapping[str, Method],
+        *,
+        in_flight_max: int = IN_FLIGHT_MAX,
+        on_corruption: Callable[[StateDamaged], None],
+    ) -> None:
+        self._on_corruption = on_corruption
         self.methods = dict(methods)
         """By path. What they do may change between two calls."""
         self.held = Held()
@@ -65,11 +73,19 @@ class Dispatcher:
 
     def refusal_of(self, error: Exception, method: Method, *, calls: int = 1) -> ApiError:
         """What the client is told of an exception that a handler raised."""
-        if not isinstance(error, ApiError):
-            logger.error("%s failed", method.path, exc_info=error)
-            error = ApiError(Code.INTERNAL, _FAULT)
-        self.ended[method.path, error.code.name] += calls
-        return error
+        refusal = self.api_error(error, method.path)
+        self.ended[method.path, refusal.code.name] += calls
+        return refusal
+
+    def api_error(self, error: Exception, path: str) -> ApiError:
+        """Convert an exception raised while serving `path` to a client error, and report it if it is corruption."""
+        if isinstance(error, ApiError):
+            return error
+        if isinstance(error, StateDamaged):
+            self._on_corruption(error)
+            return Quarantined()
+        logger.error("%s failed", path, exc_info=error)
+        return ApiError(Code.INTERNAL, _FAULT)
 
 
 def parsed(method: Method, data: bytes) -> Message:

@@ -7,7 +7,7 @@ elsewhere.
 
 import asyncio
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Final, NoReturn
 
@@ -21,7 +21,8 @@ from kvstore.front.health import Health
 from kvstore.front.metrics import FrontMetrics
 from kvstore.front.newcomer import Connections, Newcomer
 from kvstore.front.reflection import reflection_method
-from kvstore.sockets import Listener, connection_limits
+from kvstore.mvcc.errors import StateDamaged
+from kvstore.sockets import Listener, Spawn, connection_limits
 
 __all__ = ["SILENCE_S", "Front"]
 
@@ -38,7 +39,8 @@ _LINGER_S: Final = 0.2
 class Front:
     """Make it, and use it, within the event loop that it shall run on.
 
-    With ``tls``, which brings the certificate, its ports speak nothing else. `connections_max` defaults to the
+    With ``tls``, which brings the certificate, its ports speak nothing else. `on_corruption` is called when a request
+    finds the state corrupt. `connections_max` defaults to the
     clients' share of the file descriptor limit.
     """
 
@@ -50,6 +52,7 @@ class Front:
         in_flight_max: int = IN_FLIGHT_MAX,
         connections_max: int | None = None,
         tls: ssl.SSLContext | None = None,
+        on_corruption: Callable[[StateDamaged], None] = lambda _error: None,
     ) -> None:
         if tls is not None:
             # Clients of gRPC offer h2 alone. Who takes either, as curl does, wants JSON, which is not spoken over h2.
@@ -59,7 +62,7 @@ class Front:
         served = dict(methods) | {method.path: method for method in self._health.methods()}
         reflection = reflection_method(served.values())
         served[reflection.path] = reflection
-        dispatcher = self._dispatcher = Dispatcher(served, in_flight_max=in_flight_max)
+        dispatcher = self._dispatcher = Dispatcher(served, in_flight_max=in_flight_max, on_corruption=on_corruption)
         metrics = metrics or CollectorRegistry()
         routes, pages, converter = json_routes(methods), Pages(dispatcher.methods, metrics), Converter()
         self._connections = Connections(
@@ -95,8 +98,8 @@ class Front:
         except OSError as error:
             raise OSError(f"cannot listen on {address}: {error}") from error
 
-    async def start(self) -> None:
-        self._listener.start()
+    async def start(self, spawn: Spawn = asyncio.create_task) -> None:
+        self._listener.start(spawn)
 
     def set_serving(self, serving: bool) -> None:
         """What the health service says; not serving at first. Requests are answered either way."""

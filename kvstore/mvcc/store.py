@@ -105,7 +105,8 @@ class Store:
     @property
     def installed_end(self) -> int:
         """Slots below this one came from a peer's snapshot; 0 if none did."""
-        return installed_end(self._connection)
+        with _translated_errors():
+            return installed_end(self._connection)
 
     @property
     def revision(self) -> int:
@@ -363,11 +364,13 @@ class Store:
 
     def size_bytes(self) -> int:
         """The database's pages, free ones included; without its WAL."""
-        return self._pages.size_bytes()
+        with _translated_errors():
+            return self._pages.size_bytes()
 
     def size_in_use_bytes(self) -> int:
         """The database's pages without free ones."""
-        return self._pages.size_in_use_bytes()
+        with _translated_errors():
+            return self._pages.size_in_use_bytes()
 
     # Reads
 
@@ -453,10 +456,12 @@ class Store:
 
     def leases(self) -> list[Lease]:
         """By id."""
-        return self._leases.all()
+        with _translated_errors():
+            return self._leases.all()
 
     def lease(self, lease_id: int) -> Lease | None:
-        return self._leases.get(lease_id)
+        with _translated_errors():
+            return self._leases.get(lease_id)
 
     def lease_keys(self, lease_id: int) -> list[bytes]:
         """The keys that go with the lease, in order."""
@@ -493,11 +498,13 @@ class Store:
 
     def members(self) -> list[PublishMember]:
         """By node id."""
-        return self._members.all()
+        with _translated_errors():
+            return self._members.all()
 
     def configurations(self) -> list[tuple[int, bytes]]:
         """(from_slot, encoded), by from_slot."""
-        return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
+        with _translated_errors():
+            return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
 
 
 def _reading(work: Work[T]) -> Work[T]:
@@ -506,5 +513,14 @@ def _reading(work: Work[T]) -> Work[T]:
         return (yield from work)
     except sqlite3.ProgrammingError:  # its connection is closed
         raise StateReplaced from None
+    except sqlite3.Error as error:
+        raise unusable(error) from error
+
+
+@contextmanager
+def _translated_errors() -> Iterator[None]:
+    """Raise `StateUnusable` for SQLite errors. Hot paths use a plain `try`, which is faster."""
+    try:
+        yield
     except sqlite3.Error as error:
         raise unusable(error) from error

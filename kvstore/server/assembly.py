@@ -89,16 +89,16 @@ async def serve(config: ServerConfig) -> None:
     stopping = loop.create_task(stop.wait())
     starting = loop.create_task(server.start())
     try:
-        await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((starting, server.failure, stopping), return_when=asyncio.FIRST_COMPLETED)
         if starting.done():
             starting.result()
-            await asyncio.wait((asyncio.ensure_future(server.failure), stopping), return_when=asyncio.FIRST_COMPLETED)
-            if server.failure.done():
-                if isinstance(failure := server.failure.result(), FormationFailed):
-                    raise failure
-                if isinstance(failure, StateDamaged | LogPutBack):
-                    begin_anew(failure)
-                die(failure)
+            await asyncio.wait((server.failure, stopping), return_when=asyncio.FIRST_COMPLETED)
+        if server.failure.done():
+            if isinstance(failure := server.failure.result(), FormationFailed):
+                raise failure
+            if isinstance(failure, StateDamaged | LogPutBack):
+                begin_anew(failure)
+            die(failure)
         logger.info("stopping")
     finally:
         for task in (starting, stopping):
@@ -169,12 +169,16 @@ class Server:
             election_timeout_s=config.election_timeout_ms / 1000,
         )
         snapshots = self._snapshots = SnapshotShelf(node)
-        self._undo.callback(snapshots.close)
+        self._undo.push_async_callback(snapshots.close)
         fetcher = SnapshotFetcher(
             log.directory.state, store, fetch=mesh.fetch_snapshot, between_turns=node.replace_state
         )
         self._keep_running(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
-        front = Front(all_methods(node, watch_progress_s=config.watch_progress_s), metrics=metrics_of(node, log, store))
+        front = Front(
+            all_methods(node, watch_progress_s=config.watch_progress_s),
+            metrics=metrics_of(node, log, store),
+            on_corruption=node.quarantine,
+        )
         self._keep_running(self._restart_when_quarantined(node, front, snapshots), name="quarantine")
         node.watch_leadership(lambda: front.set_serving(replica.status().leader is not None))
         with _listening("--listen-client"):
@@ -183,7 +187,7 @@ class Server:
         self._undo.push_async_callback(self._end_node)
         self._undo.push_async_callback(lambda: front.stop(grace_s=self._grace_s(_REQUESTS_END_S)))
         front.suspend("this node is starting and verifying its data")
-        await front.start()
+        await front.start(self._spawn)
         if not self._is_verified:
             await self._verify(log, node)
         self._running = self._spawn(node.run(), name="node")
@@ -288,6 +292,7 @@ class Server:
             on_outdated=self._outdated,
             supply_snapshot=self._supply_snapshot,
             permits=self._permits,
+            spawn=self._spawn,
         )
 
     async def _fetch_early(

@@ -38,7 +38,7 @@ async def withdraw_when_quarantined(
     logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
     mark_damaged(config.data_dir)
     is_repeated = AlarmMember(memberID=config.node_id, alarm=CORRUPT) in node.store.alarms()
-    snapshots.close()
+    snapshots.clear()
     await front.stop(grace_s=0)
     with suppress(TimeoutError):
         async with asyncio.timeout(_PATIENCE_S):

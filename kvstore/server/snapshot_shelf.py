@@ -9,7 +9,7 @@ import hashlib
 import os
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from io import BufferedReader
 from typing import Final
 
@@ -46,27 +46,32 @@ class SnapshotShelf:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._shelved: ShelvedSnapshot | None = None
-        self._making = asyncio.Lock()
+        self._making: asyncio.Task[ShelvedSnapshot] | None = None
         self._clearing: asyncio.TimerHandle | None = None
 
     @asynccontextmanager
     async def take(self, snapshot_id: bytes) -> AsyncIterator[ShelvedSnapshot]:
         """The one with this id, if it is still there; else one that the log goes on from. Raises StorageError."""
-        async with self._making:
-            snapshot, first_slot = self._shelved, self._node.replica.status().first_slot
-            if snapshot is None or (snapshot.header.snapshot_id != snapshot_id and snapshot.end < first_slot):
+        snapshot, first_slot = self._shelved, self._node.replica.status().first_slot
+        if snapshot is None or (snapshot.header.snapshot_id != snapshot_id and snapshot.end < first_slot):
+            if self._making is None or self._making.done():
                 self.clear()
-                snapshot = self._shelved = await self._make()
-            if self._node.corruption is not None:
-                raise Quarantined
-            snapshot.users += 1
+                self._making = asyncio.create_task(self._make(), name="snapshot")
+            # Verifying a large copy can outlast the peer's timeout. The work goes on, for the peer's next attempt.
+            snapshot = await asyncio.shield(self._making)
+        if self._node.corruption is not None:
+            raise Quarantined
+        snapshot.users += 1
         try:
             yield snapshot
         finally:
             snapshot.users -= 1
-            if self._clearing is not None:
-                self._clearing.cancel()
-            self._clearing = asyncio.get_running_loop().call_later(_KEPT_S, self._clear_unused)
+            self._clear_later()
+
+    def _clear_later(self) -> None:
+        if self._clearing is not None:
+            self._clearing.cancel()
+        self._clearing = asyncio.get_running_loop().call_later(_KEPT_S, self._clear_unused)
 
     def clear(self) -> None:
         """Nobody gets it any more; whoever is reading it fails and comes again."""
@@ -75,7 +80,11 @@ class SnapshotShelf:
             snapshot.close()
             self._node.replica.hold_log(None)
 
-    def close(self) -> None:
+    async def close(self) -> None:
+        """Abort transfers and the copy in progress."""
+        if self._making is not None and not self._making.done():
+            self._making.cancel()
+            await asyncio.gather(self._making, return_exceptions=True)
         if self._clearing is not None:
             self._clearing.cancel()
         self.clear()
@@ -83,14 +92,15 @@ class SnapshotShelf:
     async def _make(self) -> ShelvedSnapshot:
         end = Slot(self._node.store.committed_end)
         self._node.replica.hold_log(end)
-        try:
-            file = await self._node.copy_state()
-        except BaseException:
-            self._node.replica.hold_log(None)
-            raise
-        digest = await asyncio.to_thread(_digest, file)
+        with ExitStack() as on_failure:
+            on_failure.callback(self._node.replica.hold_log, None)
+            file = on_failure.enter_context(await self._node.copy_state())
+            digest = await asyncio.to_thread(_digest, file)
+            on_failure.pop_all()
         header = SnapshotHeader(secrets.token_bytes(_ID_BYTES), os.fstat(file.fileno()).st_size, digest)
-        return ShelvedSnapshot(file, header, end=end)
+        self._shelved = ShelvedSnapshot(file, header, end=end)
+        self._clear_later()
+        return self._shelved
 
     def _clear_unused(self) -> None:
         if self._shelved is not None and not self._shelved.users:

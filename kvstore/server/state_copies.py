@@ -2,14 +2,15 @@
 
 import asyncio
 import os
+import sqlite3
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from functools import partial
 from io import BufferedReader
 from pathlib import Path
 from typing import Final
 
-from kvstore.storage.state_copy import open_copy
+from kvstore.server.scrub import verify_state
+from kvstore.storage.errors import StateUncopied
+from kvstore.storage.state_copy import copy_state
 from kvstore.transport.throttle import Throttle
 
 __all__ = ["OpenCopy", "StateCopies"]
@@ -37,20 +38,38 @@ class StateCopies:
         self._state = state
         self._making = asyncio.Lock()
 
-    @asynccontextmanager
-    async def copy(self) -> AsyncIterator[OpenCopy]:
-        """The state as it was committed at some moment after this call. Raises DiskFull, StateUncopied."""
-        with await self.make() as file:
-            yield OpenCopy(file)
-
     async def make(self) -> BufferedReader:
-        """The same as a file, which is the caller's to close."""
+        """Copy the committed state and verify the copy, so that corruption never spreads to a peer or a backup.
+
+        Returns:
+            The copy, open and already unlinked. The caller closes it.
+
+        Raises:
+            StateDamaged: If the state is corrupt.
+            StorageError: If the copy cannot be written.
+        """
+        copy = self._state.with_name(f"{self._state.name}.copy")
         async with self._making:
-            making = asyncio.get_running_loop().run_in_executor(None, partial(open_copy, self._state))
             try:
-                return await asyncio.shield(making)
-            except asyncio.CancelledError:
-                await asyncio.wait([making])  # nobody may begin another one before it has ended
-                if making.exception() is None:
-                    making.result().close()
-                raise
+                copy.unlink(missing_ok=True)  # left by a crash
+                await self._copy_to(copy)
+                await verify_state(copy)
+                return copy.open("rb")
+            except OSError as error:
+                raise StateUncopied(self._state, why=error.strerror or str(error)) from error
+            finally:
+                copy.unlink(missing_ok=True)
+
+    async def _copy_to(self, copy: Path) -> None:
+        copying = asyncio.get_running_loop().run_in_executor(None, copy_state, self._state, copy)
+        try:
+            await asyncio.shield(copying)
+        except asyncio.CancelledError:
+            await asyncio.gather(copying, return_exceptions=True)  # the thread still writes to the file
+            raise
+        except StateUncopied as error:
+            # An OperationalError is about the environment. Corruption can also surface as a constraint violation.
+            cause = error.__cause__
+            if isinstance(cause, sqlite3.DatabaseError) and not isinstance(cause, sqlite3.OperationalError):
+                await verify_state(self._state)
+            raise

@@ -13,12 +13,12 @@ import resource
 import socket
 import ssl
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from itertools import islice
-from typing import Final, NamedTuple, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
-__all__ = ["ConnectionLimits", "Evictable", "Listener", "bind_socket", "connection_limits", "is_wildcard"]
+__all__ = ["ConnectionLimits", "Evictable", "Listener", "Spawn", "bind_socket", "connection_limits", "is_wildcard"]
 
 logger = logging.getLogger(__name__)
 
@@ -122,6 +122,12 @@ class _Accepted:
         return cast("Evictable", self.transport.get_protocol())
 
 
+class Spawn(Protocol):
+    """Start a long-lived task, like `asyncio.create_task`. The server passes one that reacts if the task fails."""
+
+    def __call__(self, work: Coroutine[Any, Any, None], /, *, name: str) -> asyncio.Task[None]: ...
+
+
 class Listener:
     """Accepts connections on one or more addresses, up to a common limit.
 
@@ -187,10 +193,10 @@ class Listener:
         self._sockets.append(listening)
         return int(listening.getsockname()[1])
 
-    def start(self) -> None:
+    def start(self, spawn: Spawn = asyncio.create_task) -> None:
         """Begin to accept connections on every address given to `listen`."""
         assert not self._accept_loops, "a listener starts once"
-        self._accept_loops = [asyncio.create_task(self._accept_loop(sock), name="accept") for sock in self._sockets]
+        self._accept_loops = [spawn(self._accept_loop(sock), name="accept") for sock in self._sockets]
 
     async def close(self) -> None:
         """Stop accepting and abort unfinished handshakes. The caller closes the established connections."""

@@ -8,13 +8,12 @@ up the loop. While it runs the state's WAL cannot begin anew, so it grows by wha
 
 import os
 import sqlite3
-from io import BufferedReader
 from pathlib import Path
 
 from kvstore.storage.errors import DiskFull, StateUncopied
 from kvstore.storage.reading import open_to_read
 
-__all__ = ["copy_state", "open_copy"]
+__all__ = ["copy_state"]
 
 
 def copy_state(state: Path, copy: Path) -> None:
@@ -33,19 +32,3 @@ def copy_state(state: Path, copy: Path) -> None:
         raise StateUncopied(state, why=str(error)) from error
     except OSError as error:
         raise StateUncopied(state, why=error.strerror or str(error)) from error
-
-
-def open_copy(state: Path) -> BufferedReader:
-    """A copy for the node itself, open for reading. Blocks; one call at a time. Raises DiskFull, StateUncopied.
-
-    It loses its name at once: a crash leaves nothing behind but, at worst, one half-made file, which the next replaces.
-    """
-    copy = state.with_name(state.name + ".copy")
-    try:
-        copy.unlink(missing_ok=True)
-        copy_state(state, copy)
-        return copy.open("rb")
-    except OSError as error:
-        raise StateUncopied(state, why=error.strerror or str(error)) from error
-    finally:
-        copy.unlink(missing_ok=True)

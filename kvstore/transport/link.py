@@ -23,6 +23,7 @@ from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
+from kvstore.sockets import Spawn
 from kvstore.transport.frames import encode_frame
 from kvstore.transport.handshake import Handshake, Lane, Refusal, handshake_to_wire
 from kvstore.transport.outbound import OutboundQueue
@@ -94,9 +95,9 @@ class PeerLink:
         self._trouble: str | None = None
         self._oversized = self._frames_sent = self._messages_sent = self._dials = 0
 
-    def start(self) -> None:
+    def start(self, spawn: Spawn = asyncio.create_task) -> None:
         assert self._task is None, "a link starts once"
-        self._task = asyncio.get_running_loop().create_task(self._run(), name=f"{self._lane.value} link to {self.peer}")
+        self._task = spawn(self._run(), name=f"{self._lane.value} link to {self.peer}")
 
     def send(self, encoded: bytes) -> None:
         """Queues one message that ``codec.encode`` made; never blocks, may drop."""

@@ -13,7 +13,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.http2 import CallRefused, Held, Status
 from kvstore.paxos.types import NodeId
-from kvstore.sockets import Listener, connection_limits
+from kvstore.sockets import Listener, Spawn, connection_limits
 from kvstore.transport import wire
 from kvstore.transport.caller import Call, Caller, Reply
 from kvstore.transport.codec import PeerMessage
@@ -66,13 +66,13 @@ class PeerListener:
         self._callers: set[Caller] = set()
         self._listener = Listener(self._meet, limit=connection_limits().peers, silence_s=wire.SILENCE_S)
 
-    async def start(self) -> int:
+    async def start(self, spawn: Spawn = asyncio.create_task) -> int:
         """Binds the port and returns it. OSError where it cannot be had."""
         try:
             port = self._listener.listen(self._address)
         except OSError as error:
             raise OSError(f"cannot listen for peers on {self._address}: {error}") from error
-        self._listener.start()
+        self._listener.start(spawn)
         return port
 
     def take_streams(self) -> None:

@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
+from kvstore.sockets import Spawn
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.handshake import Expectation, Handshake, Lane, PeerMemory, Refusal, refusal
 from kvstore.transport.link import LinkStats, PeerLink
@@ -68,6 +69,7 @@ class Mesh:
         on_outdated: Callable[[str], None],
         supply_snapshot: SnapshotSupply,
         permits: Permits = permits_all,
+        spawn: Spawn = asyncio.create_task,
     ) -> None:
         self._me = node_id
         self._rng = rng
@@ -80,6 +82,7 @@ class Mesh:
         self._told: dict[NodeId, int] = {}
         """The highest log sequence that this process has told each peer."""
         self._permits = permits
+        self._spawn = spawn
         self._cluster_id: bytes | None = None
         self._births: Mapping[NodeId, bytes] = {}
         self._addresses: Mapping[NodeId, str] = {}
@@ -99,7 +102,7 @@ class Mesh:
 
     async def listen(self) -> int:
         """Answers ``Hello`` from now on, and streams once ``join`` was called. Raises OSError."""
-        return await self._listener.start()
+        return await self._listener.start(self._spawn)
 
     def join(self, *, cluster_id: bytes, births: Mapping[NodeId, bytes], addresses: Mapping[NodeId, str]) -> None:
         """The cluster has formed: dial every other node of ``addresses``, and hear those that dial us."""
@@ -113,7 +116,7 @@ class Mesh:
                 continue
             self._links[peer] = {lane: self._link(peer, address, lane) for lane in Lane}
             for link in self._links[peer].values():
-                link.start()
+                link.start(self._spawn)
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
         """Never blocks; may drop. A message to a node without a link is dropped."""

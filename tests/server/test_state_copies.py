@@ -10,8 +10,8 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
 from kvstore.mvcc import Store, open_state
-from kvstore.server.state_copies import StateCopies
-from kvstore.storage.errors import StateUncopied
+from kvstore.mvcc.errors import StateDamaged
+from kvstore.server.state_copies import OpenCopy, StateCopies
 from tests.waiting import underway
 
 KEYS = 50
@@ -27,7 +27,8 @@ def put_all(store: Store, number: int) -> None:
 
 
 async def saved(copies: StateCopies, into: Path) -> Path:
-    async with copies.copy() as copy:
+    with await copies.make() as file:
+        copy = OpenCopy(file)
         content = b"".join([chunk async for chunk in copy])
         assert len(content) == copy.size_bytes
     save(into, content)
@@ -86,7 +87,7 @@ def test_a_copy_that_nobody_waits_for_any_more_leaves_nothing(tmp_path: Path) ->
 def test_a_state_that_cannot_be_read_gives_no_copy(tmp_path: Path) -> None:
     async def story() -> None:
         (tmp_path / "state.db").write_bytes(b"no database" * 100)
-        with pytest.raises(StateUncopied, match="not a database; nothing in it was changed"):
+        with pytest.raises(StateDamaged, match="not a database"):
             await saved(StateCopies(tmp_path / "state.db"), tmp_path / "never.db")
 
     asyncio.run(story())

@@ -231,7 +231,7 @@ class HttpClient(asyncio.Protocol):
         method = None if route is None else self._dispatcher.methods[route.path]
         try:
             if request.method in (b"GET", b"HEAD"):
-                page = await self._pages.get(target, query)
+                page = await self._page(target, query)
                 self._send_page(page or (_NOT_FOUND if method is None else _POST_ONLY))
             elif method is None:
                 self._send_page(_NOT_FOUND)
@@ -263,6 +263,13 @@ class HttpClient(asyncio.Protocol):
         self._is_between_requests = not self._held.bytes
         self._wait_at_most(IDLE_S if self._is_between_requests else REQUEST_S)
         self._read()
+
+    async def _page(self, path: str, query: str) -> Page | None:
+        try:
+            return await self._pages.get(path, query)
+        except Exception as error:
+            refusal = self._dispatcher.api_error(error, path)
+            return Page(http_status(refusal), _JSON, text_of_refusal(refusal))
 
     async def _answer_one(self, method: Method, body: bytes, context: Context) -> Page:
         try:

@@ -9,14 +9,17 @@ import hashlib
 import os
 import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
+from kvstore.bootstrap import is_marked_damaged
 from kvstore.mvcc import Store, open_state
-from kvstore.mvcc.errors import StateUnusable
+from kvstore.mvcc.errors import StateDamaged, StateUnusable
 from kvstore.mvcc.restore import begin_anew
+from kvstore.mvcc.verification import Verification
 from kvstore.storage.anew import begin_anew as begin_another_log
 from kvstore.storage.anew import meta_left_in
 from kvstore.storage.directory import DataDirectory, sync_directory
@@ -119,11 +122,24 @@ def save_state(data_dir: Path, backup: Path, *, complete: Callable[[Path], None]
         raise AdminError(f"{data_dir} has no state.db; is it a node's data directory?")
     if backup.exists():
         raise AdminError(f"{backup} is there already; name another file")
+    if is_marked_damaged(data_dir):
+        raise AdminError(f"{state} was quarantined as corrupt; use another node's directory or an earlier backup")
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
         copied = Path(scratch) / state.name
         copy_state(state, copied)
         complete(copied)
+        try:
+            _verify_rows(copied)
+        except StateDamaged as error:
+            raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
         _save(copied, backup)
+
+
+def _verify_rows(state: Path) -> None:
+    with closing(sqlite3.connect(state, isolation_level=None)) as connection:
+        verification = Verification()
+        while not verification.step(connection, rows_max=10_000):
+            pass
 
 
 def _save(state: Path, backup: Path) -> None:

@@ -1,0 +1,257 @@
+"""A node never serves unverified or corrupt data, and never loses a background task unnoticed."""
+
+import asyncio
+import http.client
+import os
+import shutil
+import sqlite3
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing
+from dataclasses import replace
+from pathlib import Path
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.session_pb2 import ClientBatch
+
+from kvstore.api.errors import Quarantined
+from kvstore.bootstrap import is_marked_damaged, mark_damaged
+from kvstore.mvcc.errors import StateDamaged
+from kvstore.server import assembly
+from kvstore.server.admin.backups import AdminError, save_state
+from kvstore.server.assembly import Server
+from kvstore.server.config import ServerConfig
+from kvstore.server.ports import free_base_port
+from tests.storage.helpers import flip
+from tests.waiting import WAIT_S, underway, until
+
+KEY, VALUE, LEASE = b"key", b"the stored value", 7
+GET = rpc.RangeRequest(key=KEY)
+RANGE = "/etcdserverpb.KV/Range"
+SESSION = "/kvstore.session.v1.Session/Stream"
+SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
+READS: dict[str, tuple[str, list[Message]]] = {
+    "get": (RANGE, [GET]),
+    "range": (RANGE, [rpc.RangeRequest(key=b"a", range_end=b"z", serializable=True)]),
+    "txn": ("/etcdserverpb.KV/Txn", [rpc.TxnRequest(success=[{"request_range": GET}])]),
+    "stream get": (SESSION, [ClientBatch(open={}), ClientBatch(gets={"numbers": [1, 2], "keys": [KEY, b"other"]})]),
+    "stream range": (SESSION, [ClientBatch(open={}), ClientBatch(reads=[{"number": 1, "range": GET}])]),
+    "watch": ("/etcdserverpb.Watch/Watch", [rpc.WatchRequest(create_request={"key": KEY, "start_revision": 1})]),
+    "hash": ("/etcdserverpb.Maintenance/HashKV", [rpc.HashKVRequest()]),
+    "lease": ("/etcdserverpb.Lease/LeaseTimeToLive", [rpc.LeaseTimeToLiveRequest(ID=LEASE, keys=True)]),
+    "backup": (SNAPSHOT, [rpc.SnapshotRequest()]),
+}
+
+
+async def call(channel: grpc.aio.Channel, path: str, requests: list[Message]) -> list[bytes]:
+    encoded = (request.SerializeToString() for request in requests)
+    if len(requests) == 1:
+        return [response async for response in channel.unary_stream(path)(next(encoded), timeout=WAIT_S)]
+    return [response async for response in channel.stream_stream(path)(encoded, timeout=WAIT_S)]
+
+
+async def assert_unavailable(calling: Awaitable[object], text: str = "") -> None:
+    with pytest.raises(grpc.aio.AioRpcError) as raised:
+        await calling
+    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert text in raised.value.details()
+
+
+def http_status(config: ServerConfig, path: str) -> int:
+    with closing(http.client.HTTPConnection(str(config.listen_client), timeout=WAIT_S)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().status
+
+
+@asynccontextmanager
+async def node(config: ServerConfig) -> AsyncIterator[tuple[Server, grpc.aio.Channel]]:
+    """Yield a server that has not been started, and a channel to it."""
+    server = Server(config)
+    options = [("grpc.use_local_subchannel_pool", 1)]
+    try:
+        async with asyncio.timeout(WAIT_S), grpc.aio.insecure_channel(str(config.listen_client), options) as channel:
+            yield server, channel
+    finally:
+        await server.crash()
+
+
+@pytest.fixture(scope="module")
+def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
+    """Return a cleanly stopped single node that holds one key with a lease."""
+    config = ServerConfig.build(
+        node_id=1,
+        peers=f"1=127.0.0.1:{free_base_port(nodes=1) + 1}",
+        listen_client=None,
+        listen_peer=None,
+        advertise_client=None,
+        data_dir=str(tmp_path_factory.mktemp("template") / "data"),
+        heartbeat_ms=10,
+        election_timeout_ms=50,
+    )
+
+    async def fill() -> None:
+        async with node(config) as (server, channel):
+            await server.start()
+            await call(channel, "/etcdserverpb.Lease/LeaseGrant", [rpc.LeaseGrantRequest(ID=LEASE, TTL=3600)])
+            await call(channel, "/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY, value=VALUE, lease=LEASE)])
+            await server.stop()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(assembly, "scrub", lambda _log: asyncio.sleep(0))
+        asyncio.run(fill())
+    return config
+
+
+@pytest.fixture
+def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerConfig:
+    """Return a copy of the template. The scrub is off, so that only the test's own reads find corruption."""
+    monkeypatch.setattr(assembly, "scrub", lambda _log: asyncio.sleep(0))
+    port = free_base_port(nodes=1)
+    client, peer = (type(template.listen_client)("127.0.0.1", number) for number in (port, port + 1))
+    return replace(
+        template, data_dir=shutil.copytree(template.data_dir, tmp_path / "data"), listen_client=client, listen_peer=peer
+    )
+
+
+def corrupt(config: ServerConfig, *, table: str | None = None) -> None:
+    """Flip a bit in the value, or in the page header of `table`, keeping the file's time as a failing disk would."""
+    state = config.data_dir / "state.db"
+    before, offset = state.stat(), state.read_bytes().index(VALUE)
+    if table is not None:
+        with closing(sqlite3.connect(f"{state.as_uri()}?immutable=1", uri=True)) as connection:
+            query = "SELECT (rootpage - 1) * page_size FROM sqlite_master, pragma_page_size WHERE name = ?"
+            (offset,) = connection.execute(query, (table,)).fetchone()
+    flip(state, offset, bit=6)
+    os.utime(state, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def assert_quarantines(config: ServerConfig, read: Callable[[Server, grpc.aio.Channel], Awaitable[object]]) -> None:
+    async def run() -> None:
+        async with node(config) as (server, channel):
+            await server.start()
+            await call(channel, "/etcdserverpb.Lease/LeaseLeases", [rpc.LeaseLeasesRequest()])
+            assert not is_marked_damaged(config.data_dir)
+            await read(server, channel)
+            assert isinstance(await asyncio.shield(server.failure), StateDamaged)
+            assert is_marked_damaged(config.data_dir)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("kind", READS)
+def test_read_that_finds_corruption_fails_and_quarantines(config: ServerConfig, kind: str) -> None:
+    corrupt(config, table="lease_keys" if kind == "lease" else None)
+    assert_quarantines(config, lambda _, channel: assert_unavailable(call(channel, *READS[kind]), "corrupt"))
+
+
+def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
+    corrupt(config)
+    assert_quarantines(
+        config,
+        lambda _, channel: asyncio.gather(
+            *(assert_unavailable(channel.unary_unary(RANGE)(GET.SerializeToString())) for _ in range(50))
+        ),
+    )
+
+
+def test_probe_that_finds_corruption_quarantines(config: ServerConfig) -> None:
+    async def probe(*_: object) -> None:
+        assert await asyncio.to_thread(http_status, config, "/health") == 503
+
+    corrupt(config, table="head")
+    assert_quarantines(config, probe)
+
+
+@pytest.mark.parametrize("table", [None, "head"])
+def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig, table: str | None) -> None:
+    async def fetch(server: Server, _: object) -> None:
+        with pytest.raises(Quarantined):
+            async with server._supply_snapshot(b""):
+                pass
+
+    corrupt(config, table=table)
+    assert_quarantines(config, fetch)
+
+
+def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
+    async def diverge(server: Server, _: object) -> None:
+        running = server._required_node()
+        async with server._supply_snapshot(b"") as snapshot:
+            waiting = asyncio.gather(running.linearizable(), running.time_to_live(LEASE), return_exceptions=True)
+            await asyncio.sleep(0)
+            running.quarantine(StateDamaged("its hash differs from the majority's"))
+        for source in (server._supply_snapshot(snapshot.header.snapshot_id), running.snapshot()):
+            with pytest.raises(Quarantined):
+                async with source:
+                    pass
+        assert [type(result) for result in await waiting] == [Quarantined, Quarantined]
+
+    assert_quarantines(config, diverge)
+
+
+@pytest.mark.parametrize("spoil", [corrupt, lambda config: mark_damaged(config.data_dir)], ids=["corrupt", "marked"])
+def test_offline_backup_refuses_bad_state(
+    config: ServerConfig, tmp_path: Path, spoil: Callable[[ServerConfig], None]
+) -> None:
+    spoil(config)
+    with pytest.raises(AdminError, match="corrupt"):
+        save_state(config.data_dir, tmp_path / "backup.db", complete=lambda _copy: None)
+    assert not (tmp_path / "backup.db").exists()
+
+
+def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    verifying, verified = asyncio.Event(), asyncio.Event()
+
+    async def verify(_state: Path) -> None:
+        verifying.set()
+        await verified.wait()
+
+    async def run() -> None:
+        async with node(config) as (server, channel):
+            starting = await underway(server.start())
+            await verifying.wait()
+            for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
+                await assert_unavailable(call(channel, path, requests[:1]), "etcdserver: not proposed")
+            for path, status in {
+                "/livez": 200,
+                "/readyz": 503,
+                "/health": 503,
+                "/health?serializable=true": 503,
+            }.items():
+                assert await asyncio.to_thread(http_status, config, path) == status, path
+            verified.set()
+            await starting
+            (response,) = await call(channel, RANGE, [GET])
+            assert rpc.RangeResponse.FromString(response).kvs[0].value == VALUE
+
+    os.utime(config.data_dir / "state.db", ns=(0, 0))
+    monkeypatch.setattr(assembly, "verify_state", verify)
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        "server.assembly.scrub",
+        "server.assembly.publish",
+        "server.disk_space.DiskSpace.watch",
+        "server.snapshot_fetcher.SnapshotFetcher.run",
+        "sockets.listener.Listener._accept_loop",
+    ],
+)
+def test_failed_background_task_stops_the_node(
+    config: ServerConfig, monkeypatch: pytest.MonkeyPatch, task: str
+) -> None:
+    async def fail(*_arguments: object, **_options: object) -> None:
+        raise ZeroDivisionError
+
+    async def run() -> None:
+        async with node(config) as (server, _):
+            await server.start()
+            await until(server.failure.done)
+            assert isinstance(server.failure.result(), ZeroDivisionError)
+
+    monkeypatch.setattr(f"kvstore.{task}", fail)
+    asyncio.run(run())

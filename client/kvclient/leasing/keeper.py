@@ -11,6 +11,7 @@ from kvclient.calls import Call
 from kvclient.core import Core
 from kvclient.decisions import Failure, new_cluster_id
 from kvclient.errors import (
+    ClientClosed,
     ClusterChanged,
     ClusterChangedLeaseLost,
     ClusterChangedUnknownOutcome,
@@ -76,6 +77,7 @@ class Keeper:
         self._failure = Failure(Code.NOT_FOUND, "its time is over", core.shell.endpoints[0])
         self._core = core
         self._term = Term()
+        self._revocation: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -107,14 +109,23 @@ class Keeper:
         self._task.add_done_callback(lambda _: cluster.listeners.discard(self._cluster_changed))
 
     async def end(self, timeout_s: float) -> None:
-        """Gives the lease back, with all its keys. Where that cannot be done, it ends with its time."""
-        was_held = self._was_given_back = self.is_held
+        """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
+
+        Cancellation does not interrupt the revocation, and a second call waits for the same one.
+        """
+        if self.is_held:
+            self._was_given_back = True
+            with suppress(ClientClosed):
+                self._revocation = self._core.spawn(self._revoke(timeout_s))
         self.is_over.set()
         if self._task is not None:
             self._task.cancel()
-        if was_held:
-            with suppress(KvError):
-                await repeatedly(self._core, calls.revoke(self.lease_id), timeout_s)
+        if self._revocation is not None:
+            await asyncio.wait([self._revocation])
+
+    async def _revoke(self, timeout_s: float) -> None:
+        with suppress(KvError, asyncio.CancelledError):  # a stored traceback would keep connections alive
+            await repeatedly(self._core, calls.revoke(self.lease_id), timeout_s)
 
     async def while_held(self, work: Coroutine[Any, Any, T]) -> T:
         """The work's result. It is cancelled if the lease is lost; raises ``LeaseLost`` then."""

@@ -53,10 +53,14 @@ class AsyncLock(AsyncHolding):
     async def begin(self) -> None:
         """Joins the queue and waits for its end. Raises a ``KvError``."""
         keeper = await self._begin_lease()
-        number = await repeatedly(self._core, queue.enter(self.key, self._value, keeper.lease_id), self._timeout_s)
-        if keeper.is_lost:
-            raise keeper.error()
-        await keeper.while_held(self._wait_for_turn(number))
+        try:
+            number = await repeatedly(self._core, queue.enter(self.key, self._value, keeper.lease_id), self._timeout_s)
+            if keeper.is_lost:
+                raise keeper.error()
+            await keeper.while_held(self._wait_for_turn(number))
+        except BaseException:
+            await self.end()  # deletes the key, and makes a put that is still in flight fail
+            raise
         self._number = number
 
     async def _wait_for_turn(self, number: int) -> None:

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from kvclient import AsyncClient, LeaseLost
+from kvclient.leasing import lock as lock_module
 
 
 def test_the_block_is_cancelled_when_the_lease_is_lost(loop, store):
@@ -24,3 +25,29 @@ def test_the_block_is_cancelled_when_the_lease_is_lost(loop, store):
             assert steps == ["revoked"]
 
     loop.run(story())
+
+
+@pytest.mark.parametrize("entry", ["begin", "__aenter__"])
+def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, entry):
+    send = lock_module.repeatedly
+    enqueued = asyncio.Event()
+
+    async def withhold_response(*args, **kwargs):
+        await send(*args, **kwargs)
+        enqueued.set()
+        await asyncio.Event().wait()
+
+    async def scenario() -> None:
+        async with AsyncClient(store) as client:
+            monkeypatch.setattr(lock_module, "repeatedly", withhold_response)
+            acquiring = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
+            await enqueued.wait()
+            while not acquiring.done():  # cancels the cleanup too
+                acquiring.cancel()
+                await asyncio.sleep(0)
+            monkeypatch.undo()
+
+            async with client.lock("job", ttl=600, wait=30) as successor:
+                assert successor.is_held
+
+    loop.run(scenario())

@@ -43,12 +43,9 @@ class Failure:
     endpoint: str
 
 
-_CODES = dict(enumerate(Code, start=1))
-
-
 def code_of(number: int) -> Code:
     """gRPC's number for it; 0, which is no failure, and unheard-of ones are unknown failures."""
-    return _CODES.get(number, Code.UNKNOWN)
+    return Code(number) if Code.OK < number <= max(Code) else Code.UNKNOWN
 
 
 class SendAgain(enum.Enum):

@@ -24,8 +24,9 @@ So for a write: ``UnknownOutcome`` leaves a doubt, everything else means that it
 protobuf leaves this package. Arguments of a wrong type or shape raise Python's own TypeError and ValueError.
 """
 
-import enum
 from functools import partial
+
+from kvproto.status import Code
 
 __all__ = [
     "AlreadyExists",
@@ -57,27 +58,6 @@ __all__ = [
 ]
 
 
-class Code(enum.Enum):
-    """gRPC's status codes, numbered from 1: what came over the wire, or what the library here made of its absence."""
-
-    CANCELLED = "cancelled"
-    UNKNOWN = "unknown"
-    INVALID_ARGUMENT = "invalid argument"
-    DEADLINE_EXCEEDED = "deadline exceeded"
-    NOT_FOUND = "not found"
-    ALREADY_EXISTS = "already exists"
-    PERMISSION_DENIED = "permission denied"
-    RESOURCE_EXHAUSTED = "resource exhausted"
-    FAILED_PRECONDITION = "failed precondition"
-    ABORTED = "aborted"
-    OUT_OF_RANGE = "out of range"
-    UNIMPLEMENTED = "unimplemented"
-    INTERNAL = "internal"
-    UNAVAILABLE = "unavailable"
-    DATA_LOSS = "data loss"
-    UNAUTHENTICATED = "unauthenticated"
-
-
 class KvError(Exception):
     """Base of all. ``text`` is exactly what the server, or the local library, said; ``endpoint`` is who was asked."""
 
@@ -88,7 +68,7 @@ class KvError(Exception):
         self.endpoint = endpoint
 
     def __str__(self) -> str:
-        return f"{self.endpoint}: {self.text or self.code.value}"
+        return f"{self.endpoint}: {self.text or self.code.phrase}"
 
     def __reduce__(self) -> "tuple[partial[KvError], tuple[()]]":
         """Keyword-only constructors need this to cross process boundaries (pickle, multiprocessing)."""
@@ -116,7 +96,7 @@ class UnknownOutcome(KvError):
     """
 
     def __str__(self) -> str:
-        return f"{self.endpoint}: whether the write was done is unknown: {self.text or self.code.value}"
+        return f"{self.endpoint}: whether the write was done is unknown: {self.text or self.code.phrase}"
 
 
 class SessionExpired(UnknownOutcome):

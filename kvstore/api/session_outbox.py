@@ -7,25 +7,11 @@ from kvproto.session_pb2 import Refusal as WireRefusal
 from kvproto.session_pb2 import ServerBatch
 
 from kvstore.mvcc import Refusal
-from kvstore.mvcc.errors import Code
 
 __all__ = ["READ_BYTES_MAX", "Outbox", "refuse"]
 
 READ_BYTES_MAX: Final = 8 << 20
 """Answers to reads beyond this wait until the client has read what is there."""
-
-_GRPC_NUMBERS: Final = {
-    Code.INVALID_ARGUMENT: 3,
-    Code.NOT_FOUND: 5,
-    Code.RESOURCE_EXHAUSTED: 8,
-    Code.FAILED_PRECONDITION: 9,
-    Code.OUT_OF_RANGE: 11,
-    Code.UNIMPLEMENTED: 12,
-    Code.INTERNAL: 13,
-    Code.UNAVAILABLE: 14,
-    Code.DATA_LOSS: 15,
-}
-assert set(_GRPC_NUMBERS) == set(Code), "every code has its number"
 
 
 class Outbox:
@@ -69,7 +55,7 @@ class Outbox:
 
 def refuse(wire: WireRefusal, refusal: Refusal) -> None:
     """The refusal as it travels."""
-    wire.code = _GRPC_NUMBERS[refusal.code]
+    wire.code = refusal.code
     wire.text = refusal.text
     wire.session_expired = refusal.session_expired
     wire.unknown = refusal.fate_unknown

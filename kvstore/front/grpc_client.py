@@ -6,6 +6,8 @@ What it leaves unread is counted, and what is large waits until it has room.
 from collections.abc import Callable, Hashable
 from typing import Final, assert_never
 
+from kvproto.status import Code
+
 from kvstore.api import ApiError, Method
 from kvstore.front.admission import Admission
 from kvstore.front.dispatcher import MESSAGE_BYTES_MAX, Dispatcher
@@ -21,9 +23,7 @@ from kvstore.http2 import (
     HalfClosed,
     MessageReceived,
     RequestHead,
-    Status,
 )
-from kvstore.mvcc.errors import Code
 from kvstore.sockets import Http2Socket
 
 __all__ = ["UNREAD_BYTES_MAX", "GrpcClient"]
@@ -32,8 +32,6 @@ UNREAD_BYTES_MAX: Final = 64 << 20
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
 _LARGE_BYTES: Final = 64 << 10
-
-_STATUS: Final = {code: Status[code.name] for code in Code}
 
 
 class GrpcClient(Http2Socket[StreamCall]):
@@ -160,7 +158,7 @@ class GrpcClient(Http2Socket[StreamCall]):
         """Handlers begin with a first message: grpcio loses the status of a call that ends before it has sent any."""
         if stream.method is None:
             del self._streams[stream_id]
-            self._calls.end(stream_id, Status.UNIMPLEMENTED, f"unknown method {stream.head.path}")
+            self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.head.path}")
         elif stream_id not in self._tasks:
             self._tasks.start(stream_id, self._converse(stream_id, stream.method, stream))
 
@@ -182,7 +180,7 @@ class GrpcClient(Http2Socket[StreamCall]):
                 await stream.answer(self._admission.stream_handler(method), self._dispatcher.stopping)
             self._calls.end(stream_id)
         except TimeoutError:
-            self._calls.end(stream_id, Status.DEADLINE_EXCEEDED, "the client's time is up")
+            self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "the client's time is up")
         except Exception as error:
             self._refuse(stream_id, self._dispatcher.refusal_of(error, method))
         finally:
@@ -195,5 +193,5 @@ class GrpcClient(Http2Socket[StreamCall]):
         return self._connection.queued_bytes + self._transport.get_write_buffer_size() <= UNREAD_BYTES_MAX
 
     def _refuse(self, stream_id: int, refusal: ApiError) -> None:
-        self._calls.end(stream_id, _STATUS[refusal.code], refusal.text)
+        self._calls.end(stream_id, refusal.code, refusal.text)
         self._flush_soon()

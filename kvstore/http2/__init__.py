@@ -7,7 +7,6 @@ from kvstore.http2.frames import PREFACE
 from kvstore.http2.held import Held
 from kvstore.http2.messages import CallRefused
 from kvstore.http2.request_head import RequestHead
-from kvstore.http2.status import Status
 
 __all__ = [
     "PREFACE",
@@ -23,5 +22,4 @@ __all__ = [
     "Held",
     "MessageReceived",
     "RequestHead",
-    "Status",
 ]

@@ -5,6 +5,8 @@ A call that nobody waits for any more says so once (``Cancelled``); whatever is 
 
 from typing import Final
 
+from kvproto.status import Code
+
 from kvstore.http2.errors import ConnectionBroken, ErrorCode, StreamBroken
 from kvstore.http2.events import CallReceived, CallStarted, Cancelled, Drained, Event, HalfClosed, MessageReceived
 from kvstore.http2.frames import END_STREAM, RST_STREAM, frame, unpadded, window_update
@@ -13,7 +15,6 @@ from kvstore.http2.messages import CallRefused, MessageReader
 from kvstore.http2.outbox import Outbox
 from kvstore.http2.patience import Patience
 from kvstore.http2.request_head import RequestHead
-from kvstore.http2.status import Status
 from kvstore.http2.stream import Stream
 
 __all__ = ["STREAMS_MAX", "Calls"]
@@ -63,7 +64,7 @@ class Calls:
         stream = self.open.get(stream_id)
         return stream is None or self._outbox.send(stream_id, stream, message)
 
-    def end(self, stream_id: int, status: Status = Status.OK, text: str = "") -> None:
+    def end(self, stream_id: int, status: Code = Code.OK, text: str = "") -> None:
         """After everything that was sent."""
         stream = self.open.get(stream_id)
         if stream is None or stream.trailers is not None:
@@ -164,7 +165,7 @@ class Calls:
             if drained:
                 self.drained(stream_id)
 
-    def refuse(self, stream_id: int, status: Status, text: str) -> None:
+    def refuse(self, stream_id: int, status: Code, text: str) -> None:
         """It ends with this status; its handler shall know that nobody waits for anything else.
 
         Raises ConnectionBroken.
@@ -217,7 +218,7 @@ class Calls:
     def _half_close(self, stream_id: int, stream: Stream) -> None:
         stream.half_closed = True
         if stream.reader is not None and stream.reader.incomplete_bytes:
-            raise CallRefused(Status.INTERNAL, "grpc: the client ended its side within a message")
+            raise CallRefused(Code.INTERNAL, "grpc: the client ended its side within a message")
         self._announce(stream_id, stream)
         self.events.append(HalfClosed(stream_id))
 
@@ -241,7 +242,7 @@ class Calls:
     def _check_room(self, stream: Stream) -> None:
         """Raises CallRefused."""
         if not self._count(stream):
-            raise CallRefused(Status.RESOURCE_EXHAUSTED, "grpc: too much of what clients sent waits to be worked off")
+            raise CallRefused(Code.RESOURCE_EXHAUSTED, "grpc: too much of what clients sent waits to be worked off")
 
     def _count(self, stream: Stream) -> bool:
         """Whether there is room for what the call holds."""

@@ -6,7 +6,7 @@ Messages and frames know nothing of each other: a frame may hold many messages, 
 import zlib
 from typing import Final
 
-from kvstore.http2.status import Status
+from kvproto.status import Code
 
 __all__ = ["PREFIX_BYTES", "CallRefused", "MessageReader"]
 
@@ -21,7 +21,7 @@ _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
 class CallRefused(Exception):
     """A call that is well-formed HTTP/2 and can still not be taken: the client gets this status."""
 
-    def __init__(self, status: Status, text: str) -> None:
+    def __init__(self, status: Code, text: str) -> None:
         super().__init__(text)
         self.status = status
         self.text = text
@@ -69,7 +69,7 @@ class MessageReader:
             is_compressed, size = bool(data[at]), int.from_bytes(data[at + 1 : begin], "big")
             if size > self._bytes_max:
                 raise CallRefused(
-                    Status.RESOURCE_EXHAUSTED,
+                    Code.RESOURCE_EXHAUSTED,
                     f"grpc: received message larger than max ({size} vs. {self._bytes_max})",
                 )
             at = begin + size
@@ -85,16 +85,16 @@ class MessageReader:
         """Never makes more than a message may have, however little it was compressed to."""
         window_bits = _WINDOW_BITS.get(self._encoding)
         if window_bits is None:
-            raise CallRefused(Status.UNIMPLEMENTED, f"grpc: a message compressed by {self._encoding!r}")
+            raise CallRefused(Code.UNIMPLEMENTED, f"grpc: a message compressed by {self._encoding!r}")
         inflating = zlib.decompressobj(window_bits)
         try:
             plain = inflating.decompress(message, self._bytes_max + 1)
         except zlib.error as error:
-            raise CallRefused(Status.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
+            raise CallRefused(Code.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
         if len(plain) > self._bytes_max:
             raise CallRefused(
-                Status.RESOURCE_EXHAUSTED, f"grpc: message after decompression larger than max ({self._bytes_max})"
+                Code.RESOURCE_EXHAUSTED, f"grpc: message after decompression larger than max ({self._bytes_max})"
             )
         if not inflating.eof:
-            raise CallRefused(Status.INTERNAL, "grpc: failed to decompress the message: it is cut off")
+            raise CallRefused(Code.INTERNAL, "grpc: failed to decompress the message: it is cut off")
         return plain

@@ -1,14 +1,15 @@
 """What the store refuses, in etcd's words.
 
-etcd's Go client, etcdctl and others compare these texts byte for byte, so they are constants here and nowhere else. The
-codes are our own: the adapter to the wire maps them to gRPC's. A ``Refused`` request changed nothing.
+etcd's Go client, etcdctl and others compare these texts byte for byte, so they are constants here and nowhere else.
+A ``Refused`` request changed nothing.
 
 ``UnknownCommand`` and every ``StateUnusable`` are no answers to a client: they tell the owner of the store that it
 cannot go on.
 """
 
-import enum
 import sqlite3
+
+from kvproto.status import Code
 
 __all__ = [
     "AnswerForgotten",
@@ -45,20 +46,6 @@ __all__ = [
     "unreadable",
     "unusable",
 ]
-
-
-class Code(enum.Enum):
-    """Why, as far as a client's retry logic cares. Named as gRPC names them; the numbers are not gRPC's."""
-
-    INVALID_ARGUMENT = enum.auto()
-    NOT_FOUND = enum.auto()
-    FAILED_PRECONDITION = enum.auto()
-    OUT_OF_RANGE = enum.auto()
-    RESOURCE_EXHAUSTED = enum.auto()
-    UNAVAILABLE = enum.auto()
-    INTERNAL = enum.auto()
-    UNIMPLEMENTED = enum.auto()
-    DATA_LOSS = enum.auto()
 
 
 class Refused(Exception):

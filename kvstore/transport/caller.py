@@ -8,6 +8,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol, assert_never
 
+from kvproto.status import Code
+
 from kvstore.http2 import (
     CallReceived,
     CallRefused,
@@ -18,7 +20,6 @@ from kvstore.http2 import (
     HalfClosed,
     Held,
     MessageReceived,
-    Status,
 )
 from kvstore.sockets import Http2Socket, Sending
 from kvstore.transport.wire import FRAME_BYTES_MAX
@@ -53,7 +54,7 @@ class Reply(Sending):
         self._calls.send(self._stream_id, message)
         self._flush_soon()
 
-    def end(self, status: Status = Status.OK, text: str = "") -> None:
+    def end(self, status: Code = Code.OK, text: str = "") -> None:
         self.caller.end(self._stream_id, status, text)
 
 
@@ -97,7 +98,7 @@ class Caller(Http2Socket[Reply]):
         """It is a node of this cluster: however small its frames are, they lead somewhere."""
         self._connection.trust()
 
-    def end(self, stream_id: int, status: Status, text: str) -> None:
+    def end(self, stream_id: int, status: Code, text: str) -> None:
         self._calls.end(stream_id, status, text[:_REASON_CHARACTERS_MAX])
         self._flush_soon()
         self._forget(stream_id)
@@ -144,7 +145,7 @@ class Caller(Http2Socket[Reply]):
         reply = Reply(self, stream_id)
         call = self._open_call(path, reply)
         if call is None:
-            self._calls.end(stream_id, Status.UNIMPLEMENTED, f"unknown method {path}")
+            self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {path}")
         else:
             self._open[stream_id], self._streams[stream_id] = call, reply
 
@@ -177,6 +178,6 @@ class Caller(Http2Socket[Reply]):
         self._looked_at = self._calls.last_id
         silent = set(self._calls.silent())
         for stream_id in sorted(silent & self._silent):
-            self.end(stream_id, Status.DEADLINE_EXCEEDED, "no handshake came")
+            self.end(stream_id, Code.DEADLINE_EXCEEDED, "no handshake came")
         self._silent = silent
         self._looking = self._loop.call_later(self._introduction_timeout_s, self._look)

@@ -10,8 +10,9 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
+from kvproto.status import Code
 
-from kvstore.http2 import CallRefused, Held, Status
+from kvstore.http2 import CallRefused, Held
 from kvstore.paxos.types import NodeId
 from kvstore.sockets import Listener, Spawn, connection_limits
 from kvstore.transport import wire
@@ -122,13 +123,13 @@ class _Hello:
             request = pb.HelloRequest.FromString(message)
         except DecodeError as error:
             logger.warning("%s says hello in %d bytes that are no request", self._reply.caller, len(message))
-            raise CallRefused(Status.INVALID_ARGUMENT, "malformed HelloRequest") from error
+            raise CallRefused(Code.INVALID_ARGUMENT, "malformed HelloRequest") from error
         self._reply.put(self._answer(request).SerializeToString())
         self._reply.end()
 
     def half_close(self) -> None:
         """Without a question, there is no answer."""
-        self._reply.end(Status.INVALID_ARGUMENT, "no HelloRequest came")
+        self._reply.end(Code.INVALID_ARGUMENT, "no HelloRequest came")
 
     def ended(self) -> None:
         pass

@@ -17,8 +17,9 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
+from kvproto.status import Code
 
-from kvstore.http2 import CallRefused, Status
+from kvstore.http2 import CallRefused
 from kvstore.paxos.types import NodeId
 from kvstore.transport.caller import Reply
 from kvstore.transport.handshake import Handshake, Refusal, handshake_from_wire, handshake_to_wire
@@ -103,10 +104,10 @@ class SnapshotSender:
             request = pb.SnapshotRequest.FromString(raw)
             caller = handshake_from_wire(request)
         except (DecodeError, MalformedMessage) as error:
-            raise CallRefused(Status.INVALID_ARGUMENT, f"malformed SnapshotRequest: {error}") from error
+            raise CallRefused(Code.INVALID_ARGUMENT, f"malformed SnapshotRequest: {error}") from error
         refused = self._verify(caller)
         if refused is not None:
-            raise CallRefused(Status.PERMISSION_DENIED, refused.reason)
+            raise CallRefused(Code.PERMISSION_DENIED, refused.reason)
         task = asyncio.get_running_loop().create_task(self._answer(request, caller.node_id, reply))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -131,7 +132,7 @@ class SnapshotSender:
                 await self._send(source, reply, offset=request.offset if resumes else 0)
         except Exception as error:
             logger.exception("node %s gets no snapshot", caller)
-            reply.end(Status.UNKNOWN, str(error))
+            reply.end(Code.UNKNOWN, str(error))
         else:
             reply.end()
 
@@ -164,12 +165,12 @@ class _Transfer:
 
     def take(self, message: bytes) -> None:
         if self._sending is not None:
-            raise CallRefused(Status.INVALID_ARGUMENT, "a second SnapshotRequest in one call")
+            raise CallRefused(Code.INVALID_ARGUMENT, "a second SnapshotRequest in one call")
         self._sending = self._sender.begin(message, self._reply)
 
     def half_close(self) -> None:
         if self._sending is None:
-            self._reply.end(Status.INVALID_ARGUMENT, "no SnapshotRequest came")
+            self._reply.end(Code.INVALID_ARGUMENT, "no SnapshotRequest came")
 
     def ended(self) -> None:
         if self._sending is not None:

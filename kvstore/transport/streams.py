@@ -10,8 +10,9 @@ import logging
 from collections.abc import Callable
 
 from kvproto import paxos_pb2 as pb
+from kvproto.status import Code
 
-from kvstore.http2 import CallRefused, Status
+from kvstore.http2 import CallRefused
 from kvstore.paxos.types import NodeId
 from kvstore.transport.caller import Reply
 from kvstore.transport.codec import PeerMessage, decode_messages
@@ -51,7 +52,7 @@ class Streams:
     def close(self) -> None:
         self._closing = True
         for stream in list(self._heard.values()):
-            stream.reply.end(Status.ABORTED, "this node shuts down")
+            stream.reply.end(Code.ABORTED, "this node shuts down")
 
     def refusal(self, handshake: Handshake) -> Refusal | None:
         """Why nothing is done for who comes with this, None where he is welcome."""
@@ -72,7 +73,7 @@ class Streams:
             assert other.introduced is not None, "who is heard was introduced"
             if lane is handshake.lane or other.introduced.incarnation < handshake.incarnation:
                 del self._heard[handshake.node_id, lane]
-                other.reply.end(Status.ABORTED, f"replaced by a newer stream, of incarnation {handshake.incarnation}")
+                other.reply.end(Code.ABORTED, f"replaced by a newer stream, of incarnation {handshake.incarnation}")
         self._heard[handshake.node_id, handshake.lane] = stream
 
     def leave(self, stream: "IncomingStream", handshake: Handshake) -> None:
@@ -113,7 +114,7 @@ class IncomingStream:
         except MalformedMessage as error:
             who = "somebody" if self.introduced is None else f"node {self.introduced.node_id}"
             logger.error("closes the stream of %s at %s: %.1000s", who, self.reply.caller, error)
-            raise CallRefused(Status.INVALID_ARGUMENT, str(error)) from error
+            raise CallRefused(Code.INVALID_ARGUMENT, str(error)) from error
 
     def half_close(self) -> None:
         self.reply.end()
@@ -127,7 +128,7 @@ class IncomingStream:
         if frame.messages:
             raise MalformedMessage(f"{len(frame.messages)} messages came with the handshake, before it was accepted")
         if not self._streams.is_open:
-            raise CallRefused(Status.UNAVAILABLE, self._streams.vacancy)
+            raise CallRefused(Code.UNAVAILABLE, self._streams.vacancy)
         refused = self._streams.refusal(handshake)
         if refused is not None:
             logger.warning("refuses a %s stream of %s: %s", handshake.lane.value, self.reply.caller, refused.reason)

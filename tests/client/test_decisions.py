@@ -115,7 +115,7 @@ def test_what_a_failure_means(row):
 
 
 def test_the_table_leaves_out_no_code():
-    assert {row[0] for row in TABLE} == set(Code)
+    assert {row[0] for row in TABLE} == set(Code) - {Code.OK}
 
 
 def test_a_write_is_sent_again_only_where_the_error_says_that_it_was_not_done():

@@ -58,7 +58,7 @@ def test_what_is_not_registered_is_unimplemented(path):
     asyncio.run(story())
 
 
-@pytest.mark.parametrize("code", list(Code))
+@pytest.mark.parametrize("code", [code for code in Code if code is not Code.OK])
 def test_every_code_has_the_status_of_its_name(code):
     async def refuse(request, context):
         raise ApiError(code, "text: byte for byte ü")

@@ -1,6 +1,8 @@
 """Any bytes at all, from a client that means no good: the connection never fails, and what it says stays HTTP/2."""
 
-from kvstore.http2 import CallReceived, CallStarted, Connection, Held, MessageReceived, Status
+from kvproto.status import Code
+
+from kvstore.http2 import CallReceived, CallStarted, Connection, Held, MessageReceived
 from kvstore.http2.frames import (
     CONTINUATION,
     DATA,
@@ -48,7 +50,7 @@ def abuse(data: bytes) -> None:
                     connection.calls.taken(stream_id, len(text))
                     connection.calls.send(stream_id, text * (piece % 7))
                     if piece % 3 == 0:
-                        connection.calls.end(stream_id, Status.INTERNAL, "enough")
+                        connection.calls.end(stream_id, Code.INTERNAL, "enough")
         output += connection.take_output()
     connection.close()
     output += connection.take_output()

@@ -4,17 +4,9 @@ import gzip
 import math
 
 import pytest
+from kvproto.status import Code
 
-from kvstore.http2 import (
-    CallReceived,
-    CallStarted,
-    Cancelled,
-    Drained,
-    HalfClosed,
-    MessageReceived,
-    RequestHead,
-    Status,
-)
+from kvstore.http2 import CallReceived, CallStarted, Cancelled, Drained, HalfClosed, MessageReceived, RequestHead
 from tests.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, message, plain
 
 HEAD = RequestHead("/etcdserverpb.KV/Put")
@@ -103,9 +95,9 @@ def test_a_refusal_says_why():
     peer = Peer()
     at_once, later = peer.call(b"a"), peer.call(b"b")
     peer.exchange()
-    peer.server.calls.end(at_once, Status.NOT_FOUND, "50 % of ü")
+    peer.server.calls.end(at_once, Code.NOT_FOUND, "50 % of ü")
     peer.server.calls.send(later, b"something")
-    peer.server.calls.end(later, Status.UNAVAILABLE, "gone")
+    peer.server.calls.end(later, Code.UNAVAILABLE, "gone")
     peer.exchange()
     refusal = {"grpc-status": "5", "grpc-message": "50 %25 of %C3%BC"}
     assert peer.headers[at_once] == {":status": "200", "content-type": "application/grpc", **refusal}
@@ -117,7 +109,7 @@ def test_a_call_that_ends_before_its_client_has_finished_tells_it_to_stop():
     peer = Peer()
     call = peer.call(b"a", end=False)
     peer.exchange()
-    peer.server.calls.end(call, Status.OK)
+    peer.server.calls.end(call, Code.OK)
     answer = peer.server.take_output()
     peer.client.send_data(call, message(b"b"), end_stream=True)
     assert peer.server.receive(peer.client.data_to_send(), 0.0) == []
@@ -159,10 +151,10 @@ def test_large_messages_fit_whatever_the_frames(encoding):
 @pytest.mark.parametrize(
     ("prefix", "data", "status"),
     [
-        (0, b"x" * (MESSAGE_BYTES_MAX + 1), Status.RESOURCE_EXHAUSTED),
-        (1, gzip.compress(bytes(50 * MESSAGE_BYTES_MAX)), Status.RESOURCE_EXHAUSTED),
-        (1, b"no gzip", Status.INTERNAL),
-        (1, gzip.compress(b"cut off")[:-9], Status.INTERNAL),
+        (0, b"x" * (MESSAGE_BYTES_MAX + 1), Code.RESOURCE_EXHAUSTED),
+        (1, gzip.compress(bytes(50 * MESSAGE_BYTES_MAX)), Code.RESOURCE_EXHAUSTED),
+        (1, b"no gzip", Code.INTERNAL),
+        (1, gzip.compress(b"cut off")[:-9], Code.INTERNAL),
     ],
     ids=["too large", "too large when unpacked", "not packed at all", "cut off"],
 )

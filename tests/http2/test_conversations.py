@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, rule
+from kvproto.status import Code
 
-from kvstore.http2 import CallReceived, CallStarted, Cancelled, Drained, HalfClosed, MessageReceived, Status
+from kvstore.http2 import CallReceived, CallStarted, Cancelled, Drained, HalfClosed, MessageReceived
 from tests.http2.peer import HEADERS, Peer, message
 
 MESSAGES = st.binary(max_size=40) | st.integers(1, 60_000).map(bytes)
@@ -87,9 +88,9 @@ class Conversation(RuleBasedStateMachine):
             self.calls[call].answers.append(data)
             self.calls[call].server_ended = True
 
-    @rule(call=open_calls | answerable, status=st.sampled_from([Status.OK, Status.NOT_FOUND]))
-    def end(self, call: int, status: Status) -> None:
-        self.peer.server.calls.end(call, status, "" if status is Status.OK else "why")
+    @rule(call=open_calls | answerable, status=st.sampled_from([Code.OK, Code.NOT_FOUND]))
+    def end(self, call: int, status: Code) -> None:
+        self.peer.server.calls.end(call, status, "" if status is Code.OK else "why")
         self.calls[call].server_ended = True
 
     @rule(window=st.sampled_from([0, 1, 5, 70_000]))

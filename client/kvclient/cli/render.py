@@ -313,7 +313,7 @@ def _json_of_kv(kv: KeyValue) -> dict[str, Any]:
 
 def _json_of_status(status: EndpointStatus) -> dict[str, Any]:
     if status.error is not None:
-        return {"endpoint": status.endpoint, "error": status.error.text or status.error.code.value}
+        return {"endpoint": status.endpoint, "error": status.error.text or status.error.code.phrase}
     return {
         "endpoint": status.endpoint,
         "id": status.member_id,
@@ -349,7 +349,7 @@ def _json_of_lease(lease: LeaseStatus) -> dict[str, Any]:
 
 def _json_of_hash(result: EndpointHash) -> dict[str, Any]:
     if result.error is not None:
-        return {"endpoint": result.endpoint, "error": result.error.text or result.error.code.value}
+        return {"endpoint": result.endpoint, "error": result.error.text or result.error.code.phrase}
     return {
         "endpoint": result.endpoint,
         "hash": result.hash,

@@ -13,27 +13,26 @@ from typing import Any, Final
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
-from kvstore.http2 import Status
-from kvstore.mvcc.errors import Code
 
 __all__ = ["VALUES_MAX", "http_status", "requests_in", "text_of", "text_of_refusal", "text_of_stream_refusal"]
 
 _HTTP_STATUS: Final = {
-    Status.CANCELLED: 408,
-    Status.INVALID_ARGUMENT: 400,
-    Status.DEADLINE_EXCEEDED: 504,
-    Status.NOT_FOUND: 404,
-    Status.ALREADY_EXISTS: 409,
-    Status.PERMISSION_DENIED: 403,
-    Status.RESOURCE_EXHAUSTED: 429,
-    Status.FAILED_PRECONDITION: 412,
-    Status.ABORTED: 409,
-    Status.OUT_OF_RANGE: 400,
-    Status.UNIMPLEMENTED: 501,
-    Status.UNAVAILABLE: 503,
-    Status.UNAUTHENTICATED: 401,
+    Code.CANCELLED: 408,
+    Code.INVALID_ARGUMENT: 400,
+    Code.DEADLINE_EXCEEDED: 504,
+    Code.NOT_FOUND: 404,
+    Code.ALREADY_EXISTS: 409,
+    Code.PERMISSION_DENIED: 403,
+    Code.RESOURCE_EXHAUSTED: 429,
+    Code.FAILED_PRECONDITION: 412,
+    Code.ABORTED: 409,
+    Code.OUT_OF_RANGE: 400,
+    Code.UNIMPLEMENTED: 501,
+    Code.UNAVAILABLE: 503,
+    Code.UNAUTHENTICATED: 401,
 }
 """As etcd's gateway has it; 500 for all others."""
 
@@ -100,17 +99,17 @@ def _checked_fields(kind: Any) -> dict[str, Any]:
 
 
 def http_status(refusal: ApiError) -> int:
-    return _HTTP_STATUS.get(Status[refusal.code.name], 500)
+    return _HTTP_STATUS.get(refusal.code, 500)
 
 
 def text_of_refusal(refusal: ApiError) -> bytes:
     """As etcd's gateway says it: the text twice, and gRPC's number."""
-    return _dumped({"error": refusal.text, "message": refusal.text, "code": Status[refusal.code.name].value})
+    return _dumped({"error": refusal.text, "message": refusal.text, "code": refusal.code.value})
 
 
 def text_of_stream_refusal(refusal: ApiError) -> bytes:
     """The last object of a stream."""
-    code, http_code = Status[refusal.code.name].value, http_status(refusal)
+    code, http_code = refusal.code.value, http_status(refusal)
     return _dumped({"error": {"grpc_code": code, "http_code": http_code, "message": refusal.text}})
 
 

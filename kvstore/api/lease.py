@@ -6,9 +6,8 @@ tell, whichever node is asked (``kvstore/replica/leases.py``).
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
-from typing import Final
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from typing import Any, Final
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
@@ -34,6 +33,8 @@ from kvstore.mvcc.work import Work
 __all__ = ["RENEWALS_MAX", "Leases"]
 
 RENEWALS_MAX: Final = 1024
+_IN_ORDER_S: Final = 0.25
+"""How long a renewal may hold up the others on its stream."""
 
 
 class Leases(Service):
@@ -57,14 +58,48 @@ class Leases(Service):
     async def keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], context: Context
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
-        """Answers in the order of the requests, and ends when they do. All that came meanwhile are renewed at once."""
+        """Renew leases until the client closes its side. Requests that arrive together are renewed together.
+
+        Responses keep the order of the requests, except that others overtake a slow renewal. Renewing a lease waits
+        for its pending revoke, which can take longer than the TTL of the stream's other leases.
+        """
         await self._admit(context)
-        async with aclosing(_in_rounds(requests)) as rounds:
-            while (renewed := await self._while_led(anext(rounds, None), context)) is not None:
-                lease_ids = [request.ID for request in renewed]
-                ttls = await self._while_led(self._in_time(self._port.keep_alive(lease_ids), context), context)
-                for lease_id in lease_ids:
-                    yield self._renewed(lease_id, max(ttls[lease_id], 0))
+        rounds = _in_rounds(requests)
+        pending: dict[asyncio.Task[Mapping[int, int]], list[int]] = {}
+
+        def start(lease_ids: list[int]) -> asyncio.Task[Mapping[int, int]]:
+            task = asyncio.create_task(self._renew(lease_ids, context))
+            pending[task] = lease_ids
+            return task
+
+        reading, is_open = asyncio.ensure_future(anext(rounds, None)), True
+        try:
+            while is_open or pending:
+                may_read = is_open and len(pending) < RENEWALS_MAX
+                awaited: list[asyncio.Future[Any]] = [*pending, reading] if may_read else [*pending]
+                await self._while_led(asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED), context)
+                if may_read and reading.done():
+                    if (renewed := reading.result()) is None:
+                        is_open = False
+                        continue
+                    task = start([request.ID for request in renewed])
+                    await self._while_led(asyncio.wait([task], timeout=_IN_ORDER_S), context)
+                    if len(renewed) > 1 and task.cancel():
+                        for lease_id in pending.pop(task):
+                            start([lease_id])
+                    reading = asyncio.ensure_future(anext(rounds, None))
+                for task in [task for task in pending if task.done()]:
+                    for lease_id in pending.pop(task):
+                        yield self._renewed(lease_id, max(task.result()[lease_id], 0))
+        finally:
+            reading.cancel()
+            for task in pending:
+                task.cancel()
+            await asyncio.gather(reading, *pending, return_exceptions=True)
+            await rounds.aclose()
+
+    async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
+        return await self._in_time(self._port.keep_alive(lease_ids), context)
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """``TTL`` is −1 where there is no such lease: no error, as in etcd."""

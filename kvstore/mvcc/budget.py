@@ -14,7 +14,6 @@ response of theirs is too large, the writes are applied and only the response is
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from contextlib import closing
 from typing import Final
 
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -215,15 +214,15 @@ class Budget:
         if request.count_only or not (live or changed):
             return sizes
         reads_values, keys_only = _reads_values(request), request.keys_only
-        with closing(select_sizes(revisions, request, bound)) as rows:
+        for rows in select_sizes(revisions, request, bound):
             for key_length, value_length, matches in rows:
                 read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
                 self._charge(_KEY_STEPS - 1, read_bytes=read_bytes)
                 if matches:
                     if 0 < matches_max == len(sizes):
-                        break  # the range reads one more match to learn whether there are more
+                        return sizes  # the range reads one more match to learn whether there are more
                     sizes.append(key_length + ITEM_BYTES + (0 if keys_only else value_length))
-        yield self._take_cost()
+            yield self._take_cost()
         return sizes
 
     def _charge_index(self, keys: Interval, bound: int | None = None) -> Work[tuple[int, int]]:

@@ -8,8 +8,7 @@ sort comes first in every case.
 The statements are built from a closed set of fragments and cached by shape; values only ever travel as parameters.
 """
 
-import sqlite3
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import lru_cache
 from operator import attrgetter
@@ -286,8 +285,12 @@ def execute_range(revisions: Revisions, request: RangeRequest, *, at: int | None
     return scan.response
 
 
-def select_sizes(revisions: Revisions, request: RangeRequest, bound: int | None) -> sqlite3.Cursor:
+def select_sizes(
+    revisions: Revisions, request: RangeRequest, bound: int | None
+) -> Iterator[list[tuple[int, int, bool]]]:
     """Select the key length, the value length and whether the filters match for each key, without loading values.
+
+    Rows come in pages, between which the caller may pause.
 
     Args:
         revisions: The history, already flushed.
@@ -297,12 +300,23 @@ def select_sizes(revisions: Revisions, request: RangeRequest, bound: int | None)
     keys = interval(request.key, request.range_end)
     filters = {name: value for name in _FILTERS if (value := getattr(request, name))}
     matches = " AND ".join(_FILTERS[name] for name in filters) or "1"
-    source = _source(keys.end is not None, bound is not None)
-    direction = "DESC" if request.sort_order == RangeRequest.DESCEND else "ASC"
-    return revisions.connection.execute(
-        f"SELECT length(h.key), length(r.value), {matches} {source} ORDER BY h.key {direction}",
-        {**filters, **keys._asdict(), "bound": bound},
-    )
+    descending = request.sort_order == RangeRequest.DESCEND
+    rows_max = 4  # pages start small because a range with a limit needs only its first rows
+    while True:
+        source = _source(keys.end is not None, bound is not None)
+        sql = f"SELECT h.key, length(r.value), {matches} {source} ORDER BY h.key {'DESC' if descending else 'ASC'}"
+        page, size = [], 0
+        with closing(revisions.connection.execute(sql, {**filters, **keys._asdict(), "bound": bound})) as cursor:
+            for key, value_length, is_match in cursor:
+                page.append((len(key), value_length, is_match))
+                size += len(key)
+                if len(page) == rows_max or size >= _PAGE_BYTES:
+                    break
+        yield page
+        if len(page) < rows_max and size < _PAGE_BYTES:
+            return
+        keys = keys._replace(end=key) if descending else keys._replace(start=key + b"\0")
+        rows_max = min(8 * rows_max, _PAGE_ROWS)
 
 
 def _point(revisions: Revisions, request: RangeRequest, response: RangeResponse) -> int:

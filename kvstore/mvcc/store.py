@@ -437,13 +437,23 @@ class Store:
         """Keep the rows of `revision` and later ones from being swept while the result is referenced."""
         return Pin(self._revisions, revision)
 
-    def changes(self, *, from_revision: int, rows_max: int, bytes_max: int) -> list[Change]:
-        """What happened from this revision on, in order: whole revisions, at least one if there is any.
+    def changes(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
+        """What happened from this revision on, in order.
 
-        It ends with the revision in which a limit is reached. Raises ``Compacted``.
+        It ends with the revision in which a limit is reached, or inside one that exceeds a limit by itself.
+        `position_after` tells where to continue. Raises ``Compacted``.
         """
         try:
-            return self._changes.read(from_revision=from_revision, rows_max=rows_max, bytes_max=bytes_max)
+            return self._changes.read(
+                from_revision=from_revision, rows_max=rows_max, bytes_max=bytes_max, from_row=from_row
+            )
+        except sqlite3.Error as error:
+            raise unusable(error) from error
+
+    def position_after(self, change: Change) -> tuple[int, int]:
+        """Return the `from_revision` and `from_row` that follow `change`. The row is 0 at the start of a revision."""
+        try:
+            return self._changes.next_position(change)
         except sqlite3.Error as error:
             raise unusable(error) from error
 

@@ -14,14 +14,18 @@ is the last compaction whose sweep ended; a restart in the middle of one begins 
 **Who reads meanwhile.** A range that is read a page at a time stays at its revision: no sweep goes beyond it.
 """
 
+from contextlib import closing
 from dataclasses import dataclass
 
 from kvstore.mvcc.revisions import Revisions
 
 __all__ = ["Sweep"]
 
+_STEP_BYTES_MAX = 8 << 20
+
 _ROWS = (
-    "SELECT id, previous, CASE version WHEN 0 THEN key END FROM revisions WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
+    "SELECT r.id, r.previous, CASE r.version WHEN 0 THEN r.key END, length(r.key) + ifnull(length(p.value), 0)"
+    " FROM revisions r LEFT JOIN revisions p ON p.id = r.previous WHERE r.id >= ? AND r.id < ? ORDER BY r.id LIMIT ?"
 )
 _DELETE = "DELETE FROM revisions WHERE id = ?"
 _DELETE_HEAD = "DELETE FROM head WHERE key = ? AND row = ?"
@@ -52,7 +56,7 @@ class Sweep:
         return self.swept_revision < self._revisions.compacted_revision
 
     def step(self, rows_max: int) -> None:
-        """Looks at this many rows, within a transaction."""
+        """Looks at this many rows, or fewer if they are large, within a transaction."""
         if self._pass is None:
             self._pass = self._begin()
         if self._pass is not None:
@@ -74,12 +78,18 @@ class Sweep:
 
     def _look(self, current: _Pass, rows_max: int) -> None:
         execute, executemany = self._revisions.connection.execute, self._revisions.connection.executemany
-        rows = execute(_ROWS, (current.next_row, current.rows_end, rows_max)).fetchall()
+        rows, size = [], 0
+        with closing(execute(_ROWS, (current.next_row, current.rows_end, rows_max))) as cursor:
+            for columns in cursor:
+                rows.append(columns[:-1])
+                size += columns[-1]
+                if size >= _STEP_BYTES_MAX:
+                    break
         deletions = [(key, row) for row, _, key in rows if key is not None and row < current.newest_from]
         executemany(_DELETE, [(previous,) for _, previous, _ in rows if previous])
         executemany(_DELETE, [(row,) for _, row in deletions])
         executemany(_DELETE_HEAD, deletions)
-        if len(rows) == rows_max:
+        if len(rows) == rows_max or size >= _STEP_BYTES_MAX:
             current.next_row = rows[-1][0] + 1
         else:
             self.swept_revision = current.revision

@@ -10,9 +10,11 @@ from kvstore.mvcc.state_hash import StateHash
 from kvstore.mvcc.store import Store
 from kvstore.replica.applier import Applier
 from kvstore.replica.departures import Departures
+from kvstore.replica.leases import Leases
 from kvstore.replica.proposals import Proposals
 from kvstore.replica.queue import Queue
 from kvstore.replica.reads import Reads
+from kvstore.replica.renewals import LeaseAnswers
 from kvstore.replica.unary import UnarySession
 from kvstore.replica.writes import Writes
 from kvstore.transport.link_state import LinkState
@@ -36,6 +38,39 @@ _APPLYING: Final = (
     Mutant(
         "hashes what the slots before did once more",
         Edit(StateHash.end_slot, "self._parts.clear()", "pass"),
+    ),
+)
+
+_SUSPENDED: Final = (
+    Mutant(
+        "commits a suspended slot",
+        Edit(Store.commit, "if self.is_applying:", "if False:"),
+        test="tests/mvcc/test_work.py::test_a_half_applied_command_is_never_committed",
+    ),
+    Mutant(
+        "reads the writes of a suspended command",
+        Edit(Store.range_in_steps, "at=self.revision", "at=None"),
+        test="tests/mvcc/test_work.py::test_readers_never_see_a_half_applied_command[delete]",
+    ),
+    Mutant(
+        "delays renewals while a slot is suspended",
+        Edit(LeaseAnswers.answer, "self._reading and self._applier.is_behind", "False"),
+        test="tests/replica/test_backlog.py::test_long_apply_causes_no_election_and_delays_no_renewal",
+    ),
+    Mutant(
+        "renews a lease whose revoke is suspended",
+        Edit(Applier.may_end_lease, "lease_id in self._ending", "False"),
+        test="tests/replica/test_backlog.py::test_renewal_waits_for_a_decided_revoke",
+    ),
+    Mutant(
+        "denies a lease whose grant is in a suspended slot",
+        Edit(LeaseAnswers.answer, " if i in self._timers", ""),
+        test="tests/replica/test_backlog.py::test_renewal_waits_for_a_decided_grant",
+    ),
+    Mutant(
+        "proposes expiries while a slot is suspended",
+        Edit(Leases.next_due, "self._applier.is_behind", "False"),
+        test="tests/replica/test_backlog.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
 )
 
@@ -223,4 +258,4 @@ _LINKS: Final = (
     ),
 )
 
-REPLICATION: Final[tuple[Mutant, ...]] = _APPLYING + _SESSIONS + _WRITES + _READS + _DATA + _LINKS
+REPLICATION: Final[tuple[Mutant, ...]] = _APPLYING + _SUSPENDED + _SESSIONS + _WRITES + _READS + _DATA + _LINKS

@@ -12,7 +12,7 @@ __all__ = ["WATCHES"]
 WATCHES: Final[tuple[Mutant, ...]] = (
     Mutant(
         "divides a revision between two responses",
-        Edit(Feed.since, "and revisions[index] != revisions[index - 1]", "and index > start"),
+        Edit(Feed.since, "bisect_right(revisions, revisions[index])", "index + 1"),
     ),
     Mutant(
         "tells a watcher how far the state is, not how far the watcher is",
@@ -28,6 +28,6 @@ WATCHES: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         "takes one page of a turn for all of it",
-        Edit(Hub._read, "self._read_end = changes[-1].revision + 1", "self._read_end = self.store.revision + 1"),
+        Edit(Hub._read, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
     ),
 )

@@ -189,7 +189,7 @@ def check_history(store, model):
             change for change in model.changes if change.revision >= revision
         ]
         one = store.changes(from_revision=revision, rows_max=1, bytes_max=1 << 20)
-        assert one == [change for change in changes if change.revision == changes[0].revision]
+        assert one == changes[:1]
     for change in store.changes(from_revision=model.compacted + 1, rows_max=1000, bytes_max=1 << 20):
         before = model.read(RangeRequest(key=change.key, revision=change.revision - 1)).kvs
         assert store.key_value(change.previous) == (before[0] if before else None)

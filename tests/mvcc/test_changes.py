@@ -9,7 +9,7 @@ def revisions(changes):
     return [change.revision for change in changes]
 
 
-def test_a_revision_is_never_split():
+def test_a_revision_is_split_only_if_it_exceeds_a_limit_by_itself():
     """A limit ends the answer with the revision in which it is reached."""
     store = new_store()
     run(store, put(b"a", b"1234"))
@@ -17,10 +17,15 @@ def test_a_revision_is_never_split():
     run(store, put(b"e"))
     read = store.changes
     assert revisions(read(from_revision=1, rows_max=1, bytes_max=100)) == [2]
-    assert revisions(read(from_revision=1, rows_max=2, bytes_max=100)) == [2, 3, 3, 3]
+    assert revisions(read(from_revision=1, rows_max=3, bytes_max=100)) == [2, 3, 3, 3]
     assert revisions(read(from_revision=1, rows_max=100, bytes_max=5)) == [2]
     assert revisions(read(from_revision=1, rows_max=100, bytes_max=6)) == [2, 3, 3, 3]
-    assert revisions(read(from_revision=3, rows_max=1, bytes_max=1)) == [3, 3, 3]
+    first = read(from_revision=3, rows_max=2, bytes_max=100)
+    assert [change.key for change in first] == [b"b", b"c"]
+    revision, row = store.position_after(first[-1])
+    rest = read(from_revision=revision, from_row=row, rows_max=2, bytes_max=100)
+    assert [change.key for change in rest] == [b"d", b"e"]
+    assert store.position_after(rest[0]) == (4, 0)
 
 
 def test_readers_at_different_places_do_not_confuse_each_other():

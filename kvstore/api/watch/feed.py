@@ -5,7 +5,7 @@ more, or what takes too much room, is forgotten from the beginning; a watch that
 history of the store.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING
 
 from kvstore.api.watch.events import Selection
@@ -35,20 +35,22 @@ class Feed:
         self._revisions.append(revision)
         self._encoded.append(encoded)
 
-    def since(self, revision: int, *, bytes_max: int) -> tuple[list[bytes], int | None]:
-        """The events from this revision on, and the revision to go on from; None: that is all there is.
+    def since(self, revision: int, *, until: int, bytes_max: int) -> tuple[list[bytes], int | None]:
+        """The events from `revision` through `until`, and the revision to go on from; None: that is all there is.
 
         It ends with the revision in which ``bytes_max`` is reached. A revision is never divided.
         """
         assert revision >= self.start_revision, f"events from {self.start_revision} on, not from {revision}"
         revisions = self._revisions
         start = bisect_left(revisions, revision)
+        end = bisect_right(revisions, until)
         size = 0
-        for index in range(start, len(revisions)):
-            if size >= bytes_max and revisions[index] != revisions[index - 1]:
-                return self._encoded[start:index], revisions[index]
+        for index in range(start, end):
             size += len(self._encoded[index])
-        return self._encoded[start:], None
+            if size >= bytes_max:
+                stop = bisect_right(revisions, revisions[index])
+                return self._encoded[start:stop], revisions[stop] if stop < end else None
+        return self._encoded[start:end], None
 
     def wake(self, *, revision: int) -> list["Watch"]:
         """Those that waited, which have everything before this revision. They wait no more."""

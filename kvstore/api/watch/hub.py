@@ -11,7 +11,7 @@ through the history of the store, a page at a time, until it has caught up. Nobo
 kept for a client who does not read is the one response that is on its way to it.
 
 **Steps.** ``step`` does a little and says whether there is more, so that the owner of the loop decides how much of its
-time goes to watches.
+time goes to watches. A large revision is read and matched over many steps; watches see it only once it is complete.
 """
 
 from collections import deque
@@ -23,17 +23,22 @@ from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchResponse
 from kvstore.api.port import StatePort
 from kvstore.api.watch.events import Event, Selection
 from kvstore.api.watch.feed import Feed
-from kvstore.api.watch.history import History
+from kvstore.api.watch.history import History, PartialRevision
 from kvstore.api.watch.intervals import Intervals
 from kvstore.api.watch.limits import WatchLimits
 from kvstore.api.watch.stream import Stream, Watch
 from kvstore.mvcc import Store
 from kvstore.mvcc.changes import Change
 from kvstore.mvcc.errors import Compacted
+from kvstore.mvcc.revisions import Pin
+from kvstore.mvcc.work import BYTES_PER_UNIT
 
 __all__ = ["Hub"]
 
 _EVENT_BYTES: Final = 500  # what an event weighs beside its key and value, roughly
+_BYTES_PER_COST: Final = 128 << 10  # assembling this much counts as one more response
+_TAKE_IN_ROWS_MAX: Final = 8192
+_STEP_BYTES_MAX: Final = 1 << 20
 _PAGE_COST: Final = 8  # looking through a page of history takes about as long as so many responses
 
 
@@ -44,6 +49,11 @@ class Hub:
         self.revision = port.store.revision
         """The feeds have all events up to here."""
         self._read_end = self.revision + 1  # changes from here on have not been taken in
+        self._read_row = 0  # where to continue inside revision `_read_end`; 0: at its start
+        self._matched = self.revision  # the newest revision of which the feeds may have some events
+        self._touched: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
+        self._pin: Pin | None = None
+        self._pinned_until = 0
         self._inbox: deque[Change] = deque()
         self._inbox_bytes = 0  # of all that came since it was last empty
         self._feeds: Intervals[dict[Selection, Feed]] = Intervals()
@@ -73,12 +83,14 @@ class Hub:
         """
         store = self.store
         if not self._watches:
-            self._inbox.clear()
-            self._inbox_bytes = 0
-            self.revision = store.revision
-            self._read_end = self.revision + 1
+            self._restart_at(store.revision + 1)
             return
+        rows_max = len(self._inbox) + _TAKE_IN_ROWS_MAX
         while self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
+            if len(self._inbox) >= rows_max:
+                # Later steps read the rest. Until they have, a compaction must not remove it.
+                self._pin, self._pinned_until = store.pin(self.revision), store.revision
+                return
             self._read()
 
     def step(self) -> bool:
@@ -88,6 +100,8 @@ class Hub:
         if self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
             self._read()
         self._distribute()
+        if self.revision >= self._pinned_until:
+            self._pin = None
         for _ in range(min(len(self._woken), self.limits.step_matches_max)):
             watch = self._woken.popleft()
             if not watch.is_closed:
@@ -125,6 +139,10 @@ class Hub:
         """Whether this step may go on."""
         return self._cost < self.limits.step_responses_max
 
+    def charge(self, *, size_bytes: int) -> None:
+        """Count the assembly of large responses against this step."""
+        self._cost += size_bytes // _BYTES_PER_COST
+
     def queue(self, stream: Stream) -> None:
         """The stream will be served when it is its turn."""
         self._queue.append(stream)
@@ -144,7 +162,7 @@ class Hub:
             self._feeds.add(selection.keys, feeds)
         feed = feeds.get(selection)
         if feed is None:
-            feed = feeds[selection] = Feed(selection, start_revision=self.revision + 1)
+            feed = feeds[selection] = Feed(selection, start_revision=self._matched + 1)
         feed.watches += 1
         return feed
 
@@ -169,25 +187,41 @@ class Hub:
     def closed(self, stream: Stream) -> None:
         self._progress.pop(stream, None)
 
-    def past(self, selection: Selection, revision: int, *, bytes_max: int) -> tuple[list[bytes], int]:
+    def past(
+        self, selection: Selection, revision: int, partial: PartialRevision, *, bytes_max: int
+    ) -> tuple[list[bytes], int]:
         """The selected events of a page from this revision on, and the revision to go on from. Raises Compacted.
 
-        It ends with the revision in which ``bytes_max`` is reached. A revision is never divided.
+        It ends with the revision in which ``bytes_max`` is reached. A revision is never divided: the events of
+        one that is incomplete are kept in `partial` for the next call.
         """
         self._cost += _PAGE_COST
-        page = self._history.page(revision)
+        start = (revision, partial.next_row)
+        page = self._history.page(*start)
+        end = page.end
         encoded: list[bytes] = []
-        size = last = 0
+        size = 0
         for event in page.events:
             change = event.change
-            if change.revision < revision or not selection.wants(change):
+            if not selection.wants(change) or (change.revision, change.row) < start:
                 continue
-            if size >= bytes_max and change.revision != last:
-                return encoded, change.revision
-            encoded.append(event.encoded(self.store, previous=selection.previous))
-            size += len(encoded[-1])
-            last = change.revision
-        return encoded, page.next_revision
+            if change.revision != revision:
+                revision = change.revision
+                encoded += partial.encoded
+                partial.encoded.clear()
+                if encoded and size >= bytes_max:
+                    end = (revision, 0)
+                    break
+            elif size >= _STEP_BYTES_MAX:  # previous values can be far larger than the page
+                end = (revision, change.row)
+                break
+            partial.encoded.append(event.encoded(self.store, previous=selection.previous))
+            size += len(partial.encoded[-1])
+        next_revision, partial.next_row = end
+        if next_revision != revision:
+            encoded += partial.encoded
+            partial.encoded.clear()
+        return encoded, next_revision
 
     def head(self, revision: int) -> bytes:
         """The beginning of a response: its header, encoded."""
@@ -208,14 +242,17 @@ class Hub:
     def _read(self) -> None:
         try:
             changes = self.store.changes(
-                from_revision=self._read_end, rows_max=self.limits.page_rows_max, bytes_max=self.limits.page_bytes_max
+                from_revision=self._read_end,
+                from_row=self._read_row,
+                rows_max=self.limits.page_rows_max,
+                bytes_max=self.limits.page_bytes_max,
             )
         except Compacted as compacted:
             self._skip_to(compacted.first_revision)
             return
         self._inbox += changes
         self._inbox_bytes += sum(len(change.key) + len(change.value) + _EVENT_BYTES for change in changes)
-        self._read_end = changes[-1].revision + 1
+        self._read_end, self._read_row = self.store.position_after(changes[-1])
 
     def _answer_progress(self) -> None:
         for stream in [stream for stream, revision in self._progress.items() if revision <= self.revision]:
@@ -223,14 +260,15 @@ class Hub:
                 del self._progress[stream]
 
     def _distribute(self) -> None:
-        """Gives whole revisions to the feeds that want them."""
+        """Add events to the feeds that want them, and wake the watches if the step ends between two revisions."""
         inbox, holding, store = self._inbox, self._feeds.holding, self.store
-        touched: dict[Feed, int] = {}  # and the first revision that is new for it
-        matches, revision = 0, self.revision
-        while inbox:
+        touched, matches_max = self._touched, self.limits.step_matches_max
+        matches, revision = 0, self._matched
+        resumed = revision != self.revision
+        while inbox and matches < 2 * matches_max:
             change = inbox[0]
             if change.revision != revision:
-                if matches >= self.limits.step_matches_max:
+                if resumed or matches >= matches_max:
                     break
                 revision = change.revision
             inbox.popleft()
@@ -244,11 +282,14 @@ class Hub:
                         encoded = event.encoded(store, previous=selection.previous)
                         feed.add(revision, encoded)
                         touched.setdefault(feed, revision)
-                        matches += 1
+                        matches += 1 + len(encoded) // BYTES_PER_UNIT
                         self._fresh_bytes += len(encoded) + _EVENT_BYTES
-        self.revision = revision
+        self._matched = revision
         if not inbox:
             self._inbox_bytes = 0
+        if revision == (inbox[0].revision if inbox else self._read_end):
+            return  # more events of this revision follow
+        self.revision, self._touched = revision, {}
         for feed, first in touched.items():
             self._woken += feed.wake(revision=first)
         self._fresh.update(dict.fromkeys(touched))
@@ -264,11 +305,17 @@ class Hub:
 
     def _skip_to(self, revision: int) -> None:
         """The hub itself fell behind a compaction: the watches find out by themselves what they have missed."""
-        self._inbox.clear()
-        self._inbox_bytes = 0
         for feeds in self._feeds:
             for feed in feeds.values():
                 self._woken += feed.wake(revision=self.revision + 1)
                 feed.forget(before=revision)
+        self._restart_at(revision)
+
+    def _restart_at(self, revision: int) -> None:
+        """Discard the changes that were taken in, and continue with `revision`."""
+        self._inbox.clear()
+        self._touched.clear()
+        self._inbox_bytes = self._read_row = 0
         self._read_end = revision
-        self.revision = revision - 1
+        self.revision = self._matched = revision - 1
+        self._pin = None

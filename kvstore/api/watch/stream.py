@@ -16,6 +16,7 @@ from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchResponse
 from kvstore.api.errors import TooManyRequests
 from kvstore.api.watch.events import Selection
 from kvstore.api.watch.feed import Feed
+from kvstore.api.watch.history import PartialRevision
 from kvstore.mvcc.errors import Compacted
 from kvstore.mvcc.interval import interval
 
@@ -34,13 +35,25 @@ _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 class Watch:
     """``next_revision``: all before it was sent, or was not asked for."""
 
-    __slots__ = ("feed", "fragment", "id", "is_closed", "is_quiet", "next_revision", "owes_progress", "stream", "tag")
+    __slots__ = (
+        "feed",
+        "fragment",
+        "id",
+        "is_closed",
+        "is_quiet",
+        "next_revision",
+        "owes_progress",
+        "partial",
+        "stream",
+        "tag",
+    )
 
     def __init__(self, stream: "Stream", watch_id: int, feed: Feed, *, next_revision: int, fragment: bool) -> None:
         self.stream = stream
         self.id = watch_id
         self.feed = feed
         self.next_revision = next_revision
+        self.partial = PartialRevision()
         self.fragment = fragment
         self.tag = WatchResponse(watch_id=watch_id).SerializeToString()
         self.is_closed = False
@@ -155,6 +168,7 @@ class Stream:
             responses += found
             size += sum(map(len, found))
         if responses:
+            self._hub.charge(size_bytes=size)
             self._is_asking = False
             self._deliver(responses)
         else:
@@ -178,10 +192,10 @@ class Stream:
         feed = watch.feed
         if watch in feed.waiting:  # it is only here to be told of progress
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
-        if watch.next_revision < feed.start_revision:
+        if watch.next_revision < feed.start_revision or watch.partial.next_row:
             try:
                 encoded, next_revision = self._hub.past(
-                    feed.selection, watch.next_revision, bytes_max=self._limits.response_bytes_max
+                    feed.selection, watch.next_revision, watch.partial, bytes_max=self._limits.response_bytes_max
                 )
             except Compacted as compacted:
                 self._end(watch)
@@ -189,7 +203,9 @@ class Stream:
                 return [self._encoded(ended, self._hub.store.revision)]
             self._due.append(watch)
         else:
-            encoded, more_from = feed.since(watch.next_revision, bytes_max=self._limits.response_bytes_max)
+            encoded, more_from = feed.since(
+                watch.next_revision, until=self._hub.revision, bytes_max=self._limits.response_bytes_max
+            )
             if more_from is None:
                 next_revision = max(watch.next_revision, self._hub.revision + 1)
                 feed.waiting[watch] = None

@@ -1,0 +1,88 @@
+"""Three real nodes keep their leader and their clients' locks while they read and delete 200,000 keys."""
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import Any
+
+import grpc
+import pytest
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvstore.server.local_cluster import LocalCluster
+from tests.e2e.clusters import clients_of, leader_of, status_of
+from tests.mvcc.helpers import compact, delete, get, grant, put, revoke, txn
+
+KEYS = 200_000
+ALL = (b"k/", b"k0")
+LEASE = 7
+TIMEOUT_S = 300
+
+
+def call(channel: grpc.Channel, method: str, request: Any) -> Any:
+    response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
+    stub = channel.unary_unary(f"/etcdserverpb.{method}", type(request).SerializeToString, response.FromString)
+    return stub(request, timeout=TIMEOUT_S)
+
+
+def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
+    stub = channel.stream_stream(
+        "/etcdserverpb.Watch/Watch", rpc.WatchRequest.SerializeToString, rpc.WatchResponse.FromString
+    )
+    request = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=ALL[0], range_end=ALL[1], **options))
+    responses: Iterator[rpc.WatchResponse] = stub(iter([request]), timeout=TIMEOUT_S)
+    assert next(responses).created
+    return responses
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("method", "command"),
+    [("KV/DeleteRange", delete(*ALL)), ("Lease/LeaseRevoke", revoke(LEASE))],
+    ids=["delete", "revoke"],
+)
+def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: Any) -> None:
+    with ExitStack() as stack:
+        options = [("grpc.max_receive_message_length", -1)]
+        channels = {
+            n: stack.enter_context(grpc.insecure_channel(cluster.endpoint(n), options)) for n in cluster.node_ids
+        }
+        lease = call(channels[1], "Lease/LeaseGrant", grant(LEASE, 3600)).ID if command == revoke(LEASE) else 0
+        for first in range(0, KEYS, 2000):
+            groups = [
+                [put(b"k/%06d" % (n + i), b"v", lease=lease) for i in range(100)]
+                for n in range(first, first + 2000, 100)
+            ]
+            call(channels[1], "KV/Txn", txn(success=[txn(success=group) for group in groups]))
+        count = get(*ALL, count_only=True)
+        assert [call(channel, "KV/Range", count).count for channel in channels.values()] == [KEYS] * 3
+
+        leader_id = leader_of(cluster)
+        term = status_of(cluster, leader_id).raftTerm
+        leader, follower = channels[leader_id], channels[leader_id % 3 + 1]
+        clients = stack.enter_context(clients_of(cluster))
+        locks = [stack.enter_context(client.lock(f"lock{n}", ttl=5)) for n, client in clients.items()]
+
+        if lease:
+            assert (
+                len(call(leader, "Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)).keys) == KEYS
+            )
+        else:
+            assert len(call(leader, "KV/Range", get(*ALL, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
+        live = watch(leader) if lease else None
+        deleting = stack.enter_context(ThreadPoolExecutor(1)).submit(call, follower, method, command)
+        count.serializable = True
+        while not deleting.done():
+            assert call(leader, "KV/Range", count).count in (0, KEYS)
+        revision = deleting.result().header.revision
+        assert len(next(live or watch(leader, start_revision=revision)).events) == KEYS
+
+        call(leader, "KV/Compact", compact(revision))
+        count.serializable = False
+        assert [call(channel, "KV/Range", count).count for channel in channels.values()] == [0] * 3
+        assert (
+            len({call(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash for channel in channels.values()}) == 1
+        )
+        assert all(lock.is_held for lock in locks)
+        assert [status_of(cluster, n).raftTerm for n in cluster.node_ids] == [term] * 3

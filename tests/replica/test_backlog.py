@@ -1,0 +1,92 @@
+"""Consensus and lease renewals while an apply lasts for many election timeouts."""
+
+from collections.abc import Callable
+
+from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
+
+from tests.mvcc.helpers import delete, entry, grant, put, revoke, txn
+from tests.replica.cluster import Cluster, Member
+
+KEYS = 600
+LOCK, BULK = 1, 2
+TTL_S = 2
+ITERATION_S = 0.02
+GONE = -1
+
+
+def filled() -> tuple[Cluster, Member, Member]:
+    """Return a cluster that applies about two keys per iteration, its leader and a follower."""
+    cluster = Cluster(apply_work_max=1)
+    leader, follower, _ = cluster.ready()
+    cluster.write(leader, entry(grant(BULK, 600)))
+    for first in range(0, KEYS, 20):
+        cluster.write(leader, entry(txn(success=[put(b"k%d" % n, lease=BULK) for n in range(first, first + 20)])))
+    cluster.write(leader, entry(grant(LOCK, TTL_S)))
+    return cluster, leader, follower
+
+
+def iterate_until(cluster: Cluster, done: Callable[[], bool], *, within_s: float = 60.0) -> None:
+    """Run loop iterations that each take simulated time."""
+    deadline = cluster.now + within_s
+    while not done():
+        assert cluster.now < deadline
+        cluster.scheduler.now += ITERATION_S
+        while cluster.deliver():
+            pass
+        for member in cluster.up:
+            cluster.turn(member.node_id)
+
+
+def renew(cluster: Cluster, member: Member, lease_id: int, *, within_s: float = 60.0) -> int:
+    ticket = member.replica.keep_alive([lease_id])
+    iterate_until(cluster, lambda: ticket in member.left_s, within_s=within_s)
+    return member.left_s[ticket][lease_id]
+
+
+def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
+    cluster, leader, follower = filled()
+    ballot, started = leader.replica.promised, cluster.now
+    ticket = follower.replica.write(entry(delete(b"k", b"l")))
+    while ticket not in follower.results:
+        for member in (leader, follower):
+            assert renew(cluster, member, LOCK, within_s=0.3) == TTL_S
+    result = follower.results[ticket]
+    assert isinstance(result, DeleteRangeResponse)
+    assert result.deleted == KEYS
+    assert cluster.now - started > 2 * TTL_S
+    assert [member.replica.promised for member in cluster.up] == [ballot] * 3
+
+
+def test_renewal_waits_for_a_decided_revoke() -> None:
+    cluster, leader, follower = filled()
+    leader.replica.write(entry(revoke(BULK)))
+    iterate_until(cluster, lambda: leader.store.is_applying)
+    assert renew(cluster, follower, BULK) == GONE
+
+
+def test_renewal_waits_for_a_decided_grant() -> None:
+    cluster, leader, follower = filled()
+    leader.replica.write(entry(delete(b"k", b"l")))
+    leader.replica.write(entry(grant(3, 30)))
+    iterate_until(cluster, lambda: leader.store.is_applying)
+    assert renew(cluster, follower, 3) == 30
+
+
+def test_lease_granted_in_a_long_slot_still_expires() -> None:
+    cluster, leader, _ = filled()
+    leader.replica.write(entry(revoke(LOCK)))
+    leader.replica.write(entry(grant(3, TTL_S)))
+    leader.replica.write(entry(delete(b"k", b"l")))
+    iterate_until(cluster, lambda: leader.store.lease(3) is not None)
+    iterate_until(cluster, lambda: leader.store.lease(3) is None)
+
+
+def test_leader_elected_during_a_long_apply_renews_leases() -> None:
+    cluster, leader, follower = filled()
+    leader.replica.write(entry(delete(b"k", b"l")))
+    iterate_until(cluster, lambda: all(member.store.rows_end > KEYS + 10 for member in cluster.up))
+    cluster.crash(leader.node_id)
+    assert renew(cluster, follower, LOCK) == TTL_S
+    assert all(member.store.is_applying for member in cluster.up)
+    cluster.start(leader.node_id)
+    iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.agreed())

@@ -277,8 +277,9 @@ def test_a_stream_that_does_not_begin_with_open_ends(batch, code):
         Entry(session=1, put=put(b"a")),
         Entry(session=1, sequence=1, open_session=OpenSession()),
         Entry(session=1, sequence=1),
+        Entry(session=1, sequence=2**64 - 1, put_run=PutRun(keys=[b"a", b"b"], values=[b"", b""])),
     ],
-    ids=["another session", "no sequence", "not a client's command", "no command"],
+    ids=["another session", "no sequence", "not a client's command", "no command", "sequence overflow"],
 )
 def test_a_client_that_breaks_the_protocol_ends_its_own_stream(entry):
     async def story() -> None:

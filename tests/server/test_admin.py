@@ -178,3 +178,21 @@ def test_a_directory_with_something_in_it_is_not_overwritten(directory: Path, tm
     admin("recover", directory, tmp_path / "backup.db", "--accept-data-loss")
     refused = admin("restore", tmp_path / "backup.db", "--data-dir", directory)
     assert (refused.exit_code, "is not empty" in refused.output) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("flags", "revision", "compacted"),
+    [
+        ("--bump-revision 0", 5, 0),
+        ("--bump-revision 0 --mark-compacted", 5, 5),
+        ("--bump-revision 100", 105, 105),
+        ("--bump-revision 100 --mark-compacted", 105, 105),
+    ],
+)
+def test_restore_with_an_explicit_bump(directory: Path, flags: str, revision: int, compacted: int) -> None:
+    backup, new = directory.with_name("backup.db"), directory.with_name("new")
+    admin("recover", directory, backup, "--accept-data-loss")
+    assert "too large" in admin("restore", backup, "--data-dir", new, "--bump-revision", 2**63).output
+    admin("restore", backup, "--data-dir", new, *flags.split())
+    result = admin("sql", new, "select revision, compacted_revision from progress", "-o", "json")
+    assert json.loads(result.output) == [{"revision": revision, "compacted_revision": compacted}]

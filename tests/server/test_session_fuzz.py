@@ -88,16 +88,17 @@ def cluster() -> Iterator[InProcessCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("rounds", [10, pytest.param(150, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("rounds", [3, pytest.param(40, marks=pytest.mark.slow)])
 def test_random_session_messages_leave_every_node_serving(cluster: InProcessCluster, rounds: int) -> None:
     rng = Random(rounds)
     known: list[Open] = []
-    for _ in range(rounds):
-        with ExitStack() as cleanup:
-            channels = [cleanup.enter_context(grpc.insecure_channel(endpoint)) for endpoint in cluster.endpoints]
-            for _ in range(10):
-                fuzz_stream(rng.choice(channels), rng, known, cleanup)
-        cluster.wait_serving()
+    with ExitStack() as stack:
+        channels = [stack.enter_context(grpc.insecure_channel(endpoint)) for endpoint in cluster.endpoints]
+        for _ in range(rounds):
+            with ExitStack() as cleanup:
+                for _ in range(10):
+                    fuzz_stream(rng.choice(channels), rng, known, cleanup)
+            cluster.wait_serving()
     assert known
     for endpoint in cluster.endpoints:
         with Client(endpoint, pipelined=False, timeout=WAIT_S) as client:

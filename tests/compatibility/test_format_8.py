@@ -1,0 +1,114 @@
+"""Data directories and backups written by commit 303af9e (state format 8) still open.
+
+Never regenerate `format-8.tar.xz`; add another archive for a new format. It was made with a single node:
+
+1. Put `key` three times, put `deleted`, put `leased` with a lease, compact at 3, delete `deleted` (session 2, sequence
+   6). `backup.db` and `node/state.db` were saved here, at revision 7.
+2. Restart. Put `tail` and swap it in a transaction, put `tail-leased` with lease 2, put `revoked` with lease 3, revoke
+   lease 3, compact at 4, SIGKILL. These commands are only in the acceptor log.
+"""
+
+import asyncio
+import tarfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from kvclient import AsyncClient
+
+from kvstore.mvcc import Store, open_state
+from kvstore.server.admin.main import cli
+from kvstore.server.assembly import Server
+from kvstore.server.config import ServerConfig
+from kvstore.server.ports import free_base_port
+from tests.mvcc.helpers import delete, run
+from tests.waiting import WAIT_S
+
+LEASE = 2**62 + 1
+IN_BACKUP = {b"key": b"third", b"leased": b"\xff\0"}
+FINAL_STATE_HASH = "c99c2fbb157bfceacd32f5b9a6b52508f6f7648f6663a8b7cbb2855a0cf7fc41"
+"""What the old version computed after applying the whole log."""
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Path:
+    (tmp_path / "node").mkdir(mode=0o700)
+    with tarfile.open(Path(__file__).with_name("format-8.tar.xz")) as archive:
+        for member in archive:
+            if file := archive.extractfile(member):
+                (tmp_path / member.name).write_bytes(file.read())
+    return tmp_path
+
+
+def admin(*arguments: object) -> None:
+    result = CliRunner().invoke(cli, list(map(str, arguments)), catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+
+
+@asynccontextmanager
+async def serving(data_dir: Path) -> AsyncIterator[AsyncClient]:
+    port = free_base_port(nodes=1)
+    config = ServerConfig.build(
+        node_id=1,
+        peers="1=127.0.0.1:2380",  # as recorded in the log; never dialed
+        listen_client=f"127.0.0.1:{port}",
+        listen_peer=f"127.0.0.1:{port + 1}",
+        advertise_client=None,
+        data_dir=str(data_dir),
+        heartbeat_ms=20,
+        election_timeout_ms=200,
+    )
+    server = Server(config)
+    try:
+        await server.start()
+        async with AsyncClient(str(config.listen_client), timeout=WAIT_S) as client:
+            yield client
+    finally:
+        await server.stop()
+
+
+async def contents(client: AsyncClient) -> dict[bytes, bytes]:
+    return {kv.key: kv.value async for kv in client.scan("")}
+
+
+def test_node_starts_and_applies_the_log_tail(old: Path) -> None:
+    async def scenario() -> None:
+        async with serving(old / "node") as client:
+            assert await contents(client) == IN_BACKUP | {b"tail": b"2", b"tail-leased": b"y"}
+            assert await client.leases.all() == (2, LEASE)
+            assert (await client.get("deleted", revision=5)).value == b"x"
+            assert await client.leases.revoke(LEASE) == 13
+            assert await client.get("leased") is None
+
+    admin("check", old / "node")
+    admin("dump-log", old / "node")
+    asyncio.run(scenario())
+    admin("check", old / "node")
+    assert not list(old.glob("node/*damaged*")), "the node rebuilt a database instead of opening it"
+
+
+def test_replaying_the_log_gives_the_same_state_hash(old: Path) -> None:
+    admin("recover", old / "node", old / "recovered.db", "--accept-data-loss")
+    admin("restore", old / "recovered.db", "--data-dir", old / "new", "--bump-revision", 0)
+    with closing(Store(open_state(old / "new" / "state.db"))) as store:
+        assert (store.applied_end, store.revision, store.state_hash.hex()) == (22, 12, FINAL_STATE_HASH)
+
+
+def test_old_session_deduplicates_but_cannot_be_resumed(old: Path) -> None:
+    with closing(Store(open_state(old / "node" / "state.db"))) as store:
+        assert run(store, delete(b"deleted"), session=2, sequence=6).deleted == 1
+        assert (store.revision, store.session_token_hash(2)) == (7, b"")
+
+
+def test_backup_restores(old: Path) -> None:
+    async def scenario() -> None:
+        async with serving(old / "new") as client:
+            assert await contents(client) == IN_BACKUP
+            assert await client.leases.all() == (LEASE,)
+            assert (await client.put("key", "fourth")).revision > 10**9
+
+    admin("restore", old / "backup.db", "--data-dir", old / "new")
+    asyncio.run(scenario())
+    admin("check", old / "new")

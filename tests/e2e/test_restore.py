@@ -1,0 +1,198 @@
+"""Clients that outlive a restore, against real server processes on unchanged addresses."""
+
+import asyncio
+import shutil
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import grpc
+import pytest
+from kvclient import AsyncClient, Client, ClusterChanged, ClusterChangedLeaseLost, Compacted, UnknownOutcome
+from kvclient.leasing import term
+from kvclient.session.pipeline import STREAM_METHOD
+from kvproto.session_pb2 import ClientBatch, Open
+
+from kvstore.server.admin.backups import restore
+from kvstore.server.local_cluster import LocalCluster
+from tests.e2e.clusters import WAIT_S, installed, running
+from tests.waiting import underway, until_blocking
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+TTL_S = 3600
+
+
+@pytest.fixture
+def single(tmp_path: Path) -> Iterator[LocalCluster]:
+    with running(tmp_path / "cluster", nodes=1) as cluster:
+        yield cluster
+
+
+def connect(cluster: LocalCluster, *, pipelined: bool = True) -> Client:
+    return Client(cluster.endpoints, timeout=WAIT_S, pipelined=pipelined)
+
+
+def back_up(cluster: LocalCluster) -> Path:
+    backup = cluster.data_dir / "backup.db"
+    with connect(cluster, pipelined=False) as client:
+        client.put("saved", "yes")
+        client.maintenance.snapshot(backup)
+    return backup
+
+
+def restore_all(cluster: LocalCluster, backup: Path) -> None:
+    for node_id in cluster.node_ids:
+        cluster.kill(node_id)
+    for node_id in cluster.node_ids:
+        shutil.rmtree(cluster.node_dir(node_id))
+        restore(backup, cluster.node_dir(node_id))
+        cluster.restart(node_id)
+    cluster.wait_serving(timeout_s=WAIT_S)
+
+
+def test_client_cannot_close_the_session_of_a_node(single: LocalCluster) -> None:
+    with connect(single, pipelined=False) as client, grpc.insecure_channel(single.endpoint(1)) as channel:
+        client.put("key", "before")
+        request = ClientBatch(open=Open(session=1)).SerializeToString()
+        with pytest.raises(grpc.RpcError, match="cannot resume session 1"):
+            list(channel.stream_stream(STREAM_METHOD)(iter([request]), timeout=WAIT_S))
+        client.put("key", "after")
+
+
+def test_write_is_not_acknowledged_from_the_session_of_another_client(single: LocalCluster) -> None:
+    backup = back_up(single)
+    with ExitStack() as stack:
+        old = [stack.enter_context(connect(single, pipelined=mode)) for mode in (True, True, True, False)]
+        for client in old:
+            client.put("old", "lost")
+        restore_all(single, backup)
+        with connect(single) as new:  # reuses the id of an old session
+            new.put("new", "1")
+            new.put("new", "2")
+            for number, client in enumerate(old):
+                with pytest.raises(ClusterChanged) as caught:
+                    client.put(f"key{number}", "rejected")
+                assert not isinstance(caught.value, UnknownOutcome)
+                client.put(f"key{number}", "stored")
+                assert new.get(f"key{number}").version == 1
+
+
+def test_write_is_stored_after_a_file_level_rollback(single: LocalCluster, tmp_path: Path) -> None:
+    """The cluster id stays the same, so only the token distinguishes two sessions with one id."""
+    back_up(single)
+    single.terminate(1)
+    shutil.copytree(single.node_dir(1), tmp_path / "copy")
+    single.restart(1)
+    with connect(single) as old, connect(single) as new:
+        old.put("old", "lost")
+        single.kill(1)
+        shutil.rmtree(single.node_dir(1))
+        (tmp_path / "copy").rename(single.node_dir(1))
+        single.restart(1)
+        new.put("new", "1")
+        new.put("new", "2")
+        old.put("old", "stored")
+        assert new.get("old").value == b"stored"
+
+
+def test_watches_fail_and_fencing_tokens_rise_over_two_restores(cluster: LocalCluster) -> None:
+    backup = back_up(cluster)
+    with connect(cluster) as client:
+        for _ in range(2):
+            with client.watch("key") as watch:
+                assert client.put("key", "lost").revision == watch.next(timeout=WAIT_S).revision
+                with client.lock("lock", TTL_S) as old:
+                    pass
+                restore_all(cluster, backup)
+                with pytest.raises(ClusterChanged):
+                    watch.next(timeout=WAIT_S)
+            assert client.get("key") is None
+            with client.lock("lock", TTL_S) as new:
+                assert new.fencing_token > old.fencing_token
+            with pytest.raises(Compacted):  # what a client that ignores the cluster id sees
+                client.watch("key", start_revision=watch.revision + 1).next(timeout=WAIT_S)
+        revision = client.put("key", "final").revision
+    for endpoint in cluster.endpoints:
+        with Client(endpoint, timeout=WAIT_S, pipelined=False) as client:
+            assert client.get("key").mod_revision == revision
+
+
+def test_leases_locks_elections_and_commands_end(single: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each has a client of its own and so detects the change by itself, although its lease is in the backup."""
+    monkeypatch.setattr(term, "PARTS", TTL_S * 4)  # renew four times per second
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        clients = [stack.enter_context(connect(single)) for _ in range(5)]
+        leadership = clients[0].election("election", TTL_S).campaign("me")
+        held = [leadership, clients[1].lease(TTL_S), clients[2].lock("lock", TTL_S)]
+        for holding in held:
+            holding.begin()
+        leaders = clients[3].election("election").observe()
+        assert next(leaders).value == b"me"
+        observing = pool.submit(next, leaders)
+        manual = clients[4].leases.grant(TTL_S).lease_id
+        command = [installed("kv-client"), "--endpoints", single.endpoint(1), "--timeout", str(WAIT_S)]
+        command += ["lock", "lock", "--ttl", str(TTL_S)]
+        waiter = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
+        stack.callback(waiter.kill)
+        until_blocking(lambda: clients[4].get_prefix("lock/").count == 2)
+
+        restore_all(single, back_up(single))
+
+        for holding in held:
+            assert holding.wait_until_lost(timeout=WAIT_S)
+            with pytest.raises(ClusterChangedLeaseLost):
+                holding.__exit__(None, None, None)
+        with pytest.raises(ClusterChangedLeaseLost):
+            leadership.proclaim("still me")
+        with pytest.raises(ClusterChanged):
+            observing.result(WAIT_S)
+        with pytest.raises(ClusterChanged):
+            clients[4].leases.keep_alive(manual)
+        assert "cluster id changed" in waiter.communicate(timeout=WAIT_S)[1]
+        assert waiter.returncode == 3
+        for client in clients:
+            client.put("key", "value", ttl=TTL_S)
+
+
+def test_async_write_in_flight_and_lock_fail_while_a_read_continues(single: LocalCluster) -> None:
+    backup = back_up(single)
+
+    async def scenario() -> None:
+        locked = asyncio.Event()
+
+        async def hold() -> None:
+            async with client.lock("lock", TTL_S):
+                locked.set()
+                await asyncio.sleep(WAIT_S)
+
+        async with AsyncClient(single.endpoints, timeout=WAIT_S) as client:
+            holding = asyncio.create_task(hold())
+            await locked.wait()
+            await client.put("key", "lost")
+            single.pause(1)
+            writing = await underway(client.put("key", "in flight"))
+            reading = await underway(client.get("key"))
+            await asyncio.to_thread(restore_all, single, backup)
+            with pytest.raises(ClusterChanged) as caught:
+                await writing
+            assert isinstance(caught.value, UnknownOutcome)
+            with pytest.raises(ClusterChangedLeaseLost):
+                await holding
+            assert await reading is None
+            await client.put("key", "stored")
+
+    asyncio.run(scenario())
+
+
+def test_backup_copied_by_hand_does_not_start_a_cluster(single: LocalCluster) -> None:
+    backup = back_up(single)
+    single.kill(1)
+    for file in single.node_dir(1).iterdir():
+        file.unlink()
+    backup.rename(single.node_dir(1) / "state.db")
+    single.restart(1)
+    until_blocking(lambda: not single.is_alive(1))
+    assert "kv-admin restore" in single.log_tail(1)

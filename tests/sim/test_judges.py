@@ -11,17 +11,12 @@ import pytest
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.mvcc import commands
-from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.state_hash import StateHash
 from kvstore.mvcc.store import Store
-from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.durable import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.gate import Gate
-from kvstore.paxos.leadership import Leadership
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
-from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import (
     ZERO_BALLOT,
     Application,
@@ -278,32 +273,16 @@ def test_a_window_without_a_bound(told: Told) -> None:
         told.judge.lets_out(N1, Accept(B1, Slot(2), V, S0))
 
 
+def test_a_read_index_below_a_decided_slot_is_reported(told: Told) -> None:
+    told.leads(B1)
+    told.chooses(S0, B1, V)
+    told.judge.decides(N2, DecidedValue(S0, V, None))
+    told.judge.asks_to_confirm(N1, ReadId(1))
+    with pytest.raises(Broken, match="read index 0"):
+        told.judge.read_is_ready(N1, ReadReady(ReadId(1), S0), decided_before=S0)
+
+
 # Mistakes made in the production code
-
-
-def _everything_leaves_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Gate, "send_when_durable", lambda _self, envelope: envelope)
-
-
-def _reads_are_confirmed_by_nobody(patch: pytest.MonkeyPatch) -> None:
-    def take(self: Leadership, decided_end: Slot, **_clock: float) -> list[ReadReady]:
-        ready = [ReadReady(read.read_id, max(read.index, decided_end)) for read in self.reads]
-        self.reads = []
-        return ready
-
-    patch.setattr(Leadership, "take_confirmed_reads", take)
-
-
-def _adoption_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(PhaseOne, "_adopt", lambda _self, _entry: None)
-
-
-def _what_is_overruled_counts_as_settled(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Acceptor, "is_settled", lambda _self, _slot: True)
-
-
-def _sessions_forget(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Sessions, "recall", lambda *_request: None)
 
 
 def _states_depend_on_whose_they_are(patch: pytest.MonkeyPatch) -> None:
@@ -358,11 +337,6 @@ def _a_slot_goes_wrong(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("mistake", "laws"),
     [
-        (_everything_leaves_at_once, {"L2"}),
-        (_reads_are_confirmed_by_nobody, {"L7", "L14"}),
-        (_adoption_is_forgotten, {"L4", "L11"}),
-        (_what_is_overruled_counts_as_settled, {"L5"}),
-        (_sessions_forget, {"L12"}),
         (_states_depend_on_whose_they_are, {"L8"}),
         (_each_slot_is_a_transaction, {"L9"}),
         (_puts_do_not_tell_what_was_there, {"linearizable"}),

@@ -129,6 +129,9 @@ class ConsensusJudge:
         node.decided_end = decided_end
         node.answered.clear()
         node.reads.clear()
+        lease_ms = self.configuration_at(decided_end).lease_ms
+        if any(g.configuration.lease_ms > lease_ms for g in self.configurations if g.from_slot <= decided_end):
+            self.leases.shorten_grants(node_id, lease_s=lease_ms / 1000)
 
     def begins_log_anew(self, node_id: NodeId) -> None:
         """A node gives up what it found. The votes that were in there count all the same: others rely on them."""

@@ -64,6 +64,11 @@ class LeaseJudge:
             taken = self._taken.setdefault(reply.ballot, {})
             taken[sender] = max(until, taken.get(sender, until))
 
+    def shorten_grants(self, node_id: NodeId, *, lease_s: float) -> None:
+        """Bind a restarted node for at most `lease_s`, because a configuration with that shorter lease took effect."""
+        limit = self._ran_s(node_id) + lease_s
+        self._granted[node_id] = {holder: min(until, limit) for holder, until in self._granted.get(node_id, {}).items()}
+
     # What they may do
 
     def _hears_candidate(self, node_id: NodeId, ballot: Ballot) -> None:

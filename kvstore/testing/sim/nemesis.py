@@ -280,7 +280,7 @@ class Nemesis:
         return come_back
 
     def _reconfigure(self, fault: Fault) -> Callable[[], None] | None:
-        """The leader proposes that others vote, or learn."""
+        """Have the leader propose random voters and learners, and another read lease duration if leases are on."""
         leader = self._world.leader()
         if leader is None:
             return None
@@ -288,7 +288,8 @@ class Nemesis:
         nodes = self._world.node_ids
         members = rng.sample(nodes, rng.randint(min(2, len(nodes)), len(nodes)))
         voters = rng.randint((len(members) + 1) // 2, len(members))
-        self._world.reconfigure(leader, voters=members[:voters], learners=members[voters:])
+        lease_ms = round(self._world.config.lease_ms * rng.choice((0, 0.3, 1, 1)))
+        self._world.reconfigure(leader, voters=members[:voters], learners=members[voters:], lease_ms=lease_ms)
         return _nothing
 
     def _rng(self, fault: Fault) -> Random:

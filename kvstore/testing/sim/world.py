@@ -215,7 +215,9 @@ class World:
         with self.judged():
             self.processes[NodeId(node_id)].start()
 
-    def reconfigure(self, node_id: int, *, voters: Iterable[int], learners: Iterable[int] = ()) -> None:
+    def reconfigure(
+        self, node_id: int, *, voters: Iterable[int], learners: Iterable[int] = (), lease_ms: int | None = None
+    ) -> None:
         """The node proposes another configuration, if it leads and has room for a proposal then."""
         self._epochs += 1
         configuration = Configuration(
@@ -223,7 +225,7 @@ class World:
             voters=tuple(sorted(map(NodeId, voters))),
             learners=tuple(sorted(map(NodeId, learners))),
             addresses=self._addresses,
-            lease_ms=self.config.lease_ms,
+            lease_ms=self.config.lease_ms if lease_ms is None else lease_ms,
         )
         self.processes[NodeId(node_id)].propose_configuration(configuration)
 

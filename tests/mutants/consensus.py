@@ -20,6 +20,8 @@ _ACCEPTORS: Final = (
         "accepts below its promise",
         Edit(Acceptor.accept, "if ballot < self.promised:", "if False:"),
         Edit(Follower.on_accept, "if message.ballot < self._acceptor.promised:", "if False:"),
+        test="tests/paxos/test_paxos_made_simple.py"
+        "::test_2_2_p1a_it_accepts_unless_it_has_answered_a_prepare_with_a_greater_number",
     ),
     Mutant(
         "does not raise its promise when it accepts",
@@ -44,6 +46,7 @@ _ACCEPTORS: Final = (
     Mutant(
         "confirms a leader below its promise",
         Edit(Follower.on_heartbeat, "if message.ballot < self._acceptor.promised:", "if False:"),
+        test="tests/paxos/stories/test_reads.py::test_a_heartbeat_below_the_promise_is_rejected",
     ),
     Mutant(
         "a promise does not say which slots it leaves out as decided",
@@ -63,6 +66,8 @@ _PROPOSERS: Final = (
     Mutant(
         "adopts the value of the lowest ballot",
         Edit(PhaseOne._adopt, "entry.ballot > best.ballot", "entry.ballot < best.ballot"),
+        test="tests/paxos/test_paxos_made_simple.py"
+        "::test_2_2_p2c_the_value_of_the_highest_numbered_proposal_among_a_majority",
     ),
     Mutant(
         "counts a promise whose last page has not come",
@@ -99,6 +104,7 @@ _PROPOSERS: Final = (
             "        self._next_slot = Slot(self.next_slot + 1)\n"
             "    entry = self.phase_one.adopted.get(self.next_slot)",
         ),
+        test="tests/paxos/test_paxos_made_simple.py::test_3_the_new_leader_of_the_example",
     ),
     Mutant(
         "stands again in the ballot that it recovered",
@@ -124,6 +130,7 @@ _PROPOSERS: Final = (
     Mutant(
         "counts the leader's own vote before it is durable",
         Edit(Leadership.accepted, "slot), flight.accepted_by)", "slot), (self._node_id, *flight.accepted_by))"),
+        test="tests/paxos/stories/test_writes.py::test_the_leaders_own_acceptance_counts_only_once_it_is_durable",
     ),
     Mutant(
         "counts the end of a run of votes as voted for",
@@ -186,6 +193,7 @@ _LEARNERS: Final = (
         Edit(
             CatchUpState.turn_elsewhere, "(others.index(self._source) + 1) % len(others)", "others.index(self._source)"
         ),
+        test="tests/paxos/test_catch_up.py::test_a_silent_source_is_passed_over",
     ),
 )
 
@@ -193,6 +201,7 @@ _CONFIGURATIONS: Final = (
     Mutant(
         "takes half of the voters for a majority",
         Edit(Configuration.quorum_size, "len(self.voters) // 2 + 1", "(len(self.voters) + 1) // 2"),
+        test="tests/paxos/test_configurations.py::test_a_quorum_is_a_majority_of_the_voters",
     ),
     Mutant(
         "counts the votes of learners",
@@ -201,18 +210,22 @@ _CONFIGURATIONS: Final = (
             "is_quorum(self._configurations.at(slot), flight.accepted_by)",
             "len(flight.accepted_by) >= self._configurations.at(slot).quorum_size",
         ),
+        test="tests/paxos/test_leadership.py::test_a_slot_is_chosen_by_a_quorum_of_its_voters",
     ),
     Mutant(
         "counts a majority of the newest configuration before it governs",
         Edit(Leadership.accepted, "self._configurations.at(slot)", "self._configurations.snapshot()[-1].configuration"),
+        test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
     ),
     Mutant(
         "lets a configuration govern from the next slot on",
         Edit(Configurations.decide, "slot + self._alpha", "slot + 1"),
+        test="tests/paxos/test_configurations.py::test_what_is_decided_in_a_slot_governs_alpha_slots_later",
     ),
     Mutant(
         "proposes before the new configuration's voters have promised",
         Edit(Leadership.may_propose, "at(slot)", "snapshot()[0].configuration"),
+        test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
     ),
 )
 

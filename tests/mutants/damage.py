@@ -17,12 +17,18 @@ DAMAGE: Final = (
     Mutant(
         "does not look at a record's checksum",
         Edit(verify_checksum, "if computed != row.checksum:", "if False:"),
+        test="tests/storage/test_damage.py::test_a_flipped_bit_in_a_value_is_found_at_open",
     ),
-    Mutant("does not follow the chain", _NO_CHAIN),
+    Mutant(
+        "does not follow the chain",
+        _NO_CHAIN,
+        test="tests/storage/test_damage.py::test_a_changed_chain_hash_is_found",
+    ),
     Mutant(
         "keeps the records behind a gap",
         Edit(verify_link, "if row.sequence != sequence + 1:", "if False:"),
         _NO_CHAIN,
+        test="tests/storage/test_damage.py::test_a_record_missing_in_the_middle_is_found",
     ),
     Mutant(
         "takes no notice of how far its witness saw the log",
@@ -34,6 +40,7 @@ DAMAGE: Final = (
     Mutant(
         "goes on without its witness",
         Edit(prove_both, "if mark is None and", "if False and"),
+        test="tests/storage/test_damage.py::test_a_deleted_high_water_file_is_amnesia",
     ),
     Mutant(
         "takes a tail that its witness has not heard of for damage",

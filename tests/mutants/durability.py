@@ -45,6 +45,7 @@ _WHAT_LEAVES: Final = (
     Mutant(
         "merges neighbouring votes over a hole",
         Edit(Gate._extend_last_run, "run.end != new.start", "new.start < run.start"),
+        test="tests/paxos/test_gate.py::test_a_message_waits_for_the_write_that_carries_its_records",
     ),
     Mutant(
         "merges a vote into a run that waits for an earlier write",
@@ -73,10 +74,12 @@ _WHAT_A_RESTART_FINDS: Final = (
     Mutant(
         "takes the ballot of what it learned for a promise",
         Edit(Contents.add, "if row.is_vote and", "if"),
+        test="tests/storage/test_contract.py::test_accepting_promises_and_learning_does_not",
     ),
     Mutant(
         "finds the oldest record of a slot instead of the newest",
         Edit(Contents.add, "self.slots.set(", "self.slots.get(row.slot) or self.slots.set("),
+        test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
     ),
     Mutant(
         "finds what it accepted and takes it for decided",
@@ -85,6 +88,7 @@ _WHAT_A_RESTART_FINDS: Final = (
     Mutant(
         "finds what it learned and takes it for a vote",
         Edit(Contents.recover, "learned=row.kind == LEARN", "learned=False"),
+        test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
     ),
     Mutant(
         "begins to decide behind the last slot of its log",
@@ -99,6 +103,8 @@ _WHAT_A_RESTART_FINDS: Final = (
         Edit(Paxos.__init__, "Gate(durable_promise=recovered.promised)", "Gate(durable_promise=ZERO_BALLOT)"),
         Edit(Paxos.__init__, " promised=recovered.promised", " promised=ZERO_BALLOT"),
         Edit(Paxos.check_invariants, "known.learned or known.ballot <= acceptor.promised", "True"),
+        test="tests/paxos/test_paxos_made_simple.py"
+        "::test_2_2_p1a_it_accepts_unless_it_has_answered_a_prepare_with_a_greater_number",
     ),
     Mutant(
         "commits its progress without the sessions",
@@ -119,11 +125,8 @@ _WHAT_A_RESTART_FINDS: Final = (
     ),
     Mutant(
         "starts with the members of before",
-        Edit(
-            Applier.apply,
-            "if any(isinstance(slot_value.value, Configuration) for slot_value in decided):",
-            "if False:",
-        ),
+        Edit(Applier._store_configuration, "self._store.set_configurations(stored)", "pass"),
+        test="tests/replica/test_lives.py::test_what_the_log_decides_about_membership_is_in_the_state",
     ),
 )
 
@@ -132,6 +135,7 @@ _WHAT_IS_CUT: Final = (
         "cuts from its log what no durable state contains",
         Edit(Housekeeping.cut_due, "self._store.checkpoint()", "pass"),
         Edit(Housekeeping.cut_due, "min(wanted, Slot(self._store.durable_end))", "wanted"),
+        test="tests/replica/test_retention.py::test_logs_are_cut_and_the_nodes_go_on_from_them",
     ),
 )
 

@@ -26,6 +26,7 @@ HEALING: Final = (
     Mutant(
         "votes again before it has learned what the others have decided",
         Edit(Healing.may_end, "decided_end >= phase_one.start_slot", "True"),
+        test="tests/paxos/stories/test_healing.py::test_voting_resumes_only_after_catch_up",
     ),
     Mutant(
         "promises though it has forgotten its promises",

@@ -20,6 +20,7 @@ _TIMES: Final = (
     Mutant(
         "ends a lease without regard to clocks that drift apart",
         Edit(LeaseTimers._due_at, " + self._spare_s(self._ttls[lease_id])", ""),
+        test="tests/replica/leases/test_timers.py::test_a_lease_lasts_longer_by_as_much_as_two_clocks_may_drift_apart",
     ),
     Mutant(
         "renews a lease whose end is on its way",

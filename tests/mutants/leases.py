@@ -14,6 +14,7 @@ LEASES: Final[tuple[Mutant, ...]] = (
     Mutant(
         "takes no account of clock drift",
         Edit(Proposer.on_heartbeat_reply, "lease_s * (1 - self._config.clock_drift_max)", "lease_s"),
+        test="tests/paxos/leases/test_elections.py::test_clocks_may_drift_within_the_bound",
     ),
     Mutant(
         "promises another ballot while its grant runs",
@@ -22,6 +23,7 @@ LEASES: Final[tuple[Mutant, ...]] = (
             "if self._lease_grants.forbids(",
             "if sender == self._me and self._lease_grants.forbids(",
         ),
+        test="tests/paxos/leases/test_elections.py::test_clocks_may_drift_within_the_bound",
     ),
     Mutant(
         "stands while its own grant runs",
@@ -31,14 +33,17 @@ LEASES: Final[tuple[Mutant, ...]] = (
             "if self._lease_grants.forbids(",
             "if sender != self._me and self._lease_grants.forbids(",
         ),
+        test="tests/paxos/leases/test_elections.py::test_no_candidate_is_heard_before_the_lease_has_ended",
     ),
     Mutant(
         "forgets in a restart that it may have granted a lease",
         Edit(LeaseGrants.__init__, "self._restarted_until = restarted_until", 'self._restarted_until = float("-inf")'),
+        test="tests/paxos/leases/test_restarts.py::test_a_restarted_acceptor_hears_nobody_for_a_whole_lease",
     ),
     Mutant(
         "reads by its lease while it hands over",
         Edit(Leadership.holds_lease, "if self.transferring is not None:", "if False:"),
+        test="tests/paxos/leases/test_handing_over.py::test_who_hands_over_reads_by_its_lease_no_more",
     ),
     Mutant(
         "reads by the lease of a single follower",
@@ -47,5 +52,6 @@ LEASES: Final[tuple[Mutant, ...]] = (
             'self._configurations.quorum_floor(decided_end, self._leases | {self._node_id: float("inf")})',
             'max(self._leases.values(), default=float("-inf"))',
         ),
+        test="tests/paxos/leases/test_reads.py::test_it_takes_a_quorum_of_grants",
     ),
 )

@@ -34,6 +34,7 @@ _APPLYING: Final = (
         "does not count a no-op as applied",
         Edit(Applier.enqueue, "queued = _Queued(slot_value.slot)", "continue"),
         Edit(Store.apply_in_steps, _NOT_THE_NEXT, "True"),
+        test="tests/replica/test_lives.py::test_no_ops_are_applied_like_everything_else",
     ),
     Mutant(
         "hashes what the slots before did once more",
@@ -86,18 +87,22 @@ _SESSIONS: Final = (
             "[(id_, s.floor) for id_, s in changed if s.floor]",
             "[(id_, s.highest) for id_, s in changed]",
         ),
+        test="tests/mvcc/test_sessions.py::test_large_answers_make_room_by_their_weight",
     ),
     Mutant(
         "gives the session's newest answer",
         Edit(Sessions.recall, "_ANSWER, session_id, sequence)", "_ANSWER, session_id, session.highest)"),
+        test="tests/mvcc/test_sessions.py::test_a_retry_of_an_older_request_gets_its_own_stored_answer",
     ),
     Mutant(
         "takes a request at its floor for a new one",
         Edit(Sessions.recall, "if sequence <= session.floor:", "if sequence < session.floor:"),
+        test="tests/mvcc/test_sessions.py::test_only_the_newest_answers_are_kept",
     ),
     Mutant(
         "forgets all answers of a session but the newest",
         Edit(Sessions._answered, "newest - self._limits.answers_per_session_max", "newest - 1"),
+        test="tests/mvcc/test_sessions.py::test_sequences_may_come_out_of_order",
     ),
     Mutant(
         "keeps the answers of a session for ever",
@@ -114,10 +119,12 @@ _SESSIONS: Final = (
     Mutant(
         "keeps the answers of plain puts in memory only",
         Edit(Sessions.flush, "s.puts.pack()", 'b""'),
+        test="tests/mvcc/test_sessions.py::test_a_retry_gets_the_first_answer_and_is_not_applied_again",
     ),
     Mutant(
         "drops a session that was used in the slot that it may not be older than",
         Edit(Sessions.expire, "session.last_slot < unused_since_slot", "session.last_slot <= unused_since_slot"),
+        test="tests/mvcc/test_sessions.py::test_sessions_that_were_unused_for_long_expire_together",
     ),
     Mutant(
         "begins anew with a session that it dropped",
@@ -126,6 +133,7 @@ _SESSIONS: Final = (
             "raise SessionExpired(session_id)",
             "session = self._sessions[session_id] = _Session(session_id, slot)",
         ),
+        test="tests/mvcc/test_sessions.py::test_an_unknown_session_is_refused_its_fate_unknown",
     ),
     Mutant(
         "does not see a session as used by its requests",
@@ -134,6 +142,7 @@ _SESSIONS: Final = (
     Mutant(
         "drops of the sessions of one slot the one that was used first",
         Edit(Sessions._longest_unused, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
+        test="tests/mvcc/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
     ),
     Mutant(
         "takes a session that its former life opened for its own",
@@ -146,10 +155,12 @@ _SESSIONS: Final = (
             "entries[0].unanswered_from = lowest",
             "entries[0].unanswered_from = self._next_sequence",
         ),
+        test="tests/replica/writes/test_internal_session.py::test_the_log_is_told_which_answers_need_not_be_kept",
     ),
     Mutant(
         "runs further ahead than its session remembers",
         Edit(UnarySession._room, "self._lowest_pending + self._window - self._next_sequence", "self._window"),
+        test="tests/replica/writes/test_internal_session.py::test_the_window_waits_for_the_lowest_unanswered_one",
     ),
 )
 
@@ -165,6 +176,7 @@ _WRITES: Final = (
     Mutant(
         "loses what it proposed with its leadership",
         Edit(Proposals.send_again, "self._writes.resend(self.open.values())", "pass"),
+        test="tests/replica/writes/test_changes_of_leader.py::test_a_changed_leader_is_sent_what_the_former_one_had",
     ),
     Mutant(
         "loses the entry at which a batch is full",

@@ -64,6 +64,24 @@ def test_the_kept_answer_is_not_what_the_caller_does_to_its_own():
     assert third.header.member_id == 0
 
 
+def test_a_retry_of_an_older_request_gets_its_own_stored_answer():
+    store = new_store()
+    session = opened(store)
+    run(store, put(b"a"))
+    answers = [run(store, delete(b"a"), session=session, sequence=sequence) for sequence in (1, 2)]
+    assert run(store, delete(b"a"), session=session, sequence=1) == answers[0] != answers[1]
+
+
+def test_eviction_ties_are_broken_by_session_id():
+    """Determinism: the order of use within a slot is not stored, so a restarted replica would not know it."""
+    store = new_store(Limits(sessions_max=2))
+    first, second = opened(store), opened(store)
+    turn(store, batch(*(entry(put(b"a"), session=session, sequence=1) for session in (second, first))))
+    opened(store)
+    assert isinstance(run(store, put(b"a"), session=first, sequence=2), Refusal)
+    assert not isinstance(run(store, put(b"a"), session=second, sequence=2), Refusal)
+
+
 def test_sessions_are_numbered_by_a_counter_that_never_repeats():
     store = new_store(Limits(sessions_max=1))
     assert [opened(store) for _ in range(3)] == [1, 2, 3]

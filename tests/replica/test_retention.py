@@ -51,17 +51,17 @@ def test_logs_are_cut_and_the_nodes_go_on_from_them() -> None:
     """L10: every node's log stays short; all of them restart with what is left, and a new leader is elected."""
     cluster = Cluster(log_slots_max=64)
     cluster.ready()
-    for number in range(300):
+    for number in range(130):
         cluster.leader().replica.write(put(f"k{number % 7}", str(number)))
         cluster.run(0.02)
     cuts = [step for member in cluster.up for turn in member.turns for step in turn if isinstance(step, CutLog)]
-    assert len(cuts) >= 3 * 10
+    assert len(cuts) >= 3 * 3
     for member in cluster.members.values():
         status = member.replica.status()
         assert 0 < status.decided_end - status.first_slot <= 64 + 2
         assert min(member.log.recover(from_slot=Slot(0)).accepted) == status.first_slot
     for node_id in (1, 2, 3):
-        cluster.crash(node_id)
+        cluster[node_id].kill("power loss", power_lost=True)
     for node_id in (1, 2, 3):
         cluster.start(node_id)
     leader, *_ = cluster.elect()

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from kvstore.paxos.messages import Decided
 from kvstore.paxos.types import Application, NodeId, Slot
 from tests.paxos.world import World, cluster
 
@@ -114,3 +115,18 @@ def test_two_voters_are_enough(lost: NodeId) -> None:
     world.propose(world.leader(), b"b")
     world.run(0.2)
     assert world.log(1) == world.log(2) == [Application(b"a"), Application(b"b")]
+
+
+def test_voting_resumes_only_after_catch_up() -> None:
+    world = cluster()
+    world.propose(1, b"a")
+    world.run(0.2)
+    forget(world, N3)
+    for _ in range(300):
+        world.pass_time(0.01)
+        while world.persist_everywhere() or world.wires:
+            world.wires = [wire for wire in world.wires if not isinstance(wire.message, Decided)]
+            if world.wires:
+                world.deliver()
+    assert world.amnesiacs == [N3]
+    world.run_until(lambda: not world.amnesiacs, within_s=10.0)

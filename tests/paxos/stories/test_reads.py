@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.paxos.effects import ReadFailed, ReadReady
 from kvstore.paxos.errors import NotLeader
-from kvstore.paxos.messages import AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
+from kvstore.paxos.messages import AcceptedEntry, Heartbeat, HeartbeatReply, Nack, Prepare, Promise
 from tests.paxos.bench import Bench, app, ballot, confirm, heartbeats, slot
 
 
@@ -88,3 +88,10 @@ def test_a_single_node_confirms_itself() -> None:
     alone.sync()
     read_id = alone.core.confirm_leadership(alone.now)
     assert alone.drain().reads_ready == (ReadReady(read_id, slot(0)),)
+
+
+def test_a_heartbeat_below_the_promise_is_rejected() -> None:
+    """A reply would let a deposed leader confirm a stale read."""
+    follower = Bench(2, promised=ballot(5, 3))
+    effects = follower.say(1, Heartbeat(ballot(4, 1), slot(0), 1, 0.0))
+    assert [type(envelope.message) for envelope in effects.messages] == [Nack]

@@ -45,7 +45,6 @@ from kvstore.server.endings import begin_anew, die
 from kvstore.server.metrics import metrics_of
 from kvstore.server.node import Node, monotonic_clock
 from kvstore.server.ports import is_free
-from kvstore.server.recognition import disowned
 from kvstore.server.retreat import withdraw_when_quarantined
 from kvstore.server.scrub import scrub, verify_state
 from kvstore.server.snapshot_fetcher import SnapshotFetcher
@@ -153,7 +152,6 @@ class Server:
         self._undo.push_async_callback(lambda: mesh.close(self._grace_s(_LINKS_END_S)))
         with _listening("--listen-peer"):
             await mesh.listen()
-        has_formed_before = log.formation is not None
         formed = await self._form(formation, log, store)
         finish_restore(connection, store, formed_at_ms=formed.formed_at_ms)
         replica = await self._recover(log, store, peers)
@@ -192,8 +190,6 @@ class Server:
             await self._verify(log, node)
         self._running = self._spawn(node.run(), name="node")
         mesh.join(cluster_id=formed.cluster_id, births=formed.births, addresses=peers)
-        if has_formed_before:
-            self._keep_running(self._recognize(log, peers), name="recognition")
         if not self._is_verified:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
         front.resume()
@@ -290,6 +286,7 @@ class Server:
             on_lost=lambda peer: self._required_node().link_lost(peer),
             on_forgotten=self._forgotten,
             on_outdated=self._outdated,
+            on_wrong_cluster=lambda reason: self._fail(FormationFailed(reason)),
             supply_snapshot=self._supply_snapshot,
             permits=self._permits,
             spawn=self._spawn,
@@ -322,11 +319,6 @@ class Server:
             logger.info("formed cluster %s of nodes %s", outcome.cluster_id.hex(), ", ".join(map(str, outcome.births)))
         assert log.formation is not None
         return log.formation
-
-    async def _recognize(self, log: SqliteAcceptorLog, peers: dict[NodeId, str]) -> None:
-        reason = await disowned(log.identity, peers, rng=self._rng)
-        if reason is not None:
-            self._fail(FormationFailed(reason))
 
     async def _recover(self, log: SqliteAcceptorLog, store: Store, peers: dict[NodeId, str]) -> Replica:
         """Recover the replica, first fetching a snapshot if the state was lost, however long that takes."""

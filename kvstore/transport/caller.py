@@ -6,6 +6,7 @@ this twice. Whoever opens a connection or a call must soon say why he comes; who
 
 import asyncio
 from collections.abc import Callable
+from math import inf
 from typing import Final, Protocol, assert_never
 
 from kvproto.status import Code
@@ -22,11 +23,12 @@ from kvstore.http2 import (
     MessageReceived,
 )
 from kvstore.sockets import Http2Socket, Sending
-from kvstore.transport.wire import FRAME_BYTES_MAX
+from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
 
 __all__ = ["Call", "Caller", "OpenCall", "Reply"]
 
 _REASON_CHARACTERS_MAX: Final = 1000  # a status travels in a header, which is small
+_ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
 
 
 class Call(Protocol):
@@ -54,6 +56,13 @@ class Reply(Sending):
         self._calls.send(self._stream_id, message)
         self._flush_soon()
 
+    def start_acknowledging(self) -> None:
+        """Send an empty message whenever bytes arrive, at a limited rate.
+
+        Bytes count rather than messages, so that a large message on a slow link shows progress too.
+        """
+        self.caller.acknowledge_on(self._stream_id)
+
     def end(self, status: Code = Code.OK, text: str = "") -> None:
         self.caller.end(self._stream_id, status, text)
 
@@ -79,6 +88,8 @@ class Caller(Http2Socket[Reply]):
         self._open_call = open_call
         self._introduction_timeout_s = introduction_timeout_s
         self._open: dict[int, Call] = {}
+        self._ack_stream_id = 0
+        self._next_ack_at = inf
         self._looked_at = 0
         """The newest call of that moment."""
         self._silent: set[int] = set()
@@ -98,6 +109,11 @@ class Caller(Http2Socket[Reply]):
         """It is a node of this cluster: however small its frames are, they lead somewhere."""
         self._connection.trust()
 
+    def acknowledge_on(self, stream_id: int) -> None:
+        """Acknowledge this connection's incoming bytes on the given stream for as long as it is open."""
+        self._ack_stream_id = stream_id
+        self._next_ack_at = self._loop.time() + _ACK_INTERVAL_S
+
     def end(self, stream_id: int, status: Code, text: str) -> None:
         self._calls.end(stream_id, status, text[:_REASON_CHARACTERS_MAX])
         self._flush_soon()
@@ -110,7 +126,11 @@ class Caller(Http2Socket[Reply]):
         self._looking = self._loop.call_later(self._introduction_timeout_s, self._look)
 
     def data_received(self, data: bytes) -> None:
-        for event in self._connection.receive(data, self._loop.time()):
+        now = self._loop.time()
+        if now >= self._next_ack_at and self._ack_stream_id in self._open:
+            self._next_ack_at = now + _ACK_INTERVAL_S
+            self._calls.send(self._ack_stream_id, b"")
+        for event in self._connection.receive(data, now):
             match event:
                 case MessageReceived(stream_id, message):
                     self._take(stream_id, message)

@@ -30,7 +30,7 @@ __all__ = [
     "refusal",
 ]
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 
 
 class Lane(enum.Enum):
@@ -79,6 +79,8 @@ class Refusal:
     reason: str
     log_sequence_seen: int = 0
     incarnation_seen: int = 0
+    cluster_id: bytes = b""
+    """The refusing node's cluster id if it differs from the caller's; otherwise empty."""
 
 
 class PeerMemory:
@@ -110,7 +112,7 @@ def refusal(handshake: Handshake, expected: Expectation) -> Refusal | None:
     """Why the answering node does not listen to this caller, None where it does."""
     reason = _mistaken(handshake, expected)
     if reason is not None:
-        return Refusal(reason)
+        return Refusal(reason, cluster_id=b"" if handshake.cluster_id == expected.cluster_id else expected.cluster_id)
     if handshake.incarnation < expected.incarnation_seen:
         return Refusal(
             f"node {handshake.node_id} comes with incarnation {handshake.incarnation}, but incarnation "

@@ -14,21 +14,30 @@ from kvstore.paxos.types import NodeId
 from kvstore.transport.formation import Formation, FormationRefused, Formed
 from kvstore.transport.wire import CHANNEL_OPTIONS, HELLO_METHOD
 
-__all__ = ["form"]
+__all__ = ["HELLO_TIMEOUT_S", "form", "say_hello"]
 
 logger = logging.getLogger(__name__)
 
 _ASK_EVERY_S: Final = 0.1
-_ANSWER_TIMEOUT_S: Final = 1.0
+HELLO_TIMEOUT_S: Final = 1.0
 _REPORT_EVERY_S: Final = 5.0
 
-# A peer that comes up while we ask should be found at the next question, not when the channel thinks it is time.
-_OPTIONS: Final = (
-    *CHANNEL_OPTIONS,
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 500),
-)
+
+async def say_hello(address: str, request: pb.HelloRequest) -> pb.HelloReply | None:
+    """Call ``Hello`` on a new connection, so that no earlier stalled connection can affect it.
+
+    Returns:
+        The reply, or None if no valid one arrived within ``HELLO_TIMEOUT_S``.
+    """
+    async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
+        hello = channel.unary_unary(HELLO_METHOD, pb.HelloRequest.SerializeToString, None)
+        try:
+            return pb.HelloReply.FromString(await hello(request, timeout=HELLO_TIMEOUT_S))
+        except grpc.aio.AioRpcError as error:
+            logger.debug("peer did not answer hello", extra={"address": address, "reason": error.details()})
+        except DecodeError as error:
+            logger.warning("malformed hello reply; check --peers", extra={"address": address, "reason": error})
+    return None
 
 
 async def form(formation: Formation, *, rng: Random) -> Formed | FormationRefused:
@@ -57,21 +66,13 @@ async def form(formation: Formation, *, rng: Random) -> Formed | FormationRefuse
 
 
 async def _ask(formation: Formation, node_id: NodeId, address: str, decided: asyncio.Event, rng: Random) -> None:
-    async with grpc.aio.insecure_channel(address, options=_OPTIONS) as channel:
-        hello = channel.unary_unary(HELLO_METHOD, pb.HelloRequest.SerializeToString, None)
-        while True:
-            question = formation.ask()
-            try:
-                reply = pb.HelloReply.FromString(await hello(question.request, timeout=_ANSWER_TIMEOUT_S))
-            except grpc.aio.AioRpcError as error:
-                logger.debug("node %s at %s does not answer: %s", node_id, address, error.details())
-            except DecodeError as error:
-                logger.warning("what answers for node %s at %s is no node: %s", node_id, address, error)
-            else:
-                formation.hear(node_id, question, reply)
-            if formation.outcome is not None:
-                decided.set()
-            await asyncio.sleep(_ASK_EVERY_S * (0.5 + rng.random()))
+    while True:
+        question = formation.ask()
+        if (reply := await say_hello(address, question.request)) is not None:
+            formation.hear(node_id, question, reply)
+        if formation.outcome is not None:
+            decided.set()
+        await asyncio.sleep(_ASK_EVERY_S * (0.5 + rng.random()))
 
 
 async def _report(formation: Formation) -> None:

@@ -6,6 +6,9 @@ that is down waits within the queue's bounds; nothing is sent twice, and a messa
 connection broke is lost. Consensus tolerates that.
 
 A fresh channel per attempt: the pace of dialing is ours (jittered, exponential), not the channel's.
+
+An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a ``Watchdog`` replaces the
+connection when the acknowledgements stop.
 """
 
 import asyncio
@@ -27,6 +30,7 @@ from kvstore.sockets import Spawn
 from kvstore.transport.frames import encode_frame
 from kvstore.transport.handshake import Handshake, Lane, Refusal, handshake_to_wire
 from kvstore.transport.outbound import OutboundQueue
+from kvstore.transport.watchdog import ConnectionStalled, Watchdog
 from kvstore.transport.wire import CHANNEL_OPTIONS, EOF, FRAME_BYTES_MAX, LINK_METHOD
 
 __all__ = ["BACKOFF_MAX_S", "BACKOFF_MIN_S", "LinkStats", "PeerLink", "backoff_s"]
@@ -34,7 +38,7 @@ __all__ = ["BACKOFF_MAX_S", "BACKOFF_MIN_S", "LinkStats", "PeerLink", "backoff_s
 logger = logging.getLogger(__name__)
 
 BACKOFF_MIN_S: Final = 0.02
-BACKOFF_MAX_S: Final = 1.0
+BACKOFF_MAX_S: Final = 0.5
 _DIAL_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # what is sent while more comes: small enough that a heartbeat waits little
 _REFRESH_S: Final = 1.0
@@ -87,6 +91,8 @@ class PeerLink:
         self._on_refused = on_refused
         self._idle: asyncio.Future[None] | None = None
         """Nothing is to be sent; done once there is. It is waited for and made in each round: an Event costs more."""
+        self._watchdog = Watchdog(address, send_keepalive=self._send_keepalive)
+        self._keepalive_due = False
         self._nudged = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
@@ -155,7 +161,7 @@ class PeerLink:
                 logger.info("%s link to node %s at %s: %s", self._lane.value, self.peer, self.address, trouble)
             self._trouble = trouble
             # A connection that broke at once does not count as recovery.
-            attempt = 0 if loop.time() - dialed_at > BACKOFF_MAX_S + _DIAL_TIMEOUT_S else attempt
+            attempt = 0 if loop.time() - dialed_at > BACKOFF_MAX_S else attempt
             wait_s = backoff_s(attempt, self._rng)
             if loop.time() - hastened_at < BACKOFF_MAX_S:
                 # Two nodes that accept each other and then cut each other off must not nudge each other for ever.
@@ -174,9 +180,12 @@ class PeerLink:
         try:
             call: Any = channel.stream_stream(LINK_METHOD, None, None)(None, wait_for_ready=False)
             try:
-                return await self._converse(call)
+                async with self._watchdog.watching():
+                    return await self._converse(call)
             finally:
                 call.cancel()
+        except ConnectionStalled as error:
+            return str(error)
         except grpc.aio.AioRpcError as error:
             return f"{error.code().name}: {error.details()}"
         except (asyncio.InvalidStateError, grpc.aio.UsageError) as error:
@@ -209,7 +218,9 @@ class PeerLink:
         except DecodeError:
             return f"what listens there is no node: it answered with {len(raw)} bytes that are no reply"
         if not reply.accepted:
-            return self._refused(Refusal(reply.reason, reply.log_sequence_seen, reply.incarnation_seen))
+            return self._refused(
+                Refusal(reply.reason, reply.log_sequence_seen, reply.incarnation_seen, reply.cluster_id)
+            )
         if reply.node_id != self.peer:
             return self._refused(Refusal(f"{self.address} should be node {self.peer}, but is node {reply.node_id}"))
         return await self._serve(call, introduced)
@@ -224,9 +235,10 @@ class PeerLink:
         """Sends until the stream ends, or until all is sent and this link is closing."""
         self._refused_for = self._trouble = None
         self._up = True
+        self._watchdog.progress()
         logger.info("%s link to node %s at %s is up", self._lane.value, self.peer, self.address)
         self._on_up(self.peer)
-        end = asyncio.get_running_loop().create_task(_until_closed(call))
+        end = asyncio.get_running_loop().create_task(_until_closed(call, self._watchdog))
         end.add_done_callback(lambda _: self._wake())
         try:
             await self._pump(call, introduced, end)
@@ -241,6 +253,10 @@ class PeerLink:
             if not self._closing:
                 self._on_lost(self.peer)
 
+    def _send_keepalive(self) -> None:
+        self._keepalive_due = True
+        self._wake()
+
     def _wake(self) -> None:
         if self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
@@ -253,6 +269,10 @@ class PeerLink:
             if not batch:
                 if self._closing:
                     return
+                if self._keepalive_due:
+                    self._keepalive_due = False
+                    await call.write(encode_frame(()))
+                    continue
                 self._idle = loop.create_future()
                 await self._idle
                 continue
@@ -268,11 +288,13 @@ class PeerLink:
             self._messages_sent += len(batch)
 
 
-async def _until_closed(call: Any) -> str:
-    """Why the peer ended the stream. It says nothing after its first answer."""
+async def _until_closed(call: Any, watchdog: Watchdog) -> str:
+    """Pass the peer's acknowledgements to ``watchdog`` until the stream ends, and return why it ended."""
     try:
-        if await call.read() is not EOF:
-            return "the peer answered twice"
+        while (raw := await call.read()) is not EOF:
+            if raw:
+                return "the peer answered twice"
+            watchdog.progress()
         return f"closed: {await _why(call)}"
     except grpc.aio.AioRpcError as error:
         return f"{error.code().name}: {error.details()}"

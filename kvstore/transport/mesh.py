@@ -50,6 +50,9 @@ class Mesh:
     ``on_forgotten`` comes with the reason when a peer has seen more of this node's log than this process ever had: the
     log is an old copy, put back (L11). ``on_outdated`` comes when it has seen a later process of this node: it is
     the same, or that one runs elsewhere.
+
+    ``on_wrong_cluster`` is called with an error message when so many peers belong to another cluster that no quorum is
+    left. Peers that have accepted this process before do not count: in that case it is they that changed.
     """
 
     def __init__(
@@ -67,6 +70,7 @@ class Mesh:
         on_lost: Callable[[NodeId], None],
         on_forgotten: Callable[[str], None],
         on_outdated: Callable[[str], None],
+        on_wrong_cluster: Callable[[str], None],
         supply_snapshot: SnapshotSupply,
         permits: Permits = permits_all,
         spawn: Spawn = asyncio.create_task,
@@ -79,6 +83,8 @@ class Mesh:
         self._state = LinkState(on_up=on_up, on_lost=on_lost)
         self._on_forgotten = on_forgotten
         self._on_outdated = on_outdated
+        self._on_wrong_cluster = on_wrong_cluster
+        self._same_cluster: dict[NodeId, bool] = {}
         self._told: dict[NodeId, int] = {}
         """The highest log sequence that this process has told each peer."""
         self._permits = permits
@@ -152,7 +158,7 @@ class Mesh:
             introduce=lambda: self._introduction(peer, lane),
             queue=OutboundQueue(lane, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
             rng=self._rng,
-            on_up=lambda _: self._state.opened(peer, Direction.OUTBOUND, lane),
+            on_up=lambda _: self._accepted(peer, lane),
             on_lost=lambda _: self._state.closed(peer, Direction.OUTBOUND, lane),
             on_refused=self._refused,
         )
@@ -162,6 +168,10 @@ class Mesh:
         self._told[peer] = max(self._told.get(peer, 0), handshake.log_sequence)
         return handshake
 
+    def _accepted(self, peer: NodeId, lane: Lane) -> None:
+        self._same_cluster[peer] = True
+        self._state.opened(peer, Direction.OUTBOUND, lane)
+
     def _refused(self, peer: NodeId, refused: Refusal) -> None:
         logger.warning("node %s refuses this node: %s", peer, refused.reason)
         # Two lanes keep no order, so one may come in behind what the other has told; that is no proof.
@@ -169,6 +179,19 @@ class Mesh:
             self._on_forgotten(refused.reason)
         if refused.incarnation_seen:
             self._on_outdated(refused.reason)
+        if refused.cluster_id and peer not in self._same_cluster:
+            self._count_foreign_peer(peer, refused.cluster_id)
+
+    def _count_foreign_peer(self, peer: NodeId, cluster_id: bytes) -> None:
+        assert self._cluster_id is not None, "links are dialed only after joining"
+        self._same_cluster[peer] = False
+        remaining = sum(self._same_cluster.get(node, True) for node in self._addresses)
+        if remaining <= len(self._addresses) // 2:
+            self._on_wrong_cluster(
+                f"data directory of another cluster: node {self._me} belongs to cluster {self._cluster_id.hex()}, "
+                f"node {peer} at {self._addresses[peer]} to cluster {cluster_id.hex()}; "
+                "start it with its own cluster's --peers, or with its own data directory"
+            )
 
     def _heard(self, sender: NodeId, messages: list[PeerMessage]) -> None:
         if self._permits(sender, self._me):

@@ -12,6 +12,7 @@ import logging
 import zlib
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from math import inf
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import grpc.aio
@@ -25,7 +26,8 @@ from kvstore.transport.caller import Reply
 from kvstore.transport.handshake import Handshake, Refusal, handshake_from_wire, handshake_to_wire
 from kvstore.transport.parts import MalformedMessage
 from kvstore.transport.throttle import Throttle
-from kvstore.transport.wire import CHANNEL_OPTIONS, EOF, SNAPSHOT_METHOD
+from kvstore.transport.watchdog import ConnectionStalled, Watchdog
+from kvstore.transport.wire import CHANNEL_OPTIONS, EOF, KEEPALIVE_S, SNAPSHOT_METHOD
 
 __all__ = [
     "DIGEST_BYTES",
@@ -42,6 +44,9 @@ logger = logging.getLogger(__name__)
 
 DIGEST_BYTES: Final = 32
 _CHUNK_BYTES: Final = 512 << 10
+_FIRST_CHUNK_BYTES: Final = 4 << 10
+"""Chunks start small and double. The receiver sees only whole chunks, and learns from each how long the next takes."""
+_CHUNK_WAIT_FACTOR: Final = 3
 _SILENCE_S: Final = 60.0
 """A large state takes a while to copy before its first byte comes."""
 
@@ -120,8 +125,10 @@ class SnapshotSender:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _answer(self, request: pb.SnapshotRequest, caller: NodeId, reply: Reply) -> None:
+        keepalives = asyncio.create_task(_send_keepalives(reply))
         try:
             async with self._supply(request.snapshot_id) as source:
+                keepalives.cancel()
                 resumes = source.header.snapshot_id == request.snapshot_id
                 logger.info(
                     "sends node %s a snapshot of %d bytes%s",
@@ -130,17 +137,24 @@ class SnapshotSender:
                     f", from byte {request.offset} on" if resumes else "",
                 )
                 await self._send(source, reply, offset=request.offset if resumes else 0)
+        except TimeoutError:
+            # Otherwise a black-holed transfer would pin the snapshot, and the log after it, for ever.
+            logger.warning("snapshot receiver stopped reading", extra={"peer": caller, "timeout_s": _SILENCE_S})
+            reply.caller.cut_off()
         except Exception as error:
             logger.exception("node %s gets no snapshot", caller)
             reply.end(Code.UNKNOWN, str(error))
         else:
             reply.end()
+        finally:
+            keepalives.cancel()
 
     async def _send(self, source: SnapshotSource, reply: Reply, *, offset: int) -> None:
         throttle = Throttle()
         snapshot_id, size_bytes, digest = source.header
+        chunk_bytes = _FIRST_CHUNK_BYTES
         while offset < size_bytes:
-            data = source.read(offset, _CHUNK_BYTES)
+            data = source.read(offset, chunk_bytes)
             assert data, f"a snapshot of {size_bytes} bytes ends at {offset}"
             chunk = pb.SnapshotChunk(
                 snapshot_id=snapshot_id,
@@ -150,9 +164,17 @@ class SnapshotSender:
                 data=data,
                 crc32=zlib.crc32(data),
             )
-            await reply.send(chunk.SerializeToString())
+            async with asyncio.timeout(_SILENCE_S):
+                await reply.send(chunk.SerializeToString())
+            chunk_bytes = min(2 * chunk_bytes, _CHUNK_BYTES)
             offset += len(data)
             await throttle.passed(len(data))
+
+
+async def _send_keepalives(reply: Reply) -> None:
+    while True:
+        await asyncio.sleep(KEEPALIVE_S)
+        reply.put(b"")
 
 
 class _Transfer:
@@ -184,14 +206,12 @@ async def fetch_snapshot(address: str, introduction: Handshake, into: SnapshotDe
     )
     async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
         call: Any = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString, None)(request)
-        size_bytes = None
+        watchdog = Watchdog(address)
         try:
-            while into.offset != size_bytes:
-                async with asyncio.timeout(_SILENCE_S):
-                    raw = await call.read()
-                if raw is EOF:
-                    raise SnapshotBroken(f"it ended at byte {into.offset} of {size_bytes}")
-                size_bytes = await _take(pb.SnapshotChunk.FromString(raw), into)
+            async with watchdog.watching():
+                await _receive(call, into, watchdog)
+        except ConnectionStalled as error:
+            raise SnapshotBroken(str(error)) from error
         except grpc.aio.AioRpcError as error:
             raise SnapshotBroken(f"{error.code().name}: {error.details()}") from error
         except DecodeError as error:
@@ -200,6 +220,24 @@ async def fetch_snapshot(address: str, introduction: Handshake, into: SnapshotDe
             raise SnapshotBroken(f"nothing came for {_SILENCE_S:g} s") from error
         finally:
             call.cancel()
+
+
+async def _receive(call: Any, into: SnapshotDestination, watchdog: Watchdog) -> None:
+    loop = asyncio.get_running_loop()
+    size_bytes = None
+    chunk_s = 0.0  # a decaying maximum of the time between chunks
+    received_at = loop.time()
+    while into.offset != size_bytes:
+        async with asyncio.timeout(_SILENCE_S):
+            while (raw := await call.read()) == b"":
+                watchdog.progress()
+                received_at = loop.time()
+        if raw is EOF:
+            raise SnapshotBroken(f"it ended at byte {into.offset} of {size_bytes}")
+        chunk_s, received_at = max(chunk_s * 0.75, loop.time() - received_at), loop.time()
+        watchdog.progress(extra_s=inf)  # a slow local disk is no fault of the connection
+        size_bytes = await _take(pb.SnapshotChunk.FromString(raw), into)
+        watchdog.progress(extra_s=_CHUNK_WAIT_FACTOR * chunk_s)
 
 
 async def _take(chunk: pb.SnapshotChunk, into: SnapshotDestination) -> int:

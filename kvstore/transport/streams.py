@@ -93,6 +93,7 @@ class Streams:
             incarnation=self._incarnation,
             log_sequence_seen=0 if refused is None else refused.log_sequence_seen,
             incarnation_seen=0 if refused is None else refused.incarnation_seen,
+            cluster_id=b"" if refused is None else refused.cluster_id,
         ).SerializeToString()
 
 
@@ -139,6 +140,7 @@ class IncomingStream:
         self._streams.enter(self, handshake)
         self.reply.caller.trust()
         self.reply.put(self._streams.answer(None))
+        self.reply.start_acknowledging()
         self._streams.on_introduced(handshake)
 
     def _hear(self, introduced: Handshake, frame: pb.Frame) -> None:

@@ -9,6 +9,7 @@ __all__ = [
     "EOF",
     "FRAME_BYTES_MAX",
     "HELLO_METHOD",
+    "KEEPALIVE_S",
     "LINK_METHOD",
     "SERVICE",
     "SILENCE_S",
@@ -27,20 +28,12 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """No frame is larger, and so no message either."""
 
 SILENCE_S: Final = 8
-"""A connection whose other end fell silent is dead after so long.
+"""A connection is closed after this much silence even if nothing shows that a new one would work."""
 
-Consensus notices sooner through its heartbeats; this frees the link to dial anew. Who dialed asks the process at the
-other end, which may be stopped; who was dialed asks its system alone, since it loses nothing by waiting.
-"""
-
-_PING_MS: Final = SILENCE_S * 1000 // 2
+KEEPALIVE_S: Final = 0.2
+"""Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""
 
 CHANNEL_OPTIONS: Final = (
-    ("grpc.keepalive_time_ms", _PING_MS),
-    ("grpc.keepalive_timeout_ms", _PING_MS),
-    ("grpc.http2.ping_timeout_ms", _PING_MS),  # what newer versions of the library go by instead, a minute by default
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.max_send_message_length", FRAME_BYTES_MAX),
     # A connection per channel: without this, two lanes to one address share one and bulk delays heartbeats.

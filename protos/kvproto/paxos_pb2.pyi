@@ -338,20 +338,22 @@ class Handshake(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., node_id: _Optional[int] = ..., birth_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., configuration_epoch: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_node_id: _Optional[int] = ..., lane: _Optional[_Union[Lane, str]] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
-    __slots__ = ("accepted", "reason", "node_id", "incarnation", "log_sequence_seen", "incarnation_seen")
+    __slots__ = ("accepted", "reason", "node_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LOG_SEQUENCE_SEEN_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_SEEN_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
     node_id: int
     incarnation: int
     log_sequence_seen: int
     incarnation_seen: int
-    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ...) -> None: ...
+    cluster_id: bytes
+    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("handshake", "messages")

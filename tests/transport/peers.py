@@ -195,9 +195,18 @@ async def introduce(call: Any, **changes: Any) -> pb.HandshakeReply:
     return pb.HandshakeReply.FromString(await call.read())
 
 
+async def next_reply(call: Any) -> Any:
+    """Return the next message that is not an acknowledgement, or EOF."""
+    while (raw := await call.read()) == b"":
+        pass
+    return raw
+
+
 async def ending(call: Any) -> tuple[grpc.StatusCode, str]:
     """How the listener ended the stream."""
     async with asyncio.timeout(DEADLINE_S):
+        with contextlib.suppress(grpc.aio.AioRpcError):
+            await next_reply(call)  # the status comes after any unread acknowledgements
         return await call.code(), await call.details()
 
 

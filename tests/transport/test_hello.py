@@ -196,7 +196,7 @@ def test_what_is_no_node_is_asked_again_until_it_is_one(caplog: pytest.LogCaptur
 
     asyncio.run(story())
     assert answers == []
-    assert "what answers for node 2" in caplog.text
+    assert "malformed hello reply" in caplog.text
 
 
 def test_forming_can_be_given_up() -> None:

@@ -27,6 +27,7 @@ from tests.transport.peers import (
     introduction,
     linked,
     listening,
+    next_reply,
     numbered,
     raw_stream,
 )
@@ -50,7 +51,7 @@ def test_what_a_stream_says_is_heard_in_order_and_under_its_name() -> None:
             await call.write(encode_frame([encode(numbered(3))]))
             await call.done_writing()
 
-            assert await call.read() is EOF
+            assert await next_reply(call) is EOF
             assert await ending(call) == (grpc.StatusCode.OK, "")
             assert heard.messages == [(PEER, numbered(1)), (PEER, numbered(2)), (PEER, numbered(3))]
             assert heard.introduced == [introduction()]

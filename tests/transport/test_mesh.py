@@ -50,6 +50,7 @@ def test_a_log_is_an_old_copy_if_a_peer_has_seen_more_of_it_than_it_was_told(
                 on_lost=lambda _peer: None,
                 on_forgotten=forgotten.append,
                 on_outdated=outdated.append,
+                on_wrong_cluster=pytest.fail,
                 supply_snapshot=no_snapshot,
             )
             mesh.join(cluster_id=CLUSTER, births=BIRTHS, addresses={ME: address})

@@ -16,7 +16,7 @@ from kvstore.transport.wire import CHANNEL_OPTIONS, SNAPSHOT_METHOD
 from tests.transport.peers import introduction, listening
 from tests.waiting import until
 
-CONTENT = bytes(range(256)) * 8192  # four chunks
+CONTENT = bytes(range(256)) * 8192
 
 
 @dataclass
@@ -69,7 +69,7 @@ def test_a_snapshot_comes_whole() -> None:
         async with listening(supply_snapshot=shelf.take) as (_, address):
             await fetch_snapshot(address, introduction(lane=Lane.BULK), got)
         assert got.content == CONTENT
-        assert len(shelf.reads) == 4
+        assert len(shelf.reads) == len(set(shelf.reads)) > 1
 
     asyncio.run(story())
 
@@ -81,7 +81,7 @@ def test_a_transfer_that_broke_goes_on_where_it_was() -> None:
             with pytest.raises(SnapshotBroken, match="the disk is gone"):
                 await fetch_snapshot(address, introduction(lane=Lane.BULK), got)
             come = got.offset
-            assert 0 < come <= len(CONTENT) // 2
+            assert 0 < come < len(CONTENT)
             shelf.reads.clear()
             await fetch_snapshot(address, introduction(lane=Lane.BULK), got)
         assert got.content == CONTENT

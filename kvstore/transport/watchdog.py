@@ -1,0 +1,96 @@
+"""Detection of dialed connections that stall without an error.
+
+Silence alone is weak evidence: the peer may be busy or far away, and then redialing only loses the data in flight.
+After a short silence the watchdog therefore probes the peer on a new connection. If the probe is answered and the old
+connection stays silent, the connection is at fault and is abandoned. If neither answers, it is kept for ``SILENCE_S``.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.transport.handshake import PROTOCOL_VERSION
+from kvstore.transport.hello import HELLO_TIMEOUT_S, say_hello
+from kvstore.transport.wire import KEEPALIVE_S, SILENCE_S
+
+__all__ = ["ConnectionStalled", "Watchdog"]
+
+_PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
+"""Reached on the third tick. The verdict follows on the fourth, ahead of the default election timeout."""
+
+
+class ConnectionStalled(Exception):
+    """The connection stopped making progress and should be replaced."""
+
+
+class Watchdog:
+    """Watches one connection at a time.
+
+    Args:
+        address: The peer's address, for probes.
+        send_keepalive: Called every ``KEEPALIVE_S`` to make the peer respond.
+    """
+
+    def __init__(self, address: str, *, send_keepalive: Callable[[], None] = lambda: None) -> None:
+        self._address = address
+        self._send_keepalive = send_keepalive
+        self._silent_s = 0.0
+        """Summed from ticks, not read from the clock, so that a pause of this process does not count."""
+        self._probe_answered = False
+        self._progressed = False
+
+    def progress(self, *, extra_s: float = 0.0) -> None:
+        """Record a response, and allow the next one to take ``extra_s`` longer than usual."""
+        self._silent_s = -extra_s
+        self._probe_answered = False
+        self._progressed = True
+
+    @asynccontextmanager
+    async def watching(self) -> AsyncIterator[None]:
+        """Interrupt the enclosed block if ``progress`` stops being called.
+
+        Raises:
+            ConnectionStalled: If the block was interrupted.
+        """
+        self.progress()
+        interrupt = asyncio.timeout(None)
+        task = asyncio.create_task(self._watch(interrupt), name=f"watchdog for {self._address}")
+        try:
+            async with interrupt:
+                yield
+        except TimeoutError:
+            if not interrupt.expired():
+                raise
+            raise ConnectionStalled(task.result()) from None
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _watch(self, interrupt: asyncio.Timeout) -> str:
+        try:
+            reason = await self._wait_for_stall()
+        except Exception:
+            interrupt.reschedule(0)  # `watching` re-raises it
+            raise
+        interrupt.reschedule(0)
+        return reason
+
+    async def _wait_for_stall(self) -> str:
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(KEEPALIVE_S)
+            if self._probe_answered:
+                return "the connection is silent although the peer answers on a new one"
+            self._silent_s += KEEPALIVE_S
+            if self._silent_s >= SILENCE_S:
+                return f"no response for {SILENCE_S} s"
+            self._send_keepalive()
+            if self._silent_s >= _PROBE_AFTER_S:
+                self._progressed, started_at = False, loop.time()
+                reply = await say_hello(self._address, pb.HelloRequest(protocol_version=PROTOCOL_VERSION))
+                if not self._progressed:
+                    self._probe_answered = reply is not None
+                    self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)

@@ -1,0 +1,115 @@
+"""Real nodes behind TCP proxies: every node serves within two seconds of a fault on individual peer connections."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+import grpc.aio
+import pytest
+from kvproto import paxos_pb2 as pb
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvstore.server.local_cluster import LocalCluster
+from kvstore.server.ports import PORTS_A_NODE, free_base_port
+from tests.e2e.clusters import WAIT_S, installed, leader_of
+from tests.tcp_proxy import ProxiedConnection, TcpProxy
+from tests.waiting import until
+
+pytestmark = pytest.mark.slow
+
+_RECOVERY_S = 2.0
+_TICK_S = 0.005
+_EACH = [[0], [1], [2], [3]]
+_ALL = [0, 1, 2, 3]
+"""Connections by index: protocol and bulk from leader to follower, then the same from follower to leader."""
+
+
+class ProxiedCluster:
+    def __init__(self, cluster: LocalCluster, proxies: dict[int, TcpProxy]) -> None:
+        self._cluster = cluster
+        self._proxies = proxies
+        self._failed: list[ProxiedConnection] = []
+
+    async def check(self, fault: str, indexes: Sequence[int]) -> None:
+        """Fail connections between the leader and a follower, and require service in time and new connections."""
+        leader = await asyncio.to_thread(leader_of, self._cluster)
+        follower = leader % 3 + 1
+        links = [
+            (a, b, lane)
+            for a, b in ((leader, follower), (follower, leader))
+            for lane in (pb.LANE_PROTOCOL, pb.LANE_BULK)
+        ]
+        await until(lambda: all(self._current(*link) for link in links))
+        await self._serve()
+        for sender, to, lane in (links[index] for index in indexes):
+            for connection in self._current(sender, to, lane):
+                self._failed.append(connection)
+                if fault == "stall_handshake":
+                    self._proxies[to].black_hole_next += 1
+                    connection.reset()
+                else:
+                    getattr(connection, fault)()
+        await until(lambda: not any(proxy.black_hole_next for proxy in self._proxies.values()))
+
+        # Counting ticks discounts the time for which a loaded machine does not schedule processes.
+        serving, started_at, waited_s = asyncio.create_task(self._serve()), time.monotonic(), 0.0
+        while not serving.done():
+            assert waited_s < _RECOVERY_S, f"no service after {fault} of connections {indexes}"
+            tick_at = time.monotonic()
+            await asyncio.wait([serving], timeout=_TICK_S)
+            waited_s += min(time.monotonic() - tick_at, _TICK_S)
+        serving.result()
+        print(f"{fault} {indexes}: served after {time.monotonic() - started_at:.2f} s")
+        await until(lambda: all(self._current(*link) for link in links))
+        await self._serve()
+
+    def _current(self, sender: int, to: int, lane: int) -> list[ProxiedConnection]:
+        healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
+        return [c for c in healthy if (c.handshake.node_id, c.handshake.lane) == (sender, lane)]
+
+    async def _serve(self) -> None:
+        await asyncio.gather(*map(self._put_and_get, self._cluster.node_ids))
+
+    async def _put_and_get(self, node: int) -> None:
+        key, value = b"%d" % node, b"%d" % time.monotonic_ns()
+        async with grpc.aio.insecure_channel(self._cluster.endpoint(node)) as channel:
+            put = channel.unary_unary("/etcdserverpb.KV/Put", rpc.PutRequest.SerializeToString)
+            get = channel.unary_unary(
+                "/etcdserverpb.KV/Range", rpc.RangeRequest.SerializeToString, rpc.RangeResponse.FromString
+            )
+            await put(rpc.PutRequest(key=key, value=value), timeout=WAIT_S)
+            assert (await get(rpc.RangeRequest(key=key), timeout=WAIT_S)).kvs[0].value == value
+
+
+@contextlib.asynccontextmanager
+async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
+    """Run three nodes whose advertised peer ports are proxies. Node N really listens on the port of a node N + 3."""
+    base = free_base_port(nodes=6)
+    # The arguments begin with "--id N".
+    script = f'exec "$0" "$@" --listen-peer 127.0.0.1:$(({base} + ($2 + 2) * {PORTS_A_NODE}))'
+    cluster = LocalCluster(
+        data_dir, nodes=3, base_port=base, server_command=("sh", "-c", script, installed("kv-server"))
+    )
+    proxies = {node: TcpProxy(f"127.0.0.1:{base + (node + 2) * PORTS_A_NODE}") for node in cluster.node_ids}
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(asyncio.to_thread, cluster.stop)
+        cluster.start()
+        for node, proxy in proxies.items():
+            await stack.enter_async_context(proxy.listening(base + (node - 1) * PORTS_A_NODE + 1))
+        await asyncio.to_thread(cluster.wait_serving, timeout_s=WAIT_S)
+        yield ProxiedCluster(cluster, proxies)
+
+
+def test_every_node_serves_within_two_seconds_of_a_connection_fault(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with proxied_cluster(tmp_path / "cluster") as cluster:
+            for fault in ("reset", "black_hole", "stall_upstream"):
+                for indexes in (*_EACH, _ALL):
+                    await cluster.check(fault, indexes)
+            for fault in ("half_close", "stall_downstream", "stall_handshake"):
+                for indexes in ([0], _ALL):
+                    await cluster.check(fault, indexes)
+
+    asyncio.run(run())

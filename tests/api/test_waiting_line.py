@@ -271,7 +271,9 @@ def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
             await asyncio.gather(call, return_exceptions=True)
         node.go.set()
 
-        await until(lambda: node.store.revision > attempts and node.line == [])
+        await until(lambda: len(asyncio.all_tasks()) == 1)
+        assert node.store.revision > attempts
+        assert node.line == []
 
     asyncio.run(scenario())
 

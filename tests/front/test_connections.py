@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import ssl
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -10,6 +11,7 @@ import uvloop
 from kvstore.front import Front, grpc_client
 from kvstore.front.gateway import http_client
 from kvstore.http2.frames import CONTINUATION, DATA, END_HEADERS, HEADERS, PING, PREFACE, frame
+from kvstore.sockets import Listener
 from tests.front.fronts import fronted
 from tests.front.test_abuse import HELLO, _headers, connected, still_answers
 from tests.http2.peer import block
@@ -119,3 +121,25 @@ def test_wildcard_accepts_both_address_families(wildcard):
         await front.stop(grace_s=0)
 
     uvloop.run(scenario())
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run):
+    async def scenario() -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, silence_s=60, tls=tls)
+        port = listener.listen("127.0.0.1:0")
+        listener.start()
+        hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1")
+        streams = [await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0)) for host in hosts]
+
+        await until_closed(streams[1][0])
+        assert listener.connections == 2
+        assert not streams[0][0].at_eof()
+
+        await listener.close()
+        assert listener.connections == 0
+        for _, writer in streams:
+            writer.close()
+
+    run(scenario())

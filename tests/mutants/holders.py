@@ -99,6 +99,16 @@ _LOCKS: Final = (
         "stands in the line of a lock without its lease",
         Edit(WaitingLines._join, "value=value, lease=lease", "value=value"),
     ),
+    Mutant(
+        "deletes a lock key that the abandoned call did not create",
+        Edit(WaitingLines._undo_join, "place.version == 1", "True"),
+        test="tests/api/test_waiting_line.py::test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry",
+    ),
+    Mutant(
+        "keeps the key of a lock call that was cancelled while enqueuing",
+        Edit(WaitingLines._undo_join, "await self._leave(place)", "pass"),
+        test="tests/api/test_waiting_line.py::test_call_abandoned_while_enqueuing_leaves_no_key",
+    ),
 )
 
 HOLDERS: Final[tuple[Mutant, ...]] = _TIMES + _RENEWALS + _ENDS + _LOCKS

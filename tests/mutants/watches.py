@@ -2,9 +2,7 @@
 
 from typing import Final
 
-from kvstore.api.watch.feed import Feed
-from kvstore.api.watch.hub import Hub
-from kvstore.api.watch.stream import Stream
+from kvstore.api.watch.hub import Feed, Hub, Stream
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["WATCHES"]

@@ -16,9 +16,8 @@ from typing import Final, NamedTuple
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 
 from kvstore.api.port import HeaderFields
-from kvstore.api.watch.hub import Hub
+from kvstore.api.watch.hub import Hub, Stream
 from kvstore.api.watch.limits import WatchLimits
-from kvstore.api.watch.stream import Stream
 from kvstore.mvcc.store import Store
 from kvstore.paxos.types import NodeId
 from kvstore.testing.sim.laws import Ledger

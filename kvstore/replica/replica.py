@@ -64,6 +64,7 @@ class Replica:
     """Whoever runs it tells it what happens, and performs the steps of one ``turn`` after another.
 
     Requests of clients are inputs that return a ticket or a number. The answer names it, in the step AnswerAll.
+    Client sessions are opened, attached and fed through `writes`; SessionOpenedHere and SessionAnswers reply.
     ``encode_configurations`` turns what the log decided about membership into the bytes that the state keeps.
     ``log_bytes`` is how many bytes the log holds already.
     """
@@ -79,7 +80,7 @@ class Replica:
     ) -> None:
         self._paxos = paxos
         self.store = store
-        self._writes = Writes(
+        self.writes = Writes(
             config.node_id,
             config.incarnation,
             pending_max=config.pending_max,
@@ -88,7 +89,7 @@ class Replica:
             resend_s=config.resend_s,
         )
         self._unary = UnarySession(
-            self._writes, window=store.limits.answers_per_session_max, waiting_max=config.unary_max
+            self.writes, window=store.limits.answers_per_session_max, waiting_max=config.unary_max
         )
         self._reads = Reads(config.incarnation, pending_max=config.pending_max)
         self._housekeeping = Housekeeping(
@@ -107,12 +108,12 @@ class Replica:
         )
         questions = LeaseQuestions(config.incarnation, pending_max=config.pending_max)
         drift = paxos.clock_drift_max
-        self._proposals = Proposals(paxos, self._writes, requests_max=config.batch_entries_max)
+        self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_entries_max)
         self._comparison = Comparison(config.node_id, paxos, store, send=self._send, write=self._write_own)
         self._applier = Applier(
             paxos,
             store,
-            self._writes,
+            self.writes,
             self._proposals,
             self._comparison,
             config=config,
@@ -124,7 +125,7 @@ class Replica:
         self._departures = Departures(
             config,
             paxos,
-            writes=self._writes,
+            writes=self.writes,
             proposals=self._proposals,
             applier=self._applier,
             reads=self._reads,
@@ -132,7 +133,7 @@ class Replica:
             housekeeping=self._housekeeping,
             send=self._send,
         )
-        self._fence = Fence(config.node_id, self._writes, self._proposals, self._departures)
+        self._fence = Fence(config.node_id, self.writes, self._proposals, self._departures)
         self._now = -inf
         self._turn = Turn()
 
@@ -166,25 +167,6 @@ class Replica:
         """A write of a client without a session. Answered or WriteFailed will name the ticket. Raises Overloaded."""
         return self._unary.add(entry)
 
-    def open_session(self, token_hash: bytes = b"") -> int:
-        """Opens a session for a client, through the log. SessionOpenedHere will name the number that this returns."""
-        return self._writes.open_session(token_hash)
-
-    def attach(self, session: int) -> None:
-        """From now on this node answers requests of the session that are submitted here, in SessionAnswers."""
-        self._writes.attach(session)
-
-    def detach(self, session: int) -> None:
-        """From now on no SessionAnswers come for this session. What was sent may be applied all the same."""
-        self._writes.detach(session)
-
-    def submit(self, session: int, entries: Sequence[Entry]) -> None:
-        """Requests of an attached session: puts, deletes and transactions with its id and a sequence each.
-
-        Raises Overloaded; then none of them was taken.
-        """
-        self._writes.submit(session, entries)
-
     def read(self) -> int:
         """A client's linearizable read: ReadAllowed will name the ticket once the local state may serve it (L7).
 
@@ -207,10 +189,6 @@ class Replica:
     def forget_leases(self, ticket: int) -> None:
         """The client gave up: this ticket of ``keep_alive`` or ``time_to_live`` will not be answered."""
         self._leases.forget(ticket)
-
-    def forget_request(self, session: int, sequence: int) -> bool:
-        """The client gave a submitted request up. True where it certainly was not proposed here and never will be."""
-        return self._writes.forget(session, sequence)
 
     def forget_write(self, ticket: int) -> bool:
         """The client gave up. True where the write was certainly not proposed and never will be."""
@@ -331,7 +309,7 @@ class Replica:
     def next_deadline(self) -> float:
         """When to run the next turn at the latest, if nothing comes in before; −inf: at once."""
         if self._fence.why is not None:
-            return -inf if self._fence.is_due else min(self._paxos.next_deadline(), self._writes.next_resend())
+            return -inf if self._fence.is_due else min(self._paxos.next_deadline(), self.writes.next_resend())
         if self._turn.messages or self._unary.is_due or self._applier.is_behind:
             return -inf
         return min(
@@ -381,10 +359,10 @@ class Replica:
         allowed = self._reads.take_allowed(Slot(self.store.applied_end))
         answers += [ReadAllowed(ticket) for ticket in allowed if not self._leases.may_answer(ticket)]
         answers += self._leases.settle(now)
-        for number, session in self._writes.take_opened():
+        for number, session in self.writes.take_opened():
             if not self._unary.opened(number, session):
                 answers.append(SessionOpenedHere(number, session))
-        for session, answered in self._writes.take_answers():
+        for session, answered in self.writes.take_answers():
             if self._unary.is_own(session):
                 answers += self._unary.answered(session, answered)
             else:

@@ -224,24 +224,24 @@ class Node:
 
     async def open_session(self, token_hash: bytes) -> int:
         """A new session, which is in the log and applied here."""
-        number = self._replica.open_session(token_hash)
+        number = self._replica.writes.open_session(token_hash)
         self._has_arrived(1)
         return await self._openings.answer_to(number)
 
     def attach(self, session: int, sink: SessionSink) -> None:
         """``sink`` gets the answers to what is submitted in this session; it replaces one that did so before."""
         self._sinks[session] = sink
-        self._replica.attach(session)
+        self._replica.writes.attach(session)
 
     def detach(self, session: int, sink: SessionSink) -> None:
         """No answers come any more, unless another sink has taken the place of this one."""
         if self._sinks.get(session) == sink:
             del self._sinks[session]
-            self._replica.detach(session)
+            self._replica.writes.detach(session)
 
     def forget(self, session: int, sequence: int) -> bool:
         """Gives a submitted request up. True where it certainly was not proposed here, and never will be."""
-        return self._replica.forget_request(session, sequence)
+        return self._replica.writes.forget(session, sequence)
 
     def watch_leadership(self, changed: Callable[[], None]) -> Callable[[], None]:
         return self._on_leadership.add(changed)
@@ -253,7 +253,7 @@ class Node:
     async def submit(self, session: int, entries: Sequence[Entry]) -> None:
         while True:
             try:
-                self._replica.submit(session, entries)
+                self._replica.writes.submit(session, entries)
             except Overloaded:
                 self._room.clear()
                 await self._room.wait()

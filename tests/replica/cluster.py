@@ -190,7 +190,7 @@ class Member(Process):
     @property
     def unanswered(self) -> int:
         """Writes that clients of this node wait for: what they take of the room that there is."""
-        return self.replica._writes._pending_max - self.replica._writes.room
+        return self.replica.writes._pending_max - self.replica.writes.room
 
     def value(self, key: str) -> str | None:
         """As the local state has it."""
@@ -390,9 +390,9 @@ class Cluster:
 
     def open_session(self, member: Member) -> int:
         """A new session, attached to ``member``."""
-        number = member.replica.open_session()
+        number = member.replica.writes.open_session()
         self.run_until(lambda: number in member.opened)
-        member.replica.attach(member.opened[number])
+        member.replica.writes.attach(member.opened[number])
         return member.opened[number]
 
     def write(self, member: Member, entry: Entry) -> Result:

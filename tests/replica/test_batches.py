@@ -234,7 +234,7 @@ def test_the_writes_of_others_wait_where_sessions_have_filled_the_node() -> None
     leader, follower, _ = cluster.ready()
     session = cluster.open_session(leader)
     cluster.holds = lambda wire: wire.to == leader.node_id
-    leader.replica.submit(session, [of_session(session, n, f"s{n}") for n in range(1, 5)])
+    leader.replica.writes.submit(session, [of_session(session, n, f"s{n}") for n in range(1, 5)])
     ticket = leader.replica.write(put("k", "v"))
     cluster.settle()
     assert ticket not in leader.results
@@ -277,12 +277,12 @@ def test_clients_that_try_again_while_nobody_leads_leave_nothing_behind() -> Non
         assert replica.forget_write(replica.write(put(f"k{number}")))
         replica.forget_read(replica.read())
     for number in range(1_000):
-        replica.attach(7)
-        replica.submit(7, [of_session(7, sequence, f"k{number}") for sequence in range(1, 11)])
-        replica.detach(7)
+        replica.writes.attach(7)
+        replica.writes.submit(7, [of_session(7, sequence, f"k{number}") for sequence in range(1, 11)])
+        replica.writes.detach(7)
     assert cluster[1].unanswered == 0
     assert len(replica._unary._waiting) < 2_000
-    assert replica._writes.waiting_count < 2_000
+    assert replica.writes.waiting_count < 2_000
     assert not replica._reads._waiting
 
 

@@ -55,7 +55,7 @@ def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
         assert due > cluster.now, "nothing is left to do"
 
     for sequence in range(1, PUTS + 1):
-        leader.replica.submit(session, [of_session(session, sequence, "k")])
+        leader.replica.writes.submit(session, [of_session(session, sequence, "k")])
         turn(leader.node_id)
         while cluster.wires:
             wire = cluster.wires[0]

@@ -27,7 +27,7 @@ def test_a_run_is_answered_whole_on_the_node_that_was_given_it() -> None:
     cluster = Cluster()
     leader, follower, _ = cluster.ready()
     session = cluster.open_session(follower)
-    follower.replica.submit(session, [run_of(session, 1, 5)])
+    follower.replica.writes.submit(session, [run_of(session, 1, 5)])
     cluster.settle()
     cluster.run_until(lambda: (session, 1) in follower.answers)
     (answer,) = follower.answers[session, 1]

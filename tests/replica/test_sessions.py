@@ -20,7 +20,7 @@ from .cluster import Cluster, Member, of_session
 
 
 def submit(member: Member, session: int, *sequences: int, value: str = "") -> None:
-    member.replica.submit(session, [of_session(session, n, f"s{n}", value) for n in sequences])
+    member.replica.writes.submit(session, [of_session(session, n, f"s{n}", value) for n in sequences])
 
 
 def revision(member: Member, session: int, sequence: int) -> int:
@@ -48,7 +48,7 @@ def test_a_session_is_opened_and_answered_where_its_client_is(place: int) -> Non
 def test_each_asked_for_session_is_a_new_one() -> None:
     cluster = Cluster()
     members = cluster.elect()
-    asked = [(member, member.replica.open_session()) for member in members for _ in range(2)]
+    asked = [(member, member.replica.writes.open_session()) for member in members for _ in range(2)]
     cluster.run_until(lambda: all(number in member.opened for member, number in asked))
     assert sorted(member.opened[number] for member, number in asked) == [1, 2, 3, 4, 5, 6]
 
@@ -58,7 +58,7 @@ def test_the_same_request_on_two_nodes_is_applied_once_and_answered_by_both() ->
     cluster = Cluster()
     leader, follower, other = cluster.elect()
     session = cluster.open_session(leader)
-    follower.replica.attach(session)
+    follower.replica.writes.attach(session)
     cluster.run_until(cluster.agreed)
     submit(leader, session, 1, value="v")
     submit(follower, session, 1, value="v")
@@ -79,8 +79,8 @@ def test_a_detached_session_is_answered_nowhere_and_may_be_applied() -> None:
     submit(follower, session, 1)
     cluster.turn(follower.node_id)
     submit(follower, session, 2)
-    follower.replica.detach(session)
-    follower.replica.detach(session)
+    follower.replica.writes.detach(session)
+    follower.replica.writes.detach(session)
     cluster.settle()
     assert follower.answers == {}
     assert leader.value("s1") == ""
@@ -96,8 +96,8 @@ def test_a_client_that_comes_back_is_answered_what_it_asks_for_again() -> None:
     cluster.holds = lambda wire: isinstance(wire.message, Forward)
     submit(follower, session, 1, 2)
     cluster.settle()
-    follower.replica.detach(session)
-    follower.replica.attach(session)
+    follower.replica.writes.detach(session)
+    follower.replica.writes.attach(session)
     submit(follower, session, 1, 2, 3)
     cluster.settle()
     cluster.release()
@@ -125,7 +125,7 @@ def test_a_session_survives_everything_that_happens_to_the_cluster() -> None:
     for member in (leader, follower, other):
         cluster.start(member.node_id)
     cluster.elect()
-    other.replica.attach(session)
+    other.replica.writes.attach(session)
     submit(other, session, 1, 2, 3)
     cluster.run_until(lambda: (session, 3) in other.answers)
     assert revision(other, session, 1) == first
@@ -142,7 +142,7 @@ def test_an_answer_that_its_client_has_is_not_kept() -> None:
     cluster.settle()
     entry = of_session(session, 3, "s3")
     entry.unanswered_from = 3
-    leader.replica.submit(session, [entry])
+    leader.replica.writes.submit(session, [entry])
     cluster.settle()
     submit(leader, session, 2)
     cluster.settle()
@@ -157,7 +157,7 @@ def test_a_request_of_an_unknown_session_is_refused() -> None:
     """Never opened silently; and of a first copy it is known that it was not applied."""
     cluster = Cluster()
     leader, *_ = cluster.elect()
-    leader.replica.attach(99)
+    leader.replica.writes.attach(99)
     submit(leader, 99, 1)
     cluster.settle()
     ((refusal,),) = leader.answers.values()

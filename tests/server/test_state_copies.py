@@ -53,7 +53,7 @@ def test_a_copy_is_one_commit_while_others_follow(tmp_path: Path) -> None:
             while not making.done():
                 put_all(store, number)
                 hashes[store.applied_end] = store.state_hash
-                await asyncio.wait((making,), timeout=0)
+                await asyncio.wait((making,), timeout=0.005)
             copied = open_state(await making)
             then = Store(copied)
             assert then.state_hash == hashes[then.applied_end]

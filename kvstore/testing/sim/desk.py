@@ -58,7 +58,7 @@ class Desk:
             if isinstance(call.request, Entry) and call.request.session:
                 self._submit(call, call.request)
             elif isinstance(call.request, Entry) and call.request.HasField("open_session"):
-                self._openings[self._replica.open_session()] = call
+                self._openings[self._replica.writes.open_session()] = call
             elif isinstance(call.request, Entry):
                 ticket = self._replica.write(call.request)
                 self._waiting[call] = ticket
@@ -139,8 +139,8 @@ class Desk:
             self._answer(call, Unknown("the node's process ended"))
 
     def _submit(self, call: Call, entry: Entry) -> None:
-        self._replica.attach(entry.session)
-        self._replica.submit(entry.session, [entry])
+        self._replica.writes.attach(entry.session)
+        self._replica.writes.submit(entry.session, [entry])
         self._in_session.setdefault((entry.session, entry.sequence), []).append(call)
 
     def _answer_write(self, ticket: int, reply: Reply) -> None:

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
 
-from kvstore.paxos.durable import HealedRecord, PromiseRecord, Write
+from kvstore.paxos.durable import Write
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage.errors import LogPutBack, StorageError
 from kvstore.storage.memory_log import MemoryAcceptorLog
@@ -103,14 +103,6 @@ class SimulatedDisk:
         """The log begins at ``first_slot`` now, durably."""
         assert self._log is not None, "no process has the log"
         self._medium.cut(self._log, first_slot)
-
-    def has(self, slot: Slot) -> bool:
-        """Whether the log holds a value of ``slot``, or will soon if the process lives."""
-        assert self._log is not None, "no process has the log"
-        if self._log.read_decided(slot, Slot(slot + 1), bytes_max=1):
-            return True
-        under_way = (record for write, _ in self._under_way for record in write.records)
-        return any(not isinstance(record, PromiseRecord | HealedRecord) and record.slot == slot for record in under_way)
 
     @property
     def pending(self) -> list[Write]:

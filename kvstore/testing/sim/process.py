@@ -140,18 +140,15 @@ class Process:
         self._network.reconnect()
         life.wake()
 
-    def kill(self, why: str, *, power_lost: bool = False, state_lost: bool = False) -> None:
+    def kill(self, why: str, *, power_lost: bool = False) -> None:
         """The process is gone at once. With the power goes what the state's file had not synced; that may be all."""
-        assert power_lost or not state_lost, "only a loss of power takes a state back"
         life, self._life = self._life, None
         if life is None:
             return
         in_services = life.services.calls
         life.end()
         self.disk.lose_process(power_lost=power_lost)
-        if state_lost:
-            self._state_file.lose_everything()
-        elif power_lost:
+        if power_lost:
             self._state_file.lose_power()
         else:
             self._state_file.lose_process()
@@ -172,12 +169,6 @@ class Process:
         """The run is over: nothing goes on in the background."""
         if self._life is not None:
             self._life.services.end()
-
-    def forget_state(self) -> None:
-        """It is gone, and a new process begins with what the log holds."""
-        assert self.is_up, f"node {self.node_id} is down"
-        self.kill("its state is lost", power_lost=True, state_lost=True)
-        self.start()
 
     def kill_at(self, point: str, passages: int, *, then: Callable[[], None]) -> None:
         """The process dies at the ``passages``-th passage (from 1) of a point; ``then`` is called after that."""

@@ -62,11 +62,6 @@ class StateFile:
         """Replace the file with a copy while the node is down, as an operator would."""
         self._reopen(content)
 
-    def lose_everything(self) -> None:
-        """As on a disk on which no checkpoint was ever completed."""
-        self._copies.clear()
-        self._reopen(None)
-
     def beyond_progress(self) -> list[str]:
         """What the file holds of turns that, by its own account, were never committed (L9)."""
         applied_end, rows_end, opened = self._connection.execute(

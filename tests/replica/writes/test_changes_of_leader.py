@@ -132,7 +132,7 @@ def test_a_proposal_below_a_snapshot_is_sent_again() -> None:
     cluster.turn(old.node_id)
     assert old.undone == {}
     assert old.replica._proposals.open == {}
-    assert old.replica._writes.waiting_count == 1
+    assert old.replica.writes.waiting_count == 1
     assert not old.replica.forget_write(ticket), "it may have been applied"
 
 

@@ -15,7 +15,7 @@ from tests.replica.writes.wires import forwards_of, lose_forwards, proposed
 
 def expire_all_sessions(cluster: Cluster, *, of: Member) -> None:
     """As if nobody had used any of them for long: the log says so in the next slot of the leader."""
-    of.replica._writes.propose(Entry(expire_sessions=ExpireSessions(unused_since_slot=of.store.applied_end + 1)))
+    of.replica.writes.propose(Entry(expire_sessions=ExpireSessions(unused_since_slot=of.store.applied_end + 1)))
 
 
 def test_the_first_write_opens_the_session_of_its_node() -> None:

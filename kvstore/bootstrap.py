@@ -8,6 +8,7 @@ server, the simulator and the tests all run the same recovery.
 import logging
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -120,8 +121,7 @@ def open_store(log: SqliteAcceptorLog, *, has_others: bool) -> tuple[sqlite3.Con
     first_slot, _ = log.extent
     try:
         if not mark.exists():
-            connection = open_state(state)
-            return connection, Store(connection)
+            return _load_store(state)
         damage = StateDamaged("that was found before this start")
     except StateDamaged as error:
         damage = error
@@ -135,8 +135,17 @@ def open_store(log: SqliteAcceptorLog, *, has_others: bool) -> tuple[sqlite3.Con
             state.with_name(state.name + companion).unlink(missing_ok=True)
         mark.unlink(missing_ok=True)
         sync_directory(state.parent)
-    connection = open_state(state)
-    return connection, Store(connection)
+    return _load_store(state)
+
+
+def _load_store(state: Path) -> tuple[sqlite3.Connection, Store]:
+    with ExitStack() as on_failure:
+        connection = open_state(state)
+        on_failure.callback(connection.close)
+        store = Store(connection)
+        store.configurations()  # recovery needs these rows: find corruption while the state can still be replaced
+        on_failure.pop_all()
+    return connection, store
 
 
 def recover_replica(

@@ -135,3 +135,13 @@ def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_
             apply_no_ops(store, 3)
             mark_installed(connection)
             assert recover(log, store).status().first_slot == 3
+
+
+def test_state_with_a_corrupt_membership_row_is_rebuilt(tmp_path: Path) -> None:
+    with closing(open_sqlite(tmp_path / "data")) as log:
+        connection, store = open_store(log, has_others=True)
+        recover(log, store)
+        connection.execute("UPDATE configurations SET from_slot = 1")
+        store.close()
+        with closing(open_store(log, has_others=True)[1]) as store:
+            assert recover(log, store).configurations()[0].from_slot == 0

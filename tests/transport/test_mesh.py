@@ -10,7 +10,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import Handshake, Lane, PeerMemory
 from kvstore.transport.mesh import Mesh
-from tests.transport.peers import BIRTHS, CLUSTER, ME, PEER, a_stranger, introduction, no_snapshot
+from tests.transport.peers import BIRTHS, CLUSTER, ME, PEER, a_stranger, accept, introduction, no_snapshot
 from tests.waiting import until
 
 
@@ -63,3 +63,45 @@ def test_a_log_is_an_old_copy_if_a_peer_has_seen_more_of_it_than_it_was_told(
     asyncio.run(story())
     assert set(forgotten) == ({"went back"} if is_proof else set())
     assert set(outdated) == ({"went back"} if is_outdated else set())
+
+
+@pytest.mark.parametrize(
+    ("nodes", "accepted_first", "is_wrong"),
+    [(2, False, True), (3, False, False), (2, True, False)],
+    ids=["no quorum left", "a minority is foreign", "the peer changed"],
+)
+def test_wrong_cluster_is_reported_when_foreign_peers_leave_no_quorum(
+    nodes: int, accepted_first: bool, is_wrong: bool
+) -> None:
+    async def answer(context: Any) -> None:
+        handshakes.append(await context.read())
+        refusal = pb.HandshakeReply(reason="another cluster", cluster_id=b"foreign!").SerializeToString()
+        await context.write(accept() if accepted_first and len(handshakes) <= len(Lane) else refusal)
+
+    async def run() -> None:
+        async with a_stranger(answer) as address:
+            mesh = Mesh(
+                node_id=PEER,
+                incarnation=1,
+                listen="127.0.0.1:0",
+                rng=Random(7),
+                memory=PeerMemory(stored_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
+                introduce=lambda _peer, lane: introduction(lane=lane),
+                answer_hello=lambda _request: pb.HelloReply(),
+                on_messages=lambda _sender, _messages: None,
+                on_up=lambda _peer: None,
+                on_lost=lambda _peer: None,
+                on_forgotten=pytest.fail,
+                on_outdated=pytest.fail,
+                on_wrong_cluster=errors.append,
+                supply_snapshot=no_snapshot,
+            )
+            addresses = {NodeId(n): address if n == ME else "127.0.0.1:1" for n in range(1, nodes + 1)}
+            mesh.join(cluster_id=CLUSTER, births=BIRTHS, addresses=addresses)
+            await until(lambda: len(handshakes) >= 6)
+            await mesh.close(0)
+
+    handshakes: list[bytes] = []
+    errors: list[str] = []
+    asyncio.run(run())
+    assert len(errors) == is_wrong

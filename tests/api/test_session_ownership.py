@@ -12,6 +12,7 @@ from kvstore.mvcc.errors import Code
 from tests.api.conversations import Conversation, conversation, run
 from tests.api.fake_replica import FakeReplica
 from tests.mvcc.helpers import put
+from tests.waiting import until
 
 
 @pytest.mark.parametrize(
@@ -74,7 +75,7 @@ def test_lagging_node_catches_up_before_it_rejects_a_resume():
         follower.go.clear()
         async with conversation(follower, resume=owner.credentials) as resumed:
             opening = asyncio.create_task(resumed.opened())
-            await follower.someone_waits.wait()
+            await until(lambda: follower.waiting or opening.done())
             follower.apply(Entry(open_session=OpenSession(token_hash=leader.store.session_token_hash(owner.session))))
             follower.go.set()
             assert (await opening).opened.session == owner.session

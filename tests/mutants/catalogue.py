@@ -12,12 +12,13 @@ from tests.mutants.holders import HOLDERS
 from tests.mutants.leases import LEASES
 from tests.mutants.mutant import Mutant
 from tests.mutants.replication import REPLICATION
+from tests.mutants.restore import RESTORE
 from tests.mutants.watches import WATCHES
 
 __all__ = ["MUTANTS", "recorded", "remember"]
 
 MUTANTS: Final[tuple[Mutant, ...]] = (
-    CONSENSUS + DURABILITY + DAMAGE + HEALING + REPLICATION + LEASES + WATCHES + HOLDERS
+    CONSENSUS + DURABILITY + DAMAGE + HEALING + REPLICATION + LEASES + WATCHES + HOLDERS + RESTORE
 )
 
 _CAUGHT: Final = Path(__file__).with_name("caught.json")

@@ -101,7 +101,7 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
     options = [] if bump_revision is None else [f"--bump-revision={bump_revision}"]
     if mark_compacted:
         options.append("--mark-compacted")
-    code = run([os.fsencode(one) for one in (admin, "restore", file, "--data-dir", data_dir, *options)], {})
+    code = run([os.fsencode(one) for one in (admin, "restore", str(file), "--data-dir", data_dir, *options)], {})
     ctx.exit(ExitCode.FAILED if code == 1 else code)  # 1 is kv-admin's for whatever went wrong
 
 

@@ -1,0 +1,41 @@
+"""Mistakes in session ownership and in restoring a backup."""
+
+from typing import Final
+
+from kvstore.api.service import Service
+from kvstore.api.session import Sessions
+from kvstore.mvcc.restore import finish_restore
+from kvstore.mvcc.revisions import Revisions
+from tests.mutants.mutant import Edit, Mutant
+
+__all__ = ["RESTORE"]
+
+_OWNERSHIP: Final = "tests/api/test_session_ownership.py"
+
+RESTORE: Final[tuple[Mutant, ...]] = (
+    Mutant(
+        "resumes a session with only one of cluster id and token",
+        Edit(Sessions._owns_session, " and ", " or "),
+        test=f"{_OWNERSHIP}::test_forged_resume_is_rejected_without_disturbing_the_owner",
+    ),
+    Mutant(
+        "rejects a resume before catching up",
+        Edit(Sessions._authorize_resume, "await self.confirm()", "pass"),
+        test=f"{_OWNERSHIP}::test_lagging_node_catches_up_before_it_rejects_a_resume",
+    ),
+    Mutant(
+        "executes a write meant for the cluster before a restore",
+        Edit(Service._check_cluster_id, "expected != actual", "False"),
+        test=f"{_OWNERSHIP}::test_unary_write_for_another_cluster_is_not_proposed",
+    ),
+    Mutant(
+        "bumps the revision by the same amount in every restore",
+        Edit(finish_restore, "formed_at_us > store.revision", "False"),
+        test="tests/mvcc/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
+    ),
+    Mutant(
+        "leaves history readable after a restore",
+        Edit(Revisions.bump, "self.compacted_revision = revision", "pass"),
+        test="tests/mvcc/test_restore.py::test_restore_keeps_keys_and_drops_history_and_tokens",
+    ),
+)

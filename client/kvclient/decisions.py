@@ -23,6 +23,7 @@ from kvclient.errors import Code, KvError
 
 __all__ = [
     "CLOSED_DURING_THE_CALL",
+    "TOO_EXPENSIVE",
     "Decision",
     "Failure",
     "SendAgain",
@@ -72,6 +73,7 @@ CLOSED_DURING_THE_CALL = "the client was closed during the call"  # the only tex
 
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
+TOO_EXPENSIVE = "etcdserver: request is too expensive"
 
 _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
 

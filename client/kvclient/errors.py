@@ -152,7 +152,7 @@ class FutureRevision(OutOfRange):
 
 
 class ResourceExhausted(Refused):
-    """The server is at one of its limits: too many requests, no space."""
+    """The server is at one of its limits: too many requests, no space, or a request that reads or returns too much."""
 
 
 class PermissionDenied(Refused):

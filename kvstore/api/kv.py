@@ -44,8 +44,11 @@ class Kv(Service):
             check_range(request)
             if not request.serializable:
                 await self._linearizable(context)
-            work = _if_room(self._port.store.range_in_steps(request), context)
-            response = await self._run(work) if request.range_end else finish(work)
+
+            def start() -> Work[RangeResponse]:
+                return _if_room(self._port.store.range_in_steps(request), context)
+
+            response = await self._read(start) if request.range_end else finish(start())
         except Refused as refused:
             raise ApiError.of(refused) from None
         return self._signed(response)
@@ -79,7 +82,9 @@ class Kv(Service):
             if txn_is_readonly(request):
                 if not _is_serializable(request):
                     await self._linearizable(context)
-                return self._signed(await self._run(_if_room(self._port.store.read_txn_in_steps(request), context)))
+                return self._signed(
+                    await self._read(lambda: _if_room(self._port.store.read_txn_in_steps(request), context))
+                )
             check_size(request)
         except Refused as refused:
             raise ApiError.of(refused) from None

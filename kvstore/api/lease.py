@@ -107,7 +107,7 @@ class Leases(Service):
         left_s = await self._in_time(self._port.time_to_live(request.ID), context)
         await self._linearizable(context)
         try:
-            return self._signed(await self._run(self._describe(request, left_s)))
+            return self._signed(await self._read(lambda: self._describe(request, left_s)))
         except Refused as refused:
             raise ApiError.of(refused) from None
 

@@ -6,7 +6,7 @@ seconds and two election timeouts. It is extended while this node is applying a 
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
@@ -18,11 +18,13 @@ from kvstore.api.errors import ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.api.port import ReplicaPort
 from kvstore.api.time_limits import TimeLimits
 from kvstore.api.vacancy import Vacancy
-from kvstore.mvcc.work import WORK_PER_ITERATION, Work
+from kvstore.mvcc.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 __all__ = ["REQUEST_TIMEOUT_S", "Service"]
 
 REQUEST_TIMEOUT_S: Final = 7.0
+_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
+_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
 _SWEPT_ROWS: Final = 1000
 _ANSWER_SHARE: Final = 0.95
 """Of the client's time: the rest is for the way back."""
@@ -38,6 +40,10 @@ class _Response(Protocol):
 ResponseT = TypeVar("ResponseT", bound=_Response)
 
 
+class _ReadMemoryFull(Exception):
+    """Unfinished reads hold too much memory for this one to continue."""
+
+
 class Service:
     """Base of what clients see."""
 
@@ -46,6 +52,9 @@ class Service:
         self._request_timeout_s = request_timeout_s
         self._time_limits = TimeLimits(is_busy=lambda: port.store.is_applying)
         self._work_done = 0
+        self._shared_read_units = 0
+        self._has_large_read = False
+        self._large_read_queue = asyncio.Lock()
         self._work_queue = asyncio.Lock()
         self._vacancy: Vacancy | None = None
 
@@ -123,6 +132,42 @@ class Service:
         if self._vacancy is None:
             self._vacancy = Vacancy(self._port, waits_for_election=True)
         return self._vacancy.tell(tell)
+
+    async def _read(self, start: Callable[[], Work[T]]) -> T:
+        """Run a read whose response may be large, with a bound on the memory of all such reads (Bounded resources).
+
+        Unfinished reads share an allowance. The first one to outgrow it carries on. Any other discards its partial
+        response and queues to start again, so at most two large responses are being built at a time.
+        """
+        with suppress(_ReadMemoryFull):
+            return await self._run(self._within_allowance(start()))
+        async with self._large_read_queue:
+            return await self._run(start())
+
+    def _within_allowance(self, work: Work[T]) -> Work[T]:
+        """Pass `work` through. The units that it has spent are an upper bound on the memory that it holds."""
+        units = 0
+        try:
+            while True:
+                cost = next(work)
+                units += cost
+                self._shared_read_units += cost
+                if units > _SMALL_READ_UNITS and self._shared_read_units > _SHARED_READ_UNITS:
+                    break
+                yield cost
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            self._shared_read_units -= units
+        self._work_done += cost
+        if self._has_large_read:
+            raise _ReadMemoryFull
+        self._has_large_read = True
+        try:
+            return (yield from work)
+        finally:
+            self._has_large_read = False
 
     async def _run(self, work: Work[T]) -> T:
         """Run a resumable read and return its result.

@@ -15,9 +15,10 @@ HTTP/2 holds the client back.
 import asyncio
 import hashlib
 import secrets
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
+from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
@@ -26,11 +27,12 @@ from kvstore.api.context import Context
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
 from kvstore.api.port import ReplicaPort
 from kvstore.api.service import Service
-from kvstore.api.session_outbox import Outbox, refuse
+from kvstore.api.session_outbox import WRITE_BYTES_MAX, Outbox, refuse
 from kvstore.api.session_reads import SessionReads
 from kvstore.api.vacancy import Vacancy
 from kvstore.mvcc import PutsAnswered, Refusal, Result
-from kvstore.mvcc.errors import Code, Refused
+from kvstore.mvcc.errors import Code, Refused, ResponseDropped
+from kvstore.mvcc.limits import ITEM_BYTES, SMALL_BYTES
 from kvstore.mvcc.validate import check_delete_range, check_put, check_size, check_txn
 from kvstore.mvcc.work import Work
 
@@ -41,6 +43,7 @@ BYTES_MAX: Final = 32 << 20
 PUT_RUN_MAX: Final = 512
 """Puts in one entry, which is never cut: it must leave room for others in a slot."""
 
+_ANSWER_BYTES: Final = 256  # approximate memory of an answer without keys and values
 _OPEN_S: Final = 1.0
 _TOKEN_BYTES: Final = 16
 _SEQUENCE_END: Final = 2**63
@@ -144,9 +147,9 @@ class Sessions(Service):
         finally:
             stop_telling()
 
-    async def read(self, work: Work[T]) -> T:
+    async def read(self, start: Callable[[], Work[T]]) -> T:
         """Raises Refused."""
-        return await self._run(work)
+        return await self._read(start)
 
 
 class _Stream:
@@ -239,8 +242,13 @@ class _Stream:
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)
         batch.put_counts.append(count)
+        self.outbox.write_bytes += ITEM_BYTES
 
     def _answer_write(self, sequence: int, result: Result) -> None:
+        size = result.ByteSize() if isinstance(result, Message) else 0
+        if size > SMALL_BYTES and self.outbox.write_bytes > WRITE_BYTES_MAX:
+            result, size = Refusal.of(ResponseDropped()), 0
+        self.outbox.write_bytes += size + _ANSWER_BYTES
         answer = self.outbox.batch.writes.add()
         answer.sequence = sequence
         match result:
@@ -263,6 +271,7 @@ class _Stream:
             if batch.HasField("open"):
                 raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session stream opens once")
             if batch.entries:
+                await self.outbox.room_for_writes()
                 await self._write(batch)
             if batch.reads or batch.HasField("gets"):
                 self._read(batch)

@@ -8,10 +8,13 @@ from kvproto.session_pb2 import ServerBatch
 
 from kvstore.mvcc import Refusal
 
-__all__ = ["READ_BYTES_MAX", "Outbox", "refuse"]
+__all__ = ["READ_BYTES_MAX", "WRITE_BYTES_MAX", "Outbox", "refuse"]
 
 READ_BYTES_MAX: Final = 8 << 20
 """Answers to reads beyond this wait until the client has read what is there."""
+
+WRITE_BYTES_MAX: Final = 128 << 20
+"""With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
 
 
 class Outbox:
@@ -22,7 +25,7 @@ class Outbox:
 
     def __init__(self) -> None:
         self.batch = ServerBatch()
-        self.read_bytes = 0
+        self.read_bytes = self.write_bytes = 0
         self._news = asyncio.Event()
         self._taken = asyncio.Event()
 
@@ -37,7 +40,7 @@ class Outbox:
 
     def take(self) -> ServerBatch:
         batch, self.batch = self.batch, ServerBatch()
-        self.read_bytes = 0
+        self.read_bytes = self.write_bytes = 0
         self._taken.set()
         return batch
 
@@ -45,6 +48,12 @@ class Outbox:
     def is_full(self) -> bool:
         """No more answers to reads, for now."""
         return self.read_bytes > READ_BYTES_MAX
+
+    async def room_for_writes(self) -> None:
+        """Wait until the client has read enough responses for the stream to take more writes."""
+        while self.write_bytes > WRITE_BYTES_MAX:
+            self._taken.clear()
+            await self._taken.wait()
 
     async def room(self) -> None:
         """Returns when there is room for answers to reads."""

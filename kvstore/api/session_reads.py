@@ -31,7 +31,7 @@ class Reader(Protocol):
     async def confirm(self) -> None:
         """Returns when the state may serve the linearizable reads that are here now. Raises ApiError."""
 
-    async def read(self, work: Work[T]) -> T:
+    async def read(self, start: Callable[[], Work[T]]) -> T:
         """Raises Refused."""
 
 
@@ -125,7 +125,7 @@ class SessionReads:
         try:
             match read.WhichOneof("request"):
                 case "range":
-                    ranged = await self._reader.read(store.range_in_steps(read.range))
+                    ranged = await self._read(lambda: store.range_in_steps(read.range))
                     answer = self._outbox.batch.reads.add()
                     answer.range.CopyFrom(ranged)
                 case "txn":
@@ -133,7 +133,7 @@ class SessionReads:
                     if not txn_is_readonly(read.txn):
                         self._refuse([read.number], Refusal(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
                         return
-                    done = await self._reader.read(store.read_txn_in_steps(read.txn))
+                    done = await self._read(lambda: store.read_txn_in_steps(read.txn))
                     answer = self._outbox.batch.reads.add()
                     answer.txn.CopyFrom(done)
                 case _:
@@ -146,6 +146,16 @@ class SessionReads:
         self._outbox.read_bytes += answer.ByteSize()
         self._answered(1)
         self._outbox.wake()
+
+    async def _read(self, start: Callable[[], Work[T]]) -> T:
+        """Run a read. It may have to queue, so it checks for room in the outbox when it actually starts."""
+
+        def if_room() -> Work[T | None]:
+            return None if self._outbox.is_full else (yield from start())
+
+        while (response := await self._reader.read(if_room)) is None:
+            await self._outbox.room()
+        return response
 
     def _refuse(self, numbers: Iterable[int], refusal: Refusal) -> None:
         for number in numbers:

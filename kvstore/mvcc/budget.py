@@ -21,14 +21,15 @@ from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeR
 from kvstore.mvcc.errors import LimitExceeded, ResponseDropped
 from kvstore.mvcc.interval import Interval, interval
 from kvstore.mvcc.limits import ITEM_BYTES, READ_BYTES_MAX, READ_KEYS_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES
-from kvstore.mvcc.ranges import select_sizes
-from kvstore.mvcc.revisions import Revisions
+from kvstore.mvcc.ranges import page_edge, select_sizes
+from kvstore.mvcc.revisions import Pin, Revisions
+from kvstore.mvcc.sweep import Sweep
 from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
 __all__ = ["Budget"]
 
 # Work is counted in steps. One step passes over an index entry, as counting a key or skipping a deleted one does.
-_KEY_STEPS: Final = 32
+_KEY_STEPS: Final = 20
 _SCAN_STEPS: Final = 4 * _KEY_STEPS
 _HISTORY_STEPS: Final = 8
 _STEPS_MAX: Final = READ_KEYS_MAX * _KEY_STEPS
@@ -42,12 +43,12 @@ _SKIPPED_VALUE_DIVISOR: Final = 256
 
 _PAGE_KEYS: Final = 4096
 
-_INDEX_PAGE: Final = (
-    "SELECT count(*), sum(deleted = 0), sum(row > :bound), sum(length(key)), max(key) FROM"
-    " (SELECT key, row, deleted FROM head WHERE key >= :start AND (deleted = 0 OR row >= :history)"
-    " ORDER BY key LIMIT :limit)"
-)
-_BOUNDED_INDEX_PAGE: Final = _INDEX_PAGE.replace(":start", ":start AND key < :end")
+_UNSWEPT_MAX: Final = 500_000
+"""Compacted tombstones that a slot passes over before it starts to sweep them."""
+
+_UNCOMPACTED: Final = "count(*), total(length(key)) FROM head WHERE (row >= :history OR deleted = 0)"
+_UNSWEPT: Final = "count(*) FROM head WHERE row < :history AND deleted"
+_CHANGED: Final = "count(*) FROM head WHERE row > :bound"
 
 _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
 
@@ -57,11 +58,16 @@ class Budget:
 
     Methods that scan are generators, which pause after each page. All `charge_` methods raise `LimitExceeded`.
 
+    Args:
+        revisions: The key space.
+        sweep: Removes compacted rows. None for a read-only transaction, during which the sweep runs as usual.
+
     Attributes:
         enforced: False while a batch that predates the limits is applied.
     """
 
-    def __init__(self, revisions: Revisions) -> None:
+    def __init__(self, revisions: Revisions, sweep: Sweep | None = None) -> None:
+        self._sweep = sweep
         self._revisions = revisions
         self._history = (0, 0)  # a compacted revision and its first row
         self._unreported_steps = 0
@@ -70,6 +76,8 @@ class Budget:
     def begin_slot(self, *, enforced: bool) -> None:
         """Reset all counters."""
         self.enforced = enforced
+        self._compacted = self._revisions.compacted_revision  # a compaction within the slot counts from the next one
+        self._unswept = 0
         self._slot_steps = self._slot_read_bytes = self._slot_response_bytes = self._replayed_bytes = 0
         self._steps = self._read_bytes = self._response_bytes = self._built_bytes = 0
 
@@ -202,16 +210,16 @@ class Budget:
         is_past = 0 < request.revision < revisions.revision
         bound = revisions.rows_end_at(request.revision) - 1 if is_past else None
         keys = interval(request.key, request.range_end)
-        live, changed = yield from self._charge_index(keys, bound)
+        entries, changed = yield from self._charge_index(keys, bound)
         if request.revision > 0:
-            self._charge((live + changed) * _HISTORY_STEPS)  # even counting has to look up each key's row
+            self._charge(entries * _HISTORY_STEPS)  # even counting has to look up each key's row
         if changed:
             # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `revisions`).
             (first,) = revisions.connection.execute("SELECT min(id) FROM revisions WHERE id > ?", (bound,)).fetchone()
             newer = revisions.rows_end - first
             self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_STEPS)
         sizes: list[int] = []
-        if request.count_only or not (live or changed):
+        if request.count_only or not entries:
             return sizes
         reads_values, keys_only = _reads_values(request), request.keys_only
         for rows in select_sizes(revisions, request, bound):
@@ -226,24 +234,50 @@ class Budget:
         return sizes
 
     def _charge_index(self, keys: Interval, bound: int | None = None) -> Work[tuple[int, int]]:
-        """Charge for one pass over the index. Return how many keys are live and how many changed after row `bound`."""
+        """Charge for one pass over the index. Return the number of entries, and of those changed after row `bound`."""
         self._charge(_SCAN_STEPS)
         revisions = self._revisions
-        revisions.flush()
-        if self._history[0] != revisions.compacted_revision:
-            self._history = (revisions.compacted_revision, revisions.rows_end_at(revisions.compacted_revision - 1))
-        sql = _INDEX_PAGE if keys.end is None else _BOUNDED_INDEX_PAGE
-        parameters = {**keys._asdict(), "bound": bound, "history": self._history[1], "limit": _PAGE_KEYS}
-        live = changed = 0
-        while True:
-            count, page_live, page_changed, key_bytes, last = revisions.connection.execute(sql, parameters).fetchone()
-            self._charge(count, read_bytes=key_bytes or 0)
-            live += page_live or 0
-            changed += page_changed or 0
-            yield self._take_cost()
-            if count < _PAGE_KEYS:
-                return live, changed
-            parameters["start"] = last + b"\0"
+        if self._history[0] != self._compacted:
+            self._history = (self._compacted, revisions.rows_end_at(self._compacted - 1))
+        # Page boundaries depend on the sweep, so only the totals are charged, cut off just beyond the limit.
+        entries_max = (_SMALL_STEPS if self._slot_is_full else _STEPS_MAX + _SCAN_STEPS) - self._steps + 1
+        entries = changed = key_bytes = 0
+        start: bytes | None = keys.start
+        while start is not None and entries < entries_max:
+            revisions.flush()
+            edge = page_edge(revisions, start, keys.end, _PAGE_KEYS)
+            page, start = Interval(start, edge or keys.end), edge
+            count, size = self._select(_UNCOMPACTED, page)
+            entries += count
+            key_bytes += size
+            if bound is not None:
+                changed += self._select(_CHANGED, page, bound)[0]
+            yield 1 + (_PAGE_KEYS if edge else count) // _KEY_STEPS + size // BYTES_PER_UNIT
+            if self._sweep is not None and self._sweep.is_due:
+                yield self._help_sweep(self._sweep, page)
+        self._charge(min(entries, entries_max))
+        self._charge(read_bytes=key_bytes)
+        return entries, changed
+
+    def _select(self, query: str, keys: Interval, bound: int = 0) -> list[int]:
+        sql = f"SELECT {query} AND key >= :start{'' if keys.end is None else ' AND key < :end'}"
+        parameters = {"start": keys.start, "end": keys.end, "bound": bound, "history": self._history[1]}
+        return [int(column) for column in self._revisions.connection.execute(sql, parameters).fetchone()]
+
+    def _help_sweep(self, sweep: Sweep, page: Interval) -> int:
+        """Sweep in proportion to the compacted tombstones in `page`, and return the work units spent.
+
+        Other replicas may have swept them already, so they cannot be charged. Without this, a command could pass over
+        them thousands of times for free.
+        """
+        (unswept,) = self._select(_UNSWEPT, page)
+        self._unswept += unswept
+        if not unswept or self._unswept <= _UNSWEPT_MAX:
+            return unswept // _KEY_STEPS
+        _pin = Pin(self._revisions, self._compacted)  # later rows are still charged, and may be hashed with this slot
+        rows = unswept // 2 + 1
+        sweep.step(rows)
+        return rows
 
     def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:
         """Charge for the keys in a range that the same transaction has put before."""
@@ -262,6 +296,14 @@ class Budget:
             if nearer is None or start < nearer:
                 yield from self._charge_index(Interval(start, nearer))
             covered = farther
+
+    @property
+    def _slot_is_full(self) -> bool:
+        return (
+            self._slot_steps >= _SLOT_COMMANDS * _STEPS_MAX
+            or self._slot_read_bytes >= _SLOT_COMMANDS * READ_BYTES_MAX
+            or self._slot_response_bytes >= _SLOT_COMMANDS * RESPONSE_BYTES_MAX
+        )
 
     def _take_cost(self) -> int:
         """Return the work units spent on measuring since the last call."""
@@ -286,11 +328,7 @@ class Budget:
                 f"it would read more than the limit of {READ_KEYS_MAX} keys",
                 f"omit prev_kv, compact old revisions, {_REMEDY}",
             )
-        if (
-            self._slot_steps >= _SLOT_COMMANDS * _STEPS_MAX
-            or self._slot_read_bytes >= _SLOT_COMMANDS * READ_BYTES_MAX
-            or self._slot_response_bytes >= _SLOT_COMMANDS * RESPONSE_BYTES_MAX
-        ):
+        if self._slot_is_full:
             raise LimitExceeded(
                 f"concurrent requests reached their shared limit of {_SLOT_COMMANDS * READ_KEYS_MAX} keys or "
                 f"{_SLOT_COMMANDS * READ_BYTES_MAX >> 20} MiB read, or "

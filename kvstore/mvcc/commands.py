@@ -4,8 +4,8 @@ A refusal changes nothing but the session that keeps it. An entry of an unknown 
 stops this replica, which could only diverge.
 """
 
-from google.protobuf.message import Message
-from kvproto.command_pb2 import Entry, ExpireLeases
+from google.protobuf.message import DecodeError, Message
+from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, Origin, PutRun
 from kvproto.etcd.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -34,9 +34,28 @@ from kvstore.mvcc.revisions import Revisions
 from kvstore.mvcc.sessions import Sessions
 from kvstore.mvcc.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
 from kvstore.mvcc.validate import check_delete_range, check_put, check_txn
-from kvstore.mvcc.work import Work
+from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
-__all__ = ["Commands"]
+__all__ = ["Commands", "decode_batch"]
+
+
+def decode_batch(data: bytes) -> CommandBatch:
+    """Decode the value of a slot.
+
+    Earlier releases logged unknown fields, which could nest so deeply that an entry parses only outside its batch. The
+    leader may have acknowledged such an entry, so it has to be applied.
+
+    Raises:
+        DecodeError: If `data` is not a batch.
+    """
+    try:
+        return CommandBatch.FromString(data)
+    except DecodeError:
+        parts = PutRun.FromString(data)  # has the field numbers of a batch, but leaves their contents unparsed
+    entries = [Entry.FromString(encoded) for encoded in parts.keys]
+    for entry in entries:
+        entry.DiscardUnknownFields()
+    return CommandBatch(entries=entries, origin=Origin.FromString(b"".join(parts.values)))
 
 
 class Commands:
@@ -80,6 +99,8 @@ class Commands:
                     self._budget.admit_unmeasured(weight(answer))
                 except ResponseDropped as dropped:
                     return Refusal.of(dropped)
+        else:
+            yield weight(answer) // BYTES_PER_UNIT
         return answer
 
     def _put_run(self, slot: int, entry: Entry) -> Work[PutsAnswered]:

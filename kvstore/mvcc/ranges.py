@@ -23,7 +23,7 @@ from kvstore.mvcc.limits import ITEM_BYTES, RANGE_BYTES_MAX
 from kvstore.mvcc.revisions import Revisions
 from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 
-__all__ = ["RangeScan", "execute_range", "select_sizes"]
+__all__ = ["RangeScan", "execute_range", "page_edge", "select_sizes"]
 
 # SQLite's integers end at 2^63 - 1, and one more row than the limit is asked for.
 _LIMIT_MAX = 2**62
@@ -128,7 +128,7 @@ class RangeScan:
     def _read_page(self) -> None:
         backwards = self._by_key and self._descending
         if self._window is None:
-            self._window = (self._edge(self._start, self._end, _PAGE_EXAMINED, backwards=backwards),)
+            self._window = (page_edge(self._revisions, self._start, self._end, _PAGE_EXAMINED, backwards=backwards),)
         (edge,) = self._window
         start, end = (edge or self._start, self._end) if backwards else (self._start, edge or self._end)
         page, window_ended = self._page(start, end)
@@ -148,17 +148,6 @@ class RangeScan:
             self._start = page[-1].key + b"\0"
         elif edge is not None:
             self._start = edge
-
-    def _edge(self, start: bytes, end: bytes | None, entries: int, *, backwards: bool = False) -> bytes | None:
-        """Return the key that lies `entries` index entries into an interval, or None if it has fewer.
-
-        Stopping there keeps a step short even if all the keys are deleted or filtered out.
-        """
-        parameters = {"start": start, "end": end, "entries": entries}
-        found = self._revisions.connection.execute(_edge_sql(end is not None, backwards), parameters).fetchone()
-        if found is not None:
-            self.cost += entries // (2 if self._is_past or self._filters else _INDEX_ENTRIES_PER_UNIT)
-        return None if found is None else bytes(found[0])
 
     def _page(self, start: bytes, end: bytes | None) -> tuple[list["_Row"], bool]:
         """The next rows in the order of their keys, and whether they are the last."""
@@ -244,7 +233,7 @@ class RangeScan:
 
     def _count_page(self, start: bytes) -> None:
         end = interval(self._request.key, self._request.range_end).end
-        self._count_from = self._edge(start, end, _PAGE_EXAMINED if self._is_past else _PAGE_COUNTED)
+        self._count_from = page_edge(self._revisions, start, end, _PAGE_EXAMINED if self._is_past else _PAGE_COUNTED)
         end = self._count_from or end
         sql = _count_sql(end is not None, self._is_past)
         (count,) = self._revisions.connection.execute(sql, self._parameters(start, end)).fetchone()
@@ -283,6 +272,18 @@ def execute_range(revisions: Revisions, request: RangeRequest, *, at: int | None
         yield scan.cost
     yield scan.cost
     return scan.response
+
+
+def page_edge(
+    revisions: Revisions, start: bytes, end: bytes | None, entries: int, *, backwards: bool = False
+) -> bytes | None:
+    """Return the key that lies `entries` index entries into an interval, or None if it has fewer.
+
+    Stopping there keeps a step short even if all the keys are deleted or filtered out.
+    """
+    parameters = {"start": start, "end": end, "entries": entries}
+    found = revisions.connection.execute(_edge_sql(end is not None, backwards), parameters).fetchone()
+    return None if found is None else bytes(found[0])
 
 
 def select_sizes(

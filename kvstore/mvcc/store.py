@@ -312,7 +312,7 @@ class Store:
         self._pages = Pages(self._connection)
         self._sweep = Sweep(self._revisions, swept_revision=found.swept_revision)
         self._changes = Changes(self._revisions, self._sweep)
-        self._budget = Budget(self._revisions)
+        self._budget = Budget(self._revisions, self._sweep)
         self._sessions = Sessions(self._connection, self._hash, self.limits, self._budget, opened=found.sessions_opened)
         self._members = Members(self._connection, self._hash)
         self._alarms = Alarms(self._connection, self._hash, self._members)

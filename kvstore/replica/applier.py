@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import CommandBatch
 
+from kvstore.mvcc.commands import decode_batch
 from kvstore.mvcc.store import Store
 from kvstore.mvcc.work import BYTES_PER_UNIT, Work
 from kvstore.paxos.core import Paxos
@@ -89,7 +90,7 @@ class Applier:
             match slot_value.value:
                 case Application(data):
                     own = None if slot_value.proposal_id is None else self._proposals.end(slot_value.proposal_id)
-                    batch = own.batch if own is not None else CommandBatch.FromString(data)
+                    batch = own.batch if own is not None else decode_batch(data)
                     others_wait |= own is None or own.foreign
                     queued = _Queued(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:

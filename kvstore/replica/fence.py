@@ -7,8 +7,7 @@ so that all know why this node is away.
 
 from collections.abc import Iterator
 
-from kvproto.command_pb2 import CommandBatch
-
+from kvstore.mvcc.commands import decode_batch
 from kvstore.mvcc.errors import StateDamaged
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Application, NodeId
@@ -66,4 +65,4 @@ class Fence:
     def _has_alarm(self, decided: DecidedValue) -> bool:
         if not isinstance(decided.value, Application):
             return False
-        return any(entry.alarm == self._alarm.alarm for entry in CommandBatch.FromString(decided.value.data).entries)
+        return any(entry.alarm == self._alarm.alarm for entry in decode_batch(decided.value.data).entries)

@@ -24,7 +24,7 @@ from kvproto.session_pb2 import ClientBatch, Opened, ReadAnswer, Refusal, Server
 
 from kvclient import errors
 from kvclient.calls import put_result
-from kvclient.decisions import Failure, code_of
+from kvclient.decisions import TOO_EXPENSIVE, Failure, code_of
 from kvclient.errors import Code, KvError
 from kvclient.results import PutResult
 from kvclient.session import fates
@@ -393,8 +393,9 @@ class Engine:
         elif refusal.unknown and not call.is_read:
             self._fail(call, fates.error(failure, may_be_done=True, is_read=False))
         else:
-            invalid = failure.code is Code.INVALID_ARGUMENT  # so is every copy
-            may_be_done = call.doubted and not invalid
+            # These verdicts hold for every copy of the request.
+            is_final = failure.code is Code.INVALID_ARGUMENT or failure.text.startswith(TOO_EXPENSIVE)
+            may_be_done = call.doubted and not is_final
             self._fail(call, fates.error(failure, may_be_done=may_be_done, is_read=call.is_read))
 
     def _expired(self, call: Pending, text: str, now: float) -> None:

@@ -16,6 +16,7 @@ from kvstore.front.gateway.json_text import requests_in, text_of
 __all__ = ["Converter"]
 
 _LARGE_BYTES: Final = 16 << 10
+_QUEUED_BYTES_MAX: Final = 128 << 20
 
 Result = TypeVar("Result")
 
@@ -25,6 +26,11 @@ class Converter:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="json")
+        self._queued_bytes = 0
+
+    def has_room(self) -> bool:
+        """Return whether another response, which may be large, can wait for conversion."""
+        return self._queued_bytes <= _QUEUED_BYTES_MAX
 
     async def requests_in(self, body: bytes, method: Method) -> list[Message]:
         """Raises ApiError."""
@@ -36,4 +42,8 @@ class Converter:
     async def _run(self, size: int, work: Callable[[], Result]) -> Result:
         if size < _LARGE_BYTES:
             return work()
-        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        self._queued_bytes += size
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        finally:
+            self._queued_bytes -= size

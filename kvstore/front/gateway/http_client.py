@@ -238,9 +238,11 @@ class HttpClient(asyncio.Protocol):
             elif request.method != b"POST":
                 self._send_page(_POST_ONLY)
             elif method.handler is not None:
-                self._send_page(await self._answer_one(method, body, _context(request, self._dispatcher)))
+                self._send_page(
+                    await self._answer_one(method, body, _context(request, self._dispatcher, self._converter))
+                )
             else:
-                await self._answer_stream(method, body, _context(request, self._dispatcher))
+                await self._answer_stream(method, body, _context(request, self._dispatcher, self._converter))
             await self._can_write.wait()
         except Exception:
             logger.exception("HTTP request failed", extra={"path": target[:200]})
@@ -338,11 +340,11 @@ async def _each(requests: Iterable[Message]) -> AsyncIterator[Message]:
         yield request
 
 
-def _context(request: h11.Request, dispatcher: Dispatcher) -> Context:
+def _context(request: h11.Request, dispatcher: Dispatcher, converter: Converter) -> Context:
     """Metadata come as etcd's gateway takes them: ``Grpc-Metadata-…``, and ``Authorization``."""
     metadata = []
     for name, value in request.headers:
         key = name.decode("ascii").removeprefix("grpc-metadata-")
         if key == "authorization" or key != name.decode("ascii"):
             metadata.append((key, value.decode("latin-1")))
-    return Context(metadata=metadata, stopping=dispatcher.stopping)
+    return Context(metadata=metadata, stopping=dispatcher.stopping, has_room=converter.has_room)

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from google.protobuf.message import Message
-from kvproto.command_pb2 import CommandBatch
 
+from kvstore.mvcc.commands import decode_batch
 from kvstore.paxos.types import Application, Configuration, Noop, Value
 from kvstore.storage.anew import meta_left_in
 from kvstore.storage.chain import verify_link
@@ -116,7 +116,7 @@ def _remains(row: Row) -> dict[str, Any]:
 def _words(value: Value) -> dict[str, Any]:
     match value:
         case Application(data):
-            return {"commands": [_readable(entry) for entry in CommandBatch.FromString(data).entries]}
+            return {"commands": [_readable(entry) for entry in decode_batch(data).entries]}
         case Configuration():
             return {"configuration": {"epoch": value.epoch, "voters": value.voters, "learners": value.learners}}
         case Noop():

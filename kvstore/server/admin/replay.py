@@ -8,9 +8,8 @@ every write that was acknowledged with this node's vote, and may have some that 
 import sqlite3
 from pathlib import Path
 
-from kvproto.command_pb2 import CommandBatch
-
 from kvstore.mvcc import Store, open_state
+from kvstore.mvcc.commands import decode_batch
 from kvstore.paxos.types import Application, Configuration
 from kvstore.storage.codec import decode_value, encode_value
 
@@ -28,7 +27,7 @@ def replay(log: sqlite3.Connection, state: Path) -> int:
     store.begin()
     while (encoded := found.get(store.applied_end)) is not None:
         value = decode_value(encoded)
-        batch = CommandBatch.FromString(value.data) if isinstance(value, Application) else None
+        batch = decode_batch(value.data) if isinstance(value, Application) else None
         configuration = encode_value(value) if isinstance(value, Configuration) else None
         store.apply(store.applied_end, batch, configuration=configuration)
     store.end_turn()

@@ -50,6 +50,18 @@ def test_a_refused_copy_says_nothing_of_another(driven):
         assert type(call.handle.one) is kind
 
 
+def test_too_expensive_is_final_even_for_a_resent_write(driven):
+    call = put()
+    driven.submit(call)
+    driven.open()
+    driven.take()
+    driven.lose()
+    driven.open()
+    driven.take()
+    driven.refuse(1, Refusal(code=8, text="etcdserver: request is too expensive: the response would exceed"))
+    assert type(call.handle.one) is errors.ResourceExhausted
+
+
 def test_a_fate_that_the_server_does_not_know_is_unknown(driven):
     call = put()
     driven.submit(call)

@@ -1,0 +1,75 @@
+"""Three real nodes reject small requests that would cost gigabytes, and keep serving."""
+
+import json
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import grpc
+import psutil
+import pytest
+from google.protobuf.json_format import MessageToJson
+from kvclient import Client, Get, Put, ResourceExhausted
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvstore.server.local_cluster import LocalCluster
+from tests.e2e.clusters import STEADY, WAIT_S, leader_of, running
+from tests.e2e.test_long_operations import call
+from tests.mvcc.helpers import get, put, txn
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+
+def check_rejected(endpoint: str, prefix: bytes, limit: str) -> None:
+    """Send a put and 127 ranges as a unary call, as JSON and on a session stream."""
+    request = txn(success=[put(b"marker"), *[get(prefix, prefix + b"\xff")] * 127])
+    with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError, match=limit) as rejected:
+        call(channel, "KV/Txn", request)
+    assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    with closing(HTTPConnection(endpoint, timeout=WAIT_S)) as http:
+        http.request("POST", "/v3/kv/txn", MessageToJson(request))
+        response = http.getresponse()
+        assert (response.status, json.load(response)["message"]) == (429, rejected.value.details())
+    with Client(endpoint, timeout=WAIT_S) as client:
+        for writes in ([Put("marker", "")], []):
+            with pytest.raises(ResourceExhausted, match=f"{limit}.*paginated"):
+                client.txn().then(*writes, *[Get(prefix, prefix=True)] * 127).commit()
+
+
+def check_replicas_agree(cluster: LocalCluster) -> None:
+    hashes = set()
+    for endpoint in cluster.endpoints:
+        with grpc.insecure_channel(endpoint) as channel:
+            assert call(channel, "KV/Range", get(b"marker")).count == 0
+            hashes.add(call(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash)
+    assert len(hashes) == 1
+
+
+def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
+    with running(tmp_path / "cluster", flags=STEADY) as cluster:
+        leader = leader_of(cluster)
+        follower = leader % 3 + 1
+        with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
+            for n in range(8):
+                call(channel, "KV/Put", put(b"big/%d" % n, bytes(1_000_000)))
+            for n in range(100):
+                call(channel, "KV/Txn", txn(success=[put(b"small/%d.%d" % (n, i), bytes(100)) for i in range(100)]))
+            for depth in (98, 99, 100):  # unknown groups, nested up to protobuf's recursion limit
+                request = put(b"deep").SerializeToString() + b"\x7b" * depth + b"\x7c" * depth
+                channel.unary_unary("/etcdserverpb.KV/Put")(request, timeout=WAIT_S)
+
+        process = cluster.process(leader)
+        assert process is not None
+        node = psutil.Process(process.pid)
+        for through, prefix, limit in ((leader, b"big/", "16 MiB"), (follower, b"small/", "100000 keys")):
+            before_s = node.cpu_times().user
+            check_rejected(cluster.endpoint(through), prefix, limit)
+            assert (node.cpu_times().user - before_s) / 4 < 1.5
+        assert node.memory_info().rss < 500 << 20
+
+        cluster.kill(follower)
+        cluster.restart(follower)
+        cluster.wait_serving(timeout_s=WAIT_S)
+        with Client(cluster.endpoint(follower), timeout=WAIT_S) as client:
+            client.put("after", "1")
+        check_replicas_agree(cluster)

@@ -20,11 +20,13 @@ from kvstore.api.time_limits import TimeLimits
 from kvstore.api.vacancy import Vacancy
 from kvstore.mvcc.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
-__all__ = ["REQUEST_TIMEOUT_S", "Service"]
+__all__ = ["REQUEST_TIMEOUT_S", "Service", "yield_to_requests"]
 
 REQUEST_TIMEOUT_S: Final = 7.0
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
 _SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
+_YIELD_PASSES: Final = 16
+_YIELD_MAX_S: Final = 0.05
 _SWEPT_ROWS: Final = 1000
 _ANSWER_SHARE: Final = 0.95
 """Of the client's time: the rest is for the way back."""
@@ -42,6 +44,20 @@ ResponseT = TypeVar("ResponseT", bound=_Response)
 
 class _ReadMemoryFull(Exception):
     """Unfinished reads hold too much memory for this one to continue."""
+
+
+async def yield_to_requests() -> None:
+    """Let the event loop run several passes between two slices of long work.
+
+    A request needs about a dozen passes to get from its socket to its response. With one pass per slice, a lease
+    renewal would wait for a dozen slices on every node that it visits.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + _YIELD_MAX_S
+    for _ in range(_YIELD_PASSES):
+        await asyncio.sleep(0)
+        if loop.time() >= deadline:
+            return
 
 
 class Service:
@@ -181,7 +197,7 @@ class Service:
                     if self._work_done >= WORK_PER_ITERATION:
                         async with self._work_queue:
                             if self._work_done >= WORK_PER_ITERATION:
-                                await asyncio.sleep(0)
+                                await yield_to_requests()
                                 self._work_done = 0
                     self._work_done += next(work)
             except StopIteration as done:

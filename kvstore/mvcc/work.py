@@ -20,7 +20,7 @@ Work: TypeAlias = Generator[int, None, T]
 BYTES_PER_UNIT: Final = 2048
 """Reading or writing this many bytes of keys and values costs one unit."""
 
-WORK_PER_ITERATION: Final = 2048
+WORK_PER_ITERATION: Final = 512
 """Default budget for one event loop iteration: a fraction of the default heartbeat interval."""
 
 

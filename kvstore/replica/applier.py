@@ -12,7 +12,7 @@ from kvproto.command_pb2 import CommandBatch
 
 from kvstore.mvcc.commands import decode_batch
 from kvstore.mvcc.store import Store
-from kvstore.mvcc.work import BYTES_PER_UNIT, Work
+from kvstore.mvcc.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durable import GoverningConfiguration
 from kvstore.paxos.effects import DecidedValue
@@ -114,6 +114,8 @@ class Applier:
         resumed, self._suspended = self._suspended, None
         if resumed is None:
             self._store.begin()
+        else:
+            budget = min(budget, WORK_PER_ITERATION)  # a lease renewal takes several iterations: keep them short
         while self._backlog and budget > 0:
             work = resumed or self._apply_slot(self._backlog[0])
             for cost in work:

@@ -7,7 +7,10 @@ from kvstore.paxos.types import NodeId
 from kvstore.replica.history import EVERYTHING, HistoryKept
 from kvstore.replica.retention import LOG_BYTES_MAX, LOG_SLOTS_MAX
 
-__all__ = ["ReplicaConfig"]
+__all__ = ["APPLY_WORK_MAX", "ReplicaConfig"]
+
+APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
+"""Large enough that a full batch of ordinary writes is not suspended."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,5 +39,5 @@ class ReplicaConfig:
     log_bytes_max: int = LOG_BYTES_MAX
     history: HistoryKept = EVERYTHING
     quota_bytes: int | None = None
-    apply_work_max: int = WORK_PER_ITERATION
+    apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20

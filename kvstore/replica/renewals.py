@@ -22,6 +22,7 @@ from kvstore.replica.writes import Overloaded
 __all__ = ["LeaseAnswers", "LeaseQuestions"]
 
 _NO_LEASE = -1
+_RETRIED_MAX = 64
 
 
 @dataclass(slots=True)
@@ -54,6 +55,8 @@ class LeaseQuestions:
         self._waiting: dict[bool, dict[int, list[int]]] = {True: {}, False: {}}
         """Tickets by lease: of renewals, and of questions that change nothing."""
         self._asked: dict[int, _Asked] = {}
+        self._retried: dict[int, _Asked] = {}
+        """Recently retried requests. Their replies still count, or a leader slower than the retries never would."""
         self._told: list[tuple[int, dict[int, int]]] = []
 
     def add(self, lease_ids: Sequence[int], *, renew: bool) -> int:
@@ -96,12 +99,13 @@ class LeaseQuestions:
                 yield LeaseTimes(request, renew, tuple(wanted))
 
     def answered(self, reply: LeaseTimesReply) -> None:
-        """The leader answered, for some of the leases or for all. A late or repeated answer changes nothing."""
-        asked = self._asked.get(reply.request)
+        """The leader answered, for some of the leases or for all. A repeated answer changes nothing."""
+        asked = self._asked.get(reply.request) or self._retried.get(reply.request)
         if asked is None:
             return
         if not reply.left_s:
-            self._wait_again(reply.request)
+            if reply.request in self._asked:
+                self._wait_again(reply.request)
             return
         for lease_id, left_s in reply.left_s.items():
             for ticket in asked.tickets.pop(lease_id, ()):
@@ -112,7 +116,7 @@ class LeaseQuestions:
                         self.forget(ticket)
                         self._told.append((ticket, question.left_s))
         if not asked.tickets:
-            del self._asked[reply.request]
+            self._asked.pop(reply.request, None)
 
     def ask_again(self, now: float = inf, patience_s: float = 0.0) -> None:
         """What stayed unanswered for so long waits again; without a time all of it, since the leader changed."""
@@ -125,7 +129,9 @@ class LeaseQuestions:
         return told
 
     def _wait_again(self, request: int) -> None:
-        asked = self._asked.pop(request)
+        asked = self._retried[request] = self._asked.pop(request)
+        if len(self._retried) > _RETRIED_MAX:
+            del self._retried[next(iter(self._retried))]
         waiting = self._waiting[asked.renew]
         for lease_id, tickets in asked.tickets.items():
             waiting.setdefault(lease_id, []).extend(tickets)

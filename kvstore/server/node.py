@@ -35,6 +35,7 @@ from kvstore.api.errors import (
     TooManyRequests,
 )
 from kvstore.api.port import ConfiguredMember, HeaderFields, NodeStatus, SessionSink
+from kvstore.api.service import yield_to_requests
 from kvstore.bootstrap import stored_governing
 from kvstore.mvcc.errors import StateDamaged
 from kvstore.mvcc.results import PutsAnswered, Refusal, Result
@@ -76,6 +77,7 @@ __all__ = ["Node", "Peers", "monotonic_clock"]
 logger = logging.getLogger(__name__)
 
 _LOG_PAGE_BYTES_MAX = 1 << 20
+_APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that gRPC's threads get the interpreter lock
 _GATHER_PASSES_MAX = 16
 _GATHER_ENTRIES_MAX = 512
 _INBOX_MAX = 65536
@@ -476,6 +478,9 @@ class Node:
 
     async def _wait_for_work(self) -> None:
         """Does not let others run where there is work already: whoever brought it did."""
+        if self.store.is_applying and not self.replica.is_fenced:
+            await asyncio.sleep(_APPLY_PAUSE_S)
+            await yield_to_requests()
         if self._work.is_set():
             return
         deadline = self._replica.next_deadline()

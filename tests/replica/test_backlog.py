@@ -4,6 +4,8 @@ from collections.abc import Callable
 
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
+from kvstore.replica.messages import LeaseTimesReply
+from kvstore.replica.renewals import LeaseQuestions
 from tests.mvcc.helpers import delete, entry, grant, put, revoke, txn
 from tests.replica.cluster import Cluster, Member
 
@@ -90,3 +92,15 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     assert all(member.store.is_applying for member in cluster.up)
     cluster.start(leader.node_id)
     iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.agreed())
+
+
+def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
+    renewals = LeaseQuestions(1, pending_max=10)
+    ticket = renewals.add([LOCK], renew=True)
+    (first,) = renewals.ask(0.0)
+    renewals.ask_again(0.3, 0.3)
+    (retry,) = renewals.ask(0.3)
+    renewals.answered(LeaseTimesReply(first.request, {LOCK: TTL_S}))
+    assert renewals.take_told() == [(ticket, {LOCK: TTL_S})]
+    renewals.answered(LeaseTimesReply(retry.request, {LOCK: TTL_S}))
+    assert renewals.take_told() == []

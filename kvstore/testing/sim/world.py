@@ -12,11 +12,10 @@ from random import Random
 from typing import Final
 
 from kvstore.mvcc.limits import Limits
-from kvstore.mvcc.work import WORK_PER_ITERATION
 from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import Configuration, NodeId
-from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.config import APPLY_WORK_MAX, ReplicaConfig
 from kvstore.replica.history import HistoryKept
 from kvstore.testing.checking.history import History, Recorder
 from kvstore.testing.sim.boot import ProcessSettings
@@ -56,7 +55,7 @@ class WorldConfig:
     cached_slots_max: int = 64
     pending_max: int = 16384
     batch_entries_max: int = 512
-    apply_work_max: int = WORK_PER_ITERATION
+    apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
     latency_s: float = 0.001
     commit_s: float = 0.001

@@ -478,7 +478,7 @@ class Node:
 
     async def _wait_for_work(self) -> None:
         """Does not let others run where there is work already: whoever brought it did."""
-        if self.store.is_applying and not self.replica.is_fenced:
+        if self.store.is_applying and not self._replica.is_fenced:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
         if self._work.is_set():

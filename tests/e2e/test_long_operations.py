@@ -1,7 +1,8 @@
 """Three real nodes keep their leader and their clients' locks while they read and delete 200,000 keys."""
 
+import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from typing import Any
 
@@ -35,11 +36,11 @@ def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
     return responses
 
 
-@pytest.mark.slow
+@pytest.mark.needs("etcdctl")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("method", "command"),
-    [("KV/DeleteRange", delete(*ALL)), ("Lease/LeaseRevoke", revoke(LEASE))],
+    [("KV/DeleteRange", delete(*ALL)), pytest.param("Lease/LeaseRevoke", revoke(LEASE), marks=pytest.mark.long)],
     ids=["delete", "revoke"],
 )
 def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: Any) -> None:
@@ -63,6 +64,15 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         leader, follower = channels[leader_id], channels[leader_id % 3 + 1]
         clients = stack.enter_context(clients_of(cluster))
         locks = [stack.enter_context(client.lock(f"lock{n}", ttl=5)) for n, client in clients.items()]
+        holder = stack.enter_context(
+            subprocess.Popen(
+                ["etcdctl", f"--endpoints={cluster.endpoint(leader_id % 3 + 1)}", "lock", "--ttl=5", "etcdctl"],
+                stdout=subprocess.PIPE,
+            )
+        )
+        stack.callback(holder.kill)
+        assert holder.stdout is not None
+        lock_keys = [holder.stdout.readline().strip(), *(lock.key for lock in locks)]
 
         if lease:
             assert (
@@ -73,7 +83,7 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         live = watch(leader) if lease else None
         deleting = stack.enter_context(ThreadPoolExecutor(1)).submit(call, follower, method, command)
         count.serializable = True
-        while not deleting.done():
+        while not wait([deleting], timeout=1).done:
             assert call(leader, "KV/Range", count).count in (0, KEYS)
         revision = deleting.result().header.revision
         assert len(next(live or watch(leader, start_revision=revision)).events) == KEYS
@@ -84,5 +94,6 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         assert (
             len({call(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash for channel in channels.values()}) == 1
         )
+        assert all(call(leader, "KV/Range", get(key)).count for key in lock_keys)
         assert all(lock.is_held for lock in locks)
         assert [status_of(cluster, n).raftTerm for n in cluster.node_ids] == [term] * 3

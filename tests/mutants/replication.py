@@ -3,6 +3,7 @@
 from typing import Final
 
 from kvstore.mvcc import txn
+from kvstore.mvcc.budget import Budget
 from kvstore.mvcc.commands import Commands
 from kvstore.mvcc.revisions import Revisions
 from kvstore.mvcc.sessions import Sessions
@@ -245,6 +246,16 @@ _READS: Final = (
 )
 
 _DATA: Final = (
+    Mutant(
+        "rejects a command that was logged before the limits",
+        Edit(Store._select_limits, "enforced=version > 0", "enforced=True"),
+        test="tests/mvcc/test_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
+    ),
+    Mutant(
+        "charges for tombstones that wait for the sweep",
+        Edit(Budget._select, "self._history[1]", "0"),
+        test="tests/mvcc/test_budget.py::test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly",
+    ),
     Mutant(
         "gives a delete and the next write one revision",
         Edit(Commands._delete_range, "self._revisions.end_write()", "pass"),

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kvclient import Client
+from kvclient import Client, Get, Put, UnknownOutcome
 
 from kvstore.server.admin import inspection
 from kvstore.server.admin.main import cli
@@ -129,6 +129,28 @@ def test_a_single_node_must_not_forget_its_log(directory: Path) -> None:
     assert (refused.exit_code, "is that of a single node" in " ".join(refused.output.split())) == (1, True)
     after = {file.name: file.read_bytes() for file in directory.iterdir()}
     assert {name: after.get(name) for name in before} == before
+
+
+def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: Path, monkeypatch) -> None:
+    """Its 1 GB response used to stop every node, and recovery too. Its put may have been acknowledged."""
+    data = tmp_path / "data"
+    monkeypatch.setattr("kvstore.replica.writes.LIMITS_VERSION", 0)
+    with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1), timeout=60) as client:
+        for number in range(8):
+            client.put(f"big/{number}", bytes(1_000_000))
+        cluster.restart(1)
+        older = sqlite_copy(data / "1" / "state.db")
+        with pytest.raises(UnknownOutcome, match="was applied"):
+            client.txn().then(Put("marker", "1"), *[Get("big/", prefix=True)] * 127).commit()
+        cluster.kill(1)
+        monkeypatch.undo()
+        for file in (data / "1").glob("state.db*"):
+            file.unlink()
+        (data / "1" / "state.db").write_bytes(older)
+        assert admin("recover", data / "1", tmp_path / "last.db", "--accept-data-loss").exit_code == 0
+        assert "9 keys" in admin("restore", tmp_path / "last.db", "--data-dir", tmp_path / "new").output
+        cluster.restart(1)
+        assert client.get("marker") is not None
 
 
 def test_recovery_has_what_only_the_log_knows(tmp_path: Path) -> None:

@@ -25,6 +25,8 @@ __all__ = ["REQUEST_TIMEOUT_S", "Service", "yield_to_requests"]
 REQUEST_TIMEOUT_S: Final = 7.0
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
 _SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
+_UNPACED_UNITS: Final = 64
+"""A read this cheap costs about as much as handling any request, and does not use up the shared budget."""
 _YIELD_PASSES: Final = 16
 _YIELD_MAX_S: Final = 0.05
 _SWEPT_ROWS: Final = 1000
@@ -191,6 +193,7 @@ class Service:
         All reads of this service share one budget per event loop iteration and take turns once it is spent, so the
         length of an iteration does not depend on how many run at once.
         """
+        total = 0
         with closing(work):
             try:
                 while True:
@@ -199,7 +202,10 @@ class Service:
                             if self._work_done >= WORK_PER_ITERATION:
                                 await yield_to_requests()
                                 self._work_done = 0
-                    self._work_done += next(work)
+                    cost = next(work)
+                    total += cost
+                    if total > _UNPACED_UNITS:
+                        self._work_done += cost
             except StopIteration as done:
                 result: T = done.value
                 return result

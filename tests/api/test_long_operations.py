@@ -53,6 +53,16 @@ def test_concurrent_reads_share_one_budget_per_iteration():
     asyncio.run(scenario())
 
 
+def test_small_reads_are_not_paced():
+    async def scenario():
+        kv, request = Kv(FakeReplica()), get(b"k", b"l", serializable=True)
+        reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(200)]
+        await asyncio.sleep(0)
+        assert [read.result().count for read in reads] == [0] * 200
+
+    asyncio.run(scenario())
+
+
 def test_hash_waits_for_the_end_of_a_slot():
     async def scenario():
         replica = FakeReplica()

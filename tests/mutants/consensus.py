@@ -51,10 +51,12 @@ _ACCEPTORS: Final = (
     Mutant(
         "a promise does not say which slots it leaves out as decided",
         Edit(Follower.on_prepare, "decided_end=self._learner.decided_end", "decided_end=message.from_slot"),
+        test="tests/paxos/stories/test_healing.py::test_voting_resumes_only_after_catch_up",
     ),
     Mutant(
         "a page of a promise goes on one slot too late",
         Edit(Acceptor.page, "return tuple(entries), slot", "return tuple(entries), Slot(slot + 1)"),
+        test="tests/paxos/test_acceptor.py::test_pages_cover_everything_once_in_slot_order",
     ),
 )
 
@@ -72,10 +74,12 @@ _PROPOSERS: Final = (
     Mutant(
         "counts a promise whose last page has not come",
         Edit(PhaseOne.receive, "if promise.next_slot is not None:", "if False:"),
+        test="tests/paxos/test_phase_one.py::test_a_promise_counts_only_with_its_last_page",
     ),
     Mutant(
         "takes slots that are decided elsewhere for empty ones",
         Edit(PhaseOne.receive, "max(self.start_slot, promise.decided_end, promise.first_slot)", "self.start_slot"),
+        test="tests/paxos/test_phase_one.py::test_proposing_begins_where_nobody_has_decided",
     ),
     Mutant(
         "ends phase 1 one promise short of a majority",
@@ -113,10 +117,14 @@ _PROPOSERS: Final = (
             "ballot = Ballot(highest.round + 1, self._me)",
             "ballot = highest if highest.node_id == self._me else Ballot(highest.round + 1, self._me)",
         ),
+        test="tests/paxos/test_paxos_made_simple.py"
+        "::test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk",
     ),
     Mutant(
         "stands in the round that it has seen already",
         Edit(Follower._stand, "Ballot(highest.round + 1, self._me)", "Ballot(max(1, highest.round), self._me)"),
+        test="tests/paxos/test_paxos_made_simple.py"
+        "::test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk",
     ),
     Mutant(
         "counts a vote as often as it comes",
@@ -156,6 +164,7 @@ _PROPOSERS: Final = (
             "leadership.next_slot >= self._learner.decided_end + self._config.inflight_slots_max",
             "False",
         ),
+        test="tests/paxos/scenarios/test_elections.py::test_inherited_slots_respect_the_window",
     ),
     Mutant(
         "does not step down when it promises a higher ballot",
@@ -242,6 +251,7 @@ _READS: Final = (
         "reads before what phase 1 found is decided",
         Edit(Leadership.take_confirmed_reads, "decided_end < self.phase_one.end_slot or ", ""),
         Edit(Leadership.take_confirmed_reads, "max(self.phase_one.end_slot, ", "(0 or "),
+        test="tests/paxos/stories/test_reads.py::test_a_new_leaders_reads_wait_for_the_slots_of_its_phase_1",
     ),
     Mutant(
         "forgets what was decided when the read came",

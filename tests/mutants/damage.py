@@ -36,6 +36,7 @@ DAMAGE: Final = (
         Edit(prove_whole, "if chain_at_mark is None:", "if False:"),
         Edit(prove_whole, "if chain_at_mark != mark.chain:", "if False:"),
         Edit(prove_whole, "contents.promised < mark.promised or highest < mark.highest_accepted", "False"),
+        test="tests/storage/test_damage.py::test_a_lost_tail_is_found",
     ),
     Mutant(
         "goes on without its witness",
@@ -45,6 +46,7 @@ DAMAGE: Final = (
     Mutant(
         "takes a tail that its witness has not heard of for damage",
         Edit(prove_whole, "if contents.sequence < mark.sequence:", "if contents.sequence != mark.sequence:"),
+        test="tests/storage/test_damage.py::test_a_database_ahead_of_the_file_is_normal",
     ),
     Mutant(
         "begins another log as if it had no past",

@@ -70,6 +70,7 @@ _WHAT_A_RESTART_FINDS: Final = (
     Mutant(
         "does not find its promises in the log again",
         Edit(Contents.add, "if row.is_vote and", "if row.is_vote and row.slot is not None and"),
+        test="tests/paxos/scenarios/test_agreement.py::test_a_promise_without_any_vote_survives_a_restart",
     ),
     Mutant(
         "takes the ballot of what it learned for a promise",
@@ -84,6 +85,7 @@ _WHAT_A_RESTART_FINDS: Final = (
     Mutant(
         "finds what it accepted and takes it for decided",
         Edit(Contents.recover, "learned=row.kind == LEARN", "learned=True"),
+        test="tests/storage/test_contract.py::test_what_was_appended_is_there_after_a_restart",
     ),
     Mutant(
         "finds what it learned and takes it for a vote",

@@ -22,6 +22,7 @@ HEALING: Final = (
             "for slot in sorted(phase_one.adopted):",
             "phase_one.adopted.clear()\n    for slot in sorted(phase_one.adopted):",
         ),
+        test="tests/paxos/stories/test_healing.py::test_it_has_a_vote_in_every_slot_at_once_however_narrow_its_window",
     ),
     Mutant(
         "votes again before it has learned what the others have decided",

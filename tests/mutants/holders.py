@@ -25,6 +25,7 @@ _TIMES: Final = (
     Mutant(
         "renews a lease whose end is on its way",
         Edit(LeaseTimers.is_settled, " and lease_id not in self._expiring", ""),
+        test="tests/replica/leases/test_timers.py::test_no_lease_is_answered_for_while_its_end_is_on_its_way",
     ),
     Mutant(
         "ends a lease at the time that its renewal had moved",
@@ -33,6 +34,7 @@ _TIMES: Final = (
     Mutant(
         "ends no further leases once some have ended",
         Edit(LeaseTimers.applied, "self._expiring.pop(lease_id, None)", "pass"),
+        test="tests/replica/leases/test_timers.py::test_a_lease_ends_after_its_ttl_and_not_before",
     ),
 )
 

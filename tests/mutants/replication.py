@@ -112,10 +112,12 @@ _SESSIONS: Final = (
             "session.floor = max(session.floor, newest - self._limits.answers_per_session_max)",
             "pass",
         ),
+        test="tests/mvcc/test_sessions.py::test_only_the_newest_answers_are_kept",
     ),
     Mutant(
         "leaves forgotten answers on the disk",
         Edit(Sessions.flush, "executemany(_FORGET_ANSWERS,", "(_FORGET_ANSWERS,"),
+        test="tests/mvcc/test_sessions.py::test_large_answers_make_room_by_their_weight",
     ),
     Mutant(
         "keeps the answers of plain puts in memory only",
@@ -139,6 +141,7 @@ _SESSIONS: Final = (
     Mutant(
         "does not see a session as used by its requests",
         Edit(Sessions._use, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
+        test="tests/mvcc/test_sessions.py::test_the_session_unused_for_longest_makes_room",
     ),
     Mutant(
         "drops of the sessions of one slot the one that was used first",
@@ -148,6 +151,8 @@ _SESSIONS: Final = (
     Mutant(
         "takes a session that its former life opened for its own",
         Edit(Writes._settle_opening, " and asked.incarnation == self._incarnation", ""),
+        test="tests/replica/writes/test_former_lives.py"
+        "::test_a_batch_from_a_former_life_is_not_answered_to_new_tickets",
     ),
     Mutant(
         "counts the answers that it owes itself as delivered",
@@ -169,10 +174,13 @@ _WRITES: Final = (
     Mutant(
         "says of a write that was sent that it was not",
         Edit(Writes.forget, "sequence > attached.sent_end", "True"),
+        test="tests/replica/writes/test_giving_up.py"
+        "::test_a_write_that_is_given_up_under_way_may_be_applied_and_is_not_answered",
     ),
     Mutant(
         "proposes what its client was told it would not",
         Edit(Queue.take, "if not self._is_given_up(item):", "if True:"),
+        test="tests/replica/writes/test_giving_up.py::test_a_write_that_was_given_up_is_not_sent_again",
     ),
     Mutant(
         "loses what it proposed with its leadership",
@@ -182,6 +190,7 @@ _WRITES: Final = (
     Mutant(
         "loses the entry at which a batch is full",
         Edit(Queue.take, "self._items.appendleft(item)", "self.requests -= item.requests"),
+        test="tests/replica/test_batches.py::test_a_slot_carries_up_to_so_many_entries",
     ),
     Mutant(
         "answers the entries of a batch in another order",
@@ -218,6 +227,7 @@ _READS: Final = (
     Mutant(
         "reads at the leader's word without having applied as far",
         Edit(Reads.answered, "self._until.append((index, tickets))", "self._until.append((Slot(0), tickets))"),
+        test="tests/replica/test_reads.py::test_a_read_is_not_served_before_the_index_is_applied",
     ),
     Mutant(
         "lets a read join the question that is on its way to the leader",
@@ -238,10 +248,12 @@ _READS: Final = (
             "ReadIndexReply(reader.request, confirmed=False, index=Slot(0))",
             "ReadIndexReply(reader.request, confirmed=True, index=self._paxos.status().decided_end)",
         ),
+        test="tests/replica/test_reads.py::test_who_does_not_lead_confirms_nothing",
     ),
     Mutant(
         "reads from the first answer, refused or not",
         Edit(Reads.answered, "if confirmed:", "if True:"),
+        test="tests/replica/test_reads.py::test_who_does_not_lead_confirms_nothing",
     ),
 )
 

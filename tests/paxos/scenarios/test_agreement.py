@@ -134,3 +134,11 @@ def test_records_below_the_applied_end_are_left_to_the_log() -> None:
     assert isinstance(promise, Promise)
     assert promise.accepted == (accepted(1, (1, 3), "b"),)
     assert replica.say(1, CatchUp(slot(0))).log_reads != ()
+
+
+def test_a_promise_without_any_vote_survives_a_restart() -> None:
+    world = World((1, 2, 3))
+    world.elect(1)
+    world.crash(node(2))
+    world.restart(node(2))
+    assert world.core(2).status().promised == world.core(1).status().ballot

@@ -1,9 +1,9 @@
 """Faults of elections: nobody came to lead, or it took too long, or a leader stayed that could decide nothing."""
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import CatchUp, Decided, Heartbeat, Prepare, Promise, Suspect, SuspectReply
+from kvstore.paxos.messages import Accept, CatchUp, Decided, Heartbeat, Prepare, Promise, Suspect, SuspectReply
 from kvstore.paxos.types import ZERO_BALLOT
-from tests.paxos.bench import Bench, ballot, slot
+from tests.paxos.bench import Bench, accepted, ballot, slot
 from tests.paxos.world import World
 
 
@@ -125,3 +125,10 @@ def test_a_leader_that_is_kept_busy_notices_that_nobody_follows() -> None:
         leader.now += 0.1
         leader.say(2, CatchUp(slot(0)))
         leader.tick(after_s=0.0)
+
+
+def test_inherited_slots_respect_the_window() -> None:
+    leader = Bench(1, promised=ballot(1, 2), inflight_slots_max=2)
+    found = tuple(accepted(number, (1, 2), "v") for number in range(5))
+    effects = leader.say(2, Promise(leader.stand(), slot(0), found, None, slot(0), slot(0)))
+    assert {e.message.slot for e in effects.messages if isinstance(e.message, Accept)} == {0, 1}

@@ -240,6 +240,7 @@ _READS: Final = (
             "        return request\n"
             "    request = self._next_request",
         ),
+        test="tests/replica/test_reads.py::test_a_read_does_not_share_a_read_index_request_sent_before_it",
     ),
     Mutant(
         "names a read index though it does not lead",

@@ -256,3 +256,17 @@ def test_requests_that_failed_wait_ahead_of_younger_ones() -> None:
     group = reads.take_group()
     assert group.tickets == [*older, younger]
     assert group.remote == [RemoteReader(NodeId(2), 7)]
+
+
+def test_a_read_does_not_share_a_read_index_request_sent_before_it() -> None:
+    cluster = Cluster()
+    _, follower, _ = cluster.ready()
+    cluster.holds = lambda wire: isinstance(wire.message, ReadIndexReply)
+    first = follower.replica.read()
+    cluster.settle()
+    second = follower.replica.read()
+    cluster.settle()
+    cluster.receive(cluster.held[0])
+    cluster.settle()
+    assert first in follower.allowed
+    assert second not in follower.allowed

@@ -41,6 +41,7 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(sizes=TINY, scratch=tmp_path, steps=Steps(Console(quiet=True), total=1))
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.parametrize("name", [*PROMPT, *(pytest.param(n, marks=pytest.mark.long) for n in ALL if n not in PROMPT)])
 def test_a_figure_can_be_taken_and_reads_well(bench: Bench, name: str) -> None:

@@ -143,6 +143,7 @@ def test_the_next_endpoint_is_asked(kv, server):
 # --- as a process ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_bytes_of_arguments_and_of_the_output_are_the_stores(kv, server):
     """Whatever the locale takes for a letter."""
     raw_bytes = bytes(range(128, 256)) + "☃".encode()
@@ -158,6 +159,7 @@ def kv_range(server):
     return server.replica.store.range(RangeRequest(key=b"\0", range_end=b"\0"))
 
 
+@pytest.mark.slow
 def test_a_table_in_a_locale_without_its_letters_is_still_printed(kv):
     kv.ok("put", "☃", "ü")
     kv.environment |= {"PYTHONIOENCODING": "ascii", "PYTHONUTF8": "0"}
@@ -185,6 +187,7 @@ def test_a_reader_that_went_away_is_no_error(kv):
     assert (done.code, done.err) == (141, "")
 
 
+@pytest.mark.slow
 def test_an_output_that_cannot_be_written_is_an_error(kv, server):
     for arguments in (["put", "a", "1"], ["status"]):
         with open("/dev/full", "wb") as full:
@@ -193,6 +196,7 @@ def test_an_output_that_cannot_be_written_is_an_error(kv, server):
         assert one_line(done.err) == ("the answer could not be written to standard output: No space left on device")
 
 
+@pytest.mark.slow
 def test_an_input_that_cannot_be_read_is_wrong_usage(kv, server):
     only_for_writing = f"exec {' '.join(COMMAND)} put a - 0>/dev/null"
     closed = f"exec {' '.join(COMMAND)} put a - <&-"
@@ -210,6 +214,7 @@ def test_an_input_that_cannot_be_read_is_wrong_usage(kv, server):
     assert server.writes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [["put", "a", "1"], ["status"]])
 def test_an_interrupt_ends_it_and_admits_the_doubt(command):
     with scripted(Hang()) as silent:
@@ -225,6 +230,7 @@ def test_an_interrupt_ends_it_and_admits_the_doubt(command):
         assert "whether a write that was under way is done is unknown" in one_line(err.decode())
 
 
+@pytest.mark.slow
 def test_completion_is_as_the_help_says(kv):
     for shell in ("bash", "zsh", "fish"):
         kv.environment["_KV_CLIENT_COMPLETE"] = f"{shell}_source"

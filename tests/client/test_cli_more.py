@@ -44,6 +44,7 @@ def start(store):
 # --- watch -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_watch_prints_changes_until_interrupted(start, client):
     client.put("a/1", "one")
     watch = start("watch", "--prefix", "a/", "--rev", "1", "--prev-kv")
@@ -135,6 +136,7 @@ def test_a_lock_that_is_not_free_in_time_is_a_no(kv, client):
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_whoever_is_told_to_end_gives_the_lock_back(start, client, number):
     holder = start("lock", "job")
@@ -145,6 +147,7 @@ def test_whoever_is_told_to_end_gives_the_lock_back(start, client, number):
     assert client.get(key) is None
 
 
+@pytest.mark.slow
 def test_a_command_whose_lock_is_lost_is_told_to_end(start, client):
     """Here an operator takes the lease away."""
     script = "import signal; print('begun', flush=True); signal.pause()"
@@ -156,6 +159,7 @@ def test_a_command_whose_lock_is_lost_is_told_to_end(start, client):
     assert "is lost: the servers know it no more" in one_line(holder.stderr.read())
 
 
+@pytest.mark.slow
 def test_a_leader_is_elected_and_seen(start, client):
     listener = start("elect", "--listen", "scheduler")
     assert listener.stdout.readline() == "\n"
@@ -245,6 +249,7 @@ def test_a_snapshot_that_cannot_be_written_is_wrong_usage(kv):
     assert "cannot be written: No such file" in one_line(kv("snapshot", "save", "/nowhere/at/all").err)
 
 
+@pytest.mark.slow
 def test_a_snapshot_becomes_the_data_of_a_new_node(kv, client, tmp_path):
     client.put("a", "1")
     file, directory = tmp_path / "backup.db", tmp_path / "new"

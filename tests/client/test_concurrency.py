@@ -195,6 +195,7 @@ def python(program: str, *arguments: str) -> subprocess.CompletedProcess:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_server_client_and_aetcd_live_in_one_process():
     """protobuf has one pool of names for a process; aetcd brings etcd's own names into it."""
     for order in ("kvstore, kvclient, aetcd", "aetcd, kvclient, kvstore"):
@@ -231,6 +232,7 @@ asyncio.run(story())
 """
 
 
+@pytest.mark.slow
 def test_both_clients_work_in_one_process_without_a_word_in_its_log(server):
     """grpc.aio wakes the program's loop and the one in the background for each event of either."""
     done = python(BOTH, server.endpoint)
@@ -271,6 +273,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_a_fork_has_a_client_of_its_own_or_an_error(server):
     """Forked before there was a client, a child may have one; afterwards it is told, instead of hanging."""
     done = python(FORKING, server.endpoint)
@@ -292,6 +295,7 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get_prefix('')"])
 def test_an_interrupted_call_ends_and_the_client_goes_on(server, call):
     """Ctrl-C in the main thread, with the call under way, alone or on a stream."""
@@ -348,6 +352,7 @@ asyncio.run(story())
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", FORGETFUL)
 def test_a_program_that_forgets_to_close_still_ends(server, program):
     done = python("import asyncio, sys, kvclient\n" + FORGETFUL[program], server.endpoint)

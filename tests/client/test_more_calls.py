@@ -37,6 +37,7 @@ def test_a_put_in_a_transaction_may_have_a_lease(client):
 # --- large ranges ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_scan_sees_one_state_however_long_it_takes(client):
     for start in range(0, 1000, 100):
         client.txn().then(*(Put(f"k/{number:04}", b"x" * 3000) for number in range(start, start + 100))).commit()

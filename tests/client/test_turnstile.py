@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from kvclient import Client
 
 from tests.client.servers import WAIT_S
@@ -55,6 +56,7 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 """
 
 
+@pytest.mark.slow
 def test_a_main_thread_that_is_interrupted_anywhere_holds_up_nobody():
     """Signals strike wherever they like, between two steps of a call too: the other threads' calls all end well."""
     with stream_server() as server:

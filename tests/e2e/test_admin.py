@@ -40,6 +40,7 @@ def test_a_new_cluster_goes_on_from_a_backup(tmp_path: Path) -> None:
         assert client.put("key", "third").revision == revision + 1
 
 
+@pytest.mark.slow
 def test_a_node_without_a_state_gets_that_of_another(tmp_path: Path) -> None:
     with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         for round_ in range(6):

@@ -10,7 +10,7 @@ from kvstore.server.local_cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, followers_of, leader_of
 from tests.waiting import until_blocking
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KILLS = 2
 

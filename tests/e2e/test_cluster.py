@@ -97,6 +97,7 @@ def test_a_cluster_that_was_stopped_goes_on_where_it_was(cluster: LocalCluster, 
     assert through[1].put("after", "the stop").revision == last + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("remaining", ["leader", "follower"])
 def test_with_two_of_three_down_writes_fail_clearly_and_old_state_is_readable(
     cluster: LocalCluster, through: Through, remaining: str
@@ -132,6 +133,7 @@ def test_with_two_of_three_down_writes_fail_clearly_and_old_state_is_readable(
     assert value(through[down[0]], "key") == b"newest"
 
 
+@pytest.mark.slow
 def test_a_node_that_is_told_to_stop_hands_over_and_no_write_is_lost_or_left_in_doubt(
     calm_cluster: LocalCluster,
 ) -> None:
@@ -197,6 +199,7 @@ def _await_writes(load: WriteLoad, more: int) -> None:
     assert wait_until(lambda: load.acknowledged >= wanted, timeout_s=WAIT_S), "writes are acknowledged no more"
 
 
+@pytest.mark.slow
 def test_a_follower_that_was_paused_catches_up_and_disturbs_nobody(tmp_path: Path) -> None:
     """It comes back believing that no time has passed, or that the leader is dead: it asks before it raises a round."""
     flags = ("--election-timeout-ms", "2000")

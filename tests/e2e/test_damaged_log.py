@@ -14,7 +14,7 @@ from kvstore.server.processes import wait_until
 from tests.e2e.clusters import WAIT_S, clients_of, eventually, followers_of, installed, leader_of, running
 from tests.storage.helpers import flip
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 HEALED = "votes again: "
 

@@ -19,7 +19,7 @@ from tests.e2e.test_snapshots import SHORT_LOG, write
 from tests.storage.helpers import flip, hide_rows
 from tests.waiting import WAIT_S, until_blocking
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KEYS = 50
 ROUNDS = 6

@@ -12,15 +12,15 @@ from kvstore.server.local_cluster import LocalCluster
 from kvstore.server.processes import wait_until
 from tests.e2e.clusters import WAIT_S, clients_of, leader_of
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 CLIENTS = 16
-KILLS = 20
 BETWEEN_KILLS = 10
 """So many more increments by every client before the next leader dies."""
 
 
-def test_sixteen_clients_count_exactly_while_twenty_leaders_die(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("kills", [6, pytest.param(20, marks=pytest.mark.long)])
+def test_increments_apply_exactly_once_across_leader_kills(cluster: LocalCluster, kills: int) -> None:
     """Nothing is compared, so a copy that was applied again would count. The counter is the key's own version."""
     stopping = threading.Event()
     counted = [0] * CLIENTS
@@ -37,7 +37,7 @@ def test_sixteen_clients_count_exactly_while_twenty_leaders_die(cluster: LocalCl
     with ThreadPoolExecutor(CLIENTS) as pool:
         working = [pool.submit(increment, number) for number in range(CLIENTS)]
         try:
-            for _ in range(KILLS):
+            for _ in range(kills):
                 assert wait_until(all_count_on(counted), timeout_s=WAIT_S), f"some clients wait: {counted}"
                 leader = leader_of(cluster)
                 cluster.kill(leader)

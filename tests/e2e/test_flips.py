@@ -15,7 +15,7 @@ from tests.e2e.test_damaged_log import HEALED
 from tests.e2e.test_snapshots import SHORT_LOG
 from tests.storage.helpers import a_place_in_use, flip
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KEYS = 40
 WRITTEN_A_ROUND = 10

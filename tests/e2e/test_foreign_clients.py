@@ -18,7 +18,7 @@ from kvstore.server.local_cluster import LocalCluster
 from kvstore.server.processes import wait_until
 from tests.e2e.clusters import WAIT_S, leader_of
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 GO_CLIENT = Path("/usr/share/gocode/src/go.etcd.io/etcd/clientv3")

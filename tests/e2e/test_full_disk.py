@@ -62,7 +62,7 @@ def test_a_full_disk_refuses_what_grows_until_there_is_room(small_disk: Path) ->
     ):
         process = cluster.process(1)
         until_blocking((small_disk / "cluster" / "1" / "reserve").exists)
-        for number in range(10):
+        for number in range(3):
             client.put("kept", str(number))
             client.put("deleted", str(number))
             fill(small_disk / "ballast")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.kill_loop import POINTS, KillLoop, Report
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def check_coverage(report: Report, *, kills: int) -> None:

@@ -13,7 +13,7 @@ from kvstore.server.ports import free_base_port, is_free
 from kvstore.server.processes import wait_until
 from tests.e2e.clusters import WAIT_S, installed
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.e2e
 READS = 32
 
 
+@pytest.mark.slow
 def test_linearizable_reads_through_a_paused_leader_never_return_a_stale_value(cluster: LocalCluster) -> None:
     """Some are in flight when it stops, others come while another leads: these must see what that one did."""
     with Client(cluster.endpoints, timeout=WAIT_S) as client:

@@ -20,7 +20,7 @@ from kvstore.server.processes import wait_until
 from tests.docs.pages import ROOT, Page
 from tests.e2e.clusters import WAIT_S, installed
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 IN_A_TERMINAL_OF_ITS_OWN = ("kv-cluster up", "kv-server")
 

@@ -22,7 +22,7 @@ from kvstore.server.ports import free_base_port
 from kvstore.server.processes import wait_until
 from tests.e2e.clusters import WAIT_S, running
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KV_SERVER = (sys.executable, "-m", "kvstore.server.main")
 

@@ -41,6 +41,7 @@ def test_etcdctl_watches_at_one_node_what_is_written_at_another(steady_cluster: 
     assert seen == ["PUT", "k1", "v1", "PUT", "k1", "v1", "k1", "v2", "DELETE", "k1", "v2", "k1", ""]
 
 
+@pytest.mark.slow
 def test_watchers_miss_nothing_and_see_nothing_twice_while_leaders_come_and_go(cluster: LocalCluster) -> None:
     """One is killed and comes back, one is paused, one hands over; each watcher begins at a node of its own.
 

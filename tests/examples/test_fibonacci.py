@@ -11,6 +11,7 @@ from kvstore.testing.in_process import InProcessCluster
 from tests.examples.running import run
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 def test_the_sequence_comes_out_right_whoever_dies() -> None:
     ended = run("fibonacci.py", "--terms", "100")
@@ -26,6 +27,7 @@ def test_too_few_terms_for_all_those_deaths_are_refused() -> None:
     assert "at least 20 terms" in ended.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["the leader dies", "the leader is cut off"])
 def test_workers_agree_on_one_sequence_through_a_fault(
     kv_cluster: InProcessCluster, kv_client: Client, fault: str, monkeypatch: pytest.MonkeyPatch

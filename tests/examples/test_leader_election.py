@@ -7,6 +7,7 @@ from examples.leader_election import ELECTION, JOURNAL, check, work
 from tests.examples.running import run
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 def test_a_leader_that_dies_or_freezes_is_replaced() -> None:
     ended = run("leader_election.py")

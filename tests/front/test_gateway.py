@@ -218,6 +218,7 @@ def test_requests_that_come_together_are_answered_in_order_on_one_connection():
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_large_request_is_read_while_others_are_answered():
     """A hundred thousand operations, which protobuf's mapping takes long for."""
 
@@ -353,6 +354,7 @@ def test_a_request_that_does_not_come_whole_in_time_is_given_up(monkeypatch):
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_client_that_leaves_frees_its_place():
     async def story() -> None:
         async with fronted(in_flight_max=1) as served:

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, rule
@@ -164,5 +165,5 @@ class Conversation(RuleBasedStateMachine):
             self._carry()
 
 
-TestConversations = Conversation.TestCase
+TestConversations = pytest.mark.slow(Conversation.TestCase)
 TestConversations.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

@@ -153,6 +153,7 @@ def test_headers_without_an_end_take_room_too(monkeypatch):
     assert held.bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 3000, 11_000])
 def test_little_is_remembered_of_headers_that_always_differ(size):
     connection = greeted()

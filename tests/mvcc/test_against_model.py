@@ -117,6 +117,7 @@ def answer_of_read(store: Store, request):
         return (refused.code.name, refused.text)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 @given(steps=steps, cuts=st.lists(st.booleans(), min_size=21, max_size=21))
 def test_every_answer_is_the_models(steps, cuts):

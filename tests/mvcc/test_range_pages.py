@@ -38,6 +38,7 @@ def small_pages():
         yield
 
 
+@pytest.mark.slow
 @settings(deadline=None)  # a busy machine is no fault
 @given(before=writes, during=writes, request=requests, past=st.integers(0, 3))
 def test_pages_are_one_revision(before, during, request, past):

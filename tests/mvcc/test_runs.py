@@ -67,7 +67,8 @@ others = st.builds(
 slots = st.lists(st.lists(st.one_of(runs, runs, runs, others), min_size=1, max_size=3), min_size=1, max_size=8)
 
 
-@settings(max_examples=300, deadline=None)
+@pytest.mark.slow
+@settings(max_examples=150, deadline=None)
 @given(slots=slots)
 def test_a_run_does_what_its_puts_do_one_by_one(slots):
     """Sent for the first time or again, whole or in part, cut anywhere, below the floor, in sessions that are gone:

@@ -111,6 +111,7 @@ def opened(content: bytes) -> Store:
     return store
 
 
+@pytest.mark.slow
 def test_a_bit_that_flips_anywhere_is_found_or_harmless():
     """Among the tables' own descriptions, which fill the first page, and everywhere else."""
     rng = Random(6)

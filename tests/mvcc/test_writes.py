@@ -257,6 +257,7 @@ def test_a_txn_as_deep_as_permitted_fits_into_a_batch():
     assert type(batch()).FromString(sent).entries[0].txn == deepest
 
 
+@pytest.mark.slow
 def test_a_flood_of_nested_writes_is_checked_quickly():
     """Tens of thousands of puts and deletes without a clash: refused or not, but not compared pair by pair."""
     branches = [

@@ -238,6 +238,7 @@ NORMAL = settings(
 )
 
 
+@pytest.mark.slow
 def test_five_cores_keep_the_laws() -> None:
     """The same examples in each run; ``long`` looks for new ones."""
     run_state_machine_as_test(FiveCores, settings=NORMAL)

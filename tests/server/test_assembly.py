@@ -109,6 +109,7 @@ def test_serve_returns_when_it_is_told_to_stop(config: ServerConfig) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_log_that_cannot_be_written_ends_the_process_at_once(tmp_path: Path) -> None:
     """Status 1 and a last word: no handler runs, nothing is answered that may not be durable."""
     base = free_base_port(nodes=1)

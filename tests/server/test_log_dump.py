@@ -108,6 +108,7 @@ def test_a_log_that_lost_its_end_is_told_up_to_there(directory: Path) -> None:
     assert "records were lost: the high-water file says sequence 40, the database says sequence 39" in done.output
 
 
+@pytest.mark.slow
 def test_a_bit_flipped_anywhere_keeps_it_from_nothing(directory: Path) -> None:
     """Whatever SQLite and the decoders make of it: it ends, in lines for programs, and says what is wrong."""
     log, rng = directory / "acceptor.db", Random(5)

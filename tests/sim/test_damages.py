@@ -52,6 +52,7 @@ def heals(world: World, node_id: NodeId) -> None:
     assert read(world, node_id, b"k") == b"after"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 5))
 @pytest.mark.parametrize("name", DAMAGES)
 def test_who_finds_a_damaged_log_begins_another_one_and_heals(name: str, seed: int) -> None:

@@ -27,6 +27,7 @@ def _text(seed: int, config: SimulationConfig | None = None) -> list[str]:
     return lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_two_processes_with_different_hash_seeds_tell_the_same_story_byte_for_byte(seed: int) -> None:
     """Neither the process nor the order of hashes enters a run."""

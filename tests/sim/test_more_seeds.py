@@ -4,10 +4,11 @@ import pytest
 
 from kvstore.testing.sim import Simulation
 
-_SEEDS = range(101, 301)
+_SEEDS = range(41, 301)
 _BLOCK = 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", _SEEDS[::_BLOCK])
 def test_seeds_keep_every_law(first: int) -> None:
     """A broken one raises."""

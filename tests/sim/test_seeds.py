@@ -9,7 +9,7 @@ from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.types import NodeId
 from kvstore.testing.sim import FaultKind, Report, Simulation, SimulationConfig
 
-_SEEDS = 100
+_SEEDS = 40
 
 
 @pytest.fixture(scope="module")
@@ -18,6 +18,7 @@ def reports() -> list[Report]:
     return [Simulation(seed).run() for seed in range(1, _SEEDS + 1)]
 
 
+@pytest.mark.slow
 def test_seeds_keep_every_law_and_every_law_is_looked_at(reports: list[Report]) -> None:
     """Nothing breaks, and no check is idle."""
     for law in reports[0].checked:
@@ -25,6 +26,7 @@ def test_seeds_keep_every_law_and_every_law_is_looked_at(reports: list[Report]) 
             assert sum(report.checked[law] for report in reports) > 0, law
 
 
+@pytest.mark.slow
 def test_the_median_seed_is_eventful(reports: list[Report]) -> None:
     """Thousands of events, hundreds of operations that were answered, faults, and leaders that change."""
     assert statistics.median(report.events for report in reports) >= 3000
@@ -33,6 +35,7 @@ def test_the_median_seed_is_eventful(reports: list[Report]) -> None:
     assert statistics.median(report.leader_changes for report in reports) >= 2
 
 
+@pytest.mark.slow
 def test_some_clusters_read_by_leases(reports: list[Report]) -> None:
     """About a quarter of them, and leases answer most of what their leaders are asked. The others never rely on one."""
     by_lease = [report for report in reports if report.lease_ms]
@@ -57,6 +60,7 @@ def test_where_leases_are_used_clocks_keep_within_their_bound() -> None:
     assert all(len(rates) > 5 for rates in seen.values())
 
 
+@pytest.mark.slow
 def test_every_kind_of_fault_strikes(reports: list[Report]) -> None:
     """Among a few dozen seeds each kind of fault comes up, and both forms of the liveness phase do."""
     for kind in FaultKind:
@@ -64,6 +68,7 @@ def test_every_kind_of_fault_strikes(reports: list[Report]) -> None:
     assert {len(report.core) == report.nodes for report in reports} == {True, False}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FaultKind)
 def test_one_kind_of_fault_alone(kind: FaultKind) -> None:
     """Some mistakes show only where other faults are absent."""

@@ -286,6 +286,7 @@ def test_a_birth_cut_short_is_finished(tmp_path: Path, monkeypatch: pytest.Monke
     log.close()
 
 
+@pytest.mark.slow
 def test_a_bit_flipped_anywhere_is_harmless_or_found(stopped: Path, tmp_path: Path) -> None:
     """Never does a log open with another content than was written."""
     log = open_sqlite(stopped)

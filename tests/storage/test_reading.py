@@ -7,6 +7,8 @@ import threading
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from kvstore.storage.incoming_state import put_in_place
 from kvstore.storage.reading import exchanging, open_to_read
 
@@ -54,6 +56,7 @@ def read_meanwhile(state: Path) -> None:
     exchanging_thread.join()
 
 
+@pytest.mark.slow
 def test_who_opens_a_state_while_it_is_exchanged_reads_the_old_one_or_the_new_one(tmp_path: Path) -> None:
     """In a process of its own: one that got it wrong would die of SIGBUS."""
     done = subprocess.run(

@@ -4,6 +4,7 @@ import asyncio
 
 import grpc
 import grpc.aio
+import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 
@@ -123,6 +124,7 @@ def test_a_revision_too_large_for_a_message_comes_in_fragments_to_whoever_asked_
     assert got == [(0, True, 2), (0, True, 2), (0, False, 1), (1, False, 5)]
 
 
+@pytest.mark.slow
 def test_over_the_wire_a_client_that_does_not_read_holds_up_nobody():
     """Its connection fills up; the node goes on, another client has every event at once, and so has it in the end."""
 

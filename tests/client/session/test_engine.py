@@ -164,6 +164,7 @@ def test_the_end_is_honest(driven):
     driven.wait(200)
 
 
+@pytest.mark.slow
 def test_no_more_calls_may_wait_than_have_room(driven):
     driven.submit(*(put() for _ in range(rules.WAITING_MAX)))
     with pytest.raises(errors.ResourceExhausted):

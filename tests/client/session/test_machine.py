@@ -7,6 +7,7 @@ result was applied exactly once, with that result; one that ended with any other
 
 from collections import Counter
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -238,7 +239,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 ExactlyOnce.TestCase.settings = settings(
     max_examples=250, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck)
 )
-TestExactlyOnce = ExactlyOnce.TestCase
+TestExactlyOnce = pytest.mark.slow(ExactlyOnce.TestCase)
 
 
 def test_a_plain_story_of_the_model():

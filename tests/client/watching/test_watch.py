@@ -108,6 +108,7 @@ def test_a_watch_goes_on_after_a_crash_without_gap_or_duplicate(connect, real_et
             assert next(watch).revision == revision + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("store", ["kvstore"], indirect=True)
 def test_a_program_that_leaves_a_watch_open_ends_in_silence(store):
     program = f"""

@@ -26,6 +26,7 @@ def made():
     return make_history(Random(1), 100_000, clients=64, keys=50, unknown=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_logs", [False, True], ids=["answers", "logs"])
 def test_a_hundred_thousand_operations_take_seconds(made, with_logs):
     """Of CPU time, with generous room for a slow machine; two thousand of them unknown."""

@@ -16,6 +16,7 @@ from tests.testing.cli.command import invoke, kv_sim
 from tests.testing.cli.stories import forget_to_adopt
 
 
+@pytest.mark.slow
 def test_seeds_that_break_nothing_end_with_0_and_the_tables() -> None:
     result = invoke("check", "--seeds", "3", "--jobs", "1")
     assert result.exit_code == 0, result.output
@@ -30,6 +31,7 @@ def test_seeds_that_break_nothing_end_with_0_and_the_tables() -> None:
     assert "seeds/s" in result.output
 
 
+@pytest.mark.slow
 def test_several_processes_find_what_one_finds() -> None:
     one = kv_sim("check", "--seeds", "2", "--nodes", "3", "--jobs", "1", "-o", "json")
     two = kv_sim("check", "--seeds", "2", "--nodes", "3", "--jobs", "2", "-o", "json")
@@ -42,6 +44,7 @@ def test_results_come_in_the_order_of_the_jobs() -> None:
     assert list(in_order(abs, iter(range(-40, 0)), processes=2)) == list(range(40, 0, -1))
 
 
+@pytest.mark.slow
 def test_a_broken_law_stops_it_with_seed_law_last_events_and_the_command_that_repeats_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -61,6 +64,7 @@ def test_a_broken_law_stops_it_with_seed_law_last_events_and_the_command_that_re
     assert invoke(*command).exit_code == 0
 
 
+@pytest.mark.slow
 def test_minimize_leaves_few_faults_that_still_break_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PhaseOne, "_adopt", forget_to_adopt)
     result = invoke("check", "--seeds", "20", "--jobs", "1", "--nodes", "3", "--faults", "crash", "--minimize")

@@ -11,6 +11,7 @@ from tests.testing.cli.command import invoke, kv_sim
 from tests.testing.cli.stories import forget_to_adopt
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

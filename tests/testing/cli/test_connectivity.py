@@ -39,6 +39,7 @@ def test_a_quorum_needs_both_ways(text: str, with_quorum: tuple[int, ...]) -> No
     assert parse(text).with_quorum == with_quorum
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", REDUCED, ids=str)
 def test_where_a_node_has_a_quorum_there_is_progress_and_elsewhere_nobody_is_answered(graph: Graph) -> None:
     result = try_graph((graph, 1))

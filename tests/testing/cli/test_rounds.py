@@ -36,6 +36,7 @@ def test_with_every_fault_there_is_all_nodes_agree_in_the_end(seed: int) -> None
     assert {row.decided_by for row in outcome.log} == {tuple(stage.world.node_ids)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FaultKind)
 def test_a_fault_alone_is_told(kind: FaultKind) -> None:
     """Each kind that is asked for strikes within a few rounds, and nothing else does."""

@@ -15,7 +15,7 @@ from benchmarks.figures import Bench, Figure, Line
 from benchmarks.results import RESULTS, Results, circumstances
 from benchmarks.sizes import FULL, QUICK
 from benchmarks.steps import Steps, wide_console
-from kvstore.server.local_cluster import ClusterError
+from kvstore.devcluster.cluster import ClusterError
 
 __all__ = ["take"]
 

@@ -33,7 +33,7 @@ from benchmarks.sizes import FULL, QUICK, Sizes
 from benchmarks.stats import median
 from benchmarks.steps import Steps, wide_console
 from benchmarks.stores import Etcd, KvStore, PySyncObj, Store, ZooKeeper
-from kvstore.server.local_cluster import ClusterError
+from kvstore.devcluster.cluster import ClusterError
 
 __all__ = ["PARTS", "Peer", "main", "missing", "section"]
 

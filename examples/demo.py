@@ -12,8 +12,8 @@ from pathlib import Path
 
 from kvclient import Client, KvError
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.ports import free_base_port
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.ports import free_base_port
 
 RECOVERY_S = 30.0
 

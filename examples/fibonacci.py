@@ -24,8 +24,8 @@ from pathlib import Path
 
 from kvclient import Client, KeyValue, KvError
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.ports import free_base_port
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.ports import free_base_port
 
 PREFIX = "fibonacci/"
 THINKING_S = 0.01

@@ -29,8 +29,8 @@ from typing import NoReturn
 
 from kvclient import Client, Compare, KeyValue, KvError, Leadership, Put
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.ports import free_base_port
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.ports import free_base_port
 
 ELECTION, JOURNAL = "scheduler", "journal/"
 TTL_S = 3

@@ -14,20 +14,19 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from kvstore.mvcc import Store, open_state
-from kvstore.mvcc.errors import StateDamaged, StateFailed
-from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import DurableState, GoverningConfiguration
-from kvstore.paxos.types import Configuration, NodeId, Slot
+from kvstore.paxos.durability import DurableState, GoverningConfiguration
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
+from kvstore.state import Store, open_state
+from kvstore.state.errors import StateDamaged, StateFailed
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.anew import begin_anew
-from kvstore.storage.codec import decode_value, encode_value
 from kvstore.storage.directory import sync_directory, using
 from kvstore.storage.errors import LogLost, LogPutBack, StorageError
-from kvstore.storage.port import AcceptorLog, Formation, RecoveredLog
+from kvstore.storage.interface import AcceptorLog, Formation, RecoveredLog
+from kvstore.storage.records import decode_value, encode_value
+from kvstore.storage.recovery import begin_anew
 
 __all__ = [
     "SnapshotNeeded",

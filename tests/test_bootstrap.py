@@ -6,21 +6,13 @@ from random import Random
 
 import pytest
 
-from kvstore.bootstrap import (
-    SnapshotNeeded,
-    mark_damaged,
-    mark_put_back,
-    open_log,
-    open_store,
-    recover_replica,
-)
-from kvstore.mvcc import Store
-from kvstore.mvcc.errors import StateFailed
-from kvstore.mvcc.installed import mark_installed
-from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.bootstrap import SnapshotNeeded, mark_damaged, mark_put_back, open_log, open_store, recover_replica
+from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
+from kvstore.state import Store
+from kvstore.state.errors import StateFailed
+from kvstore.state.schema import mark_installed
 from kvstore.storage import SqliteAcceptorLog
 from tests.storage.helpers import accept, open_sqlite, write
 

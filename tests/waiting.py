@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.state import wait_until
 
 __all__ = ["WAIT_S", "underway", "until", "until_blocking"]
 

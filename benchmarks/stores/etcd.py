@@ -8,7 +8,7 @@ from typing import Final
 
 from benchmarks.stores.etcd_api import answers, leader_of
 from benchmarks.stores.port import ForeignStore
-from kvstore.server.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
 
 __all__ = ["Etcd"]
 

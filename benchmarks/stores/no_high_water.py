@@ -1,6 +1,6 @@
 """``kv-server`` that keeps no high-water file up to date: to see what the file costs. Never to be used otherwise."""
 
-from kvstore.server.main import main
+from kvstore.cli.server import main
 from kvstore.storage.high_water import HighWaterFile, Mark
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from benchmarks.errors import BenchmarkError
 from benchmarks.stores.etcd_api import leader_of
 from benchmarks.stores.port import Store
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.ports import free_base_port
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.ports import free_base_port
 
 __all__ = ["KvStore"]
 
@@ -15,7 +15,7 @@ __all__ = ["KvStore"]
 class KvStore(Store):
     name = "kvstore"
 
-    def __init__(self, directory: Path, *, nodes: int = 3, module: str = "kvstore.server.main") -> None:
+    def __init__(self, directory: Path, *, nodes: int = 3, module: str = "kvstore.cli.server") -> None:
         self._cluster = LocalCluster(
             directory, nodes=nodes, base_port=free_base_port(nodes=nodes), server_command=(sys.executable, "-m", module)
         )

@@ -8,7 +8,7 @@ from pathlib import Path
 from benchmarks.drivers import ROOT
 from benchmarks.errors import BenchmarkError
 from benchmarks.stores.port import ForeignStore
-from kvstore.server.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
 
 __all__ = ["PySyncObj"]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.stores.port import ForeignStore, ask, wait_until
-from kvstore.server.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
 
 __all__ = ["ZooKeeper"]
 

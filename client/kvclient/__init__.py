@@ -13,8 +13,9 @@ The decisions (what to send, what an answer means, whether to try again) are pur
 ``attempts``. ``sync_client`` and ``async_client`` only carry bytes, sleep and read the clock.
 """
 
+from kvclient._calls import RangeOptions
 from kvclient.async_client import AsyncClient, AsyncTransaction
-from kvclient.calls import RangeOptions
+from kvclient.concurrency import AsyncElection, AsyncLeadership, AsyncLock, Election, Leadership, Lock
 from kvclient.errors import (
     AlreadyExists,
     ClientClosed,
@@ -43,9 +44,7 @@ from kvclient.errors import (
     UnknownOutcome,
     Unsupported,
 )
-from kvclient.leasing.election import AsyncElection, AsyncLeadership, Election, Leadership
-from kvclient.leasing.lease import AsyncLease, Lease
-from kvclient.leasing.lock import AsyncLock, Lock
+from kvclient.lease import AsyncLease, Lease
 from kvclient.results import (
     Alarm,
     DeleteResult,
@@ -61,7 +60,7 @@ from kvclient.results import (
 )
 from kvclient.sync_client import Client, Transaction
 from kvclient.transaction import Compare, Comparison, Delete, Get, Put
-from kvclient.watching.watch import AsyncWatch, Watch
+from kvclient.watch import AsyncWatch, Watch
 
 __all__ = [
     "Alarm",

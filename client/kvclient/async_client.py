@@ -12,25 +12,19 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
-from kvclient import calls
-from kvclient.calls import Call, RangeOptions
-from kvclient.core import Core, StreamUnsupported
-from kvclient.endpoints import DEFAULT_ENDPOINT
+from kvclient import _calls
+from kvclient._calls import Call, RangeOptions, Scan
+from kvclient._connection import Core, StreamUnsupported
+from kvclient._session.pending import REQUEST_BYTES_MAX, Pending, carries
+from kvclient._session.pipeline import Pipeline
+from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, Shell, remaining
+from kvclient.concurrency import AsyncElection, AsyncLock
 from kvclient.keys import Interval, Text, between, one, starting_with, to_bytes
-from kvclient.leasing.election import AsyncElection
-from kvclient.leasing.expiring import write_with_ttl
-from kvclient.leasing.lease import DEFAULT_TTL_S, AsyncLease
-from kvclient.leasing.leases import AsyncLeases
-from kvclient.leasing.lock import AsyncLock
-from kvclient.maintaining.maintenance import AsyncMaintenance
+from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, write_with_ttl
+from kvclient.maintenance import AsyncMaintenance
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
-from kvclient.scan import Scan
-from kvclient.session.pending import REQUEST_BYTES_MAX, Pending, carries
-from kvclient.session.pipeline import Pipeline
-from kvclient.shell import DEFAULT_TIMEOUT_S, Shell, remaining
 from kvclient.transaction import TransactionParts
-from kvclient.watching.cursor import Cursor
-from kvclient.watching.watch import AsyncWatch
+from kvclient.watch import AsyncWatch, Cursor
 
 __all__ = ["AsyncClient", "AsyncTransaction"]
 
@@ -87,7 +81,7 @@ class AsyncClient:
         """
         pipeline = self._core.pipeline()
         if pipeline is None or revision or serializable or len(key) > REQUEST_BYTES_MAX:
-            return await self._run(calls.get(key, revision=revision, serializable=serializable), timeout)
+            return await self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         loop = pipeline.loop  # to ask which one runs costs more than all the rest
         deadline = loop.time() + self._shell.timeout(timeout)
         call = Pending.get(to_bytes(key), deadline=deadline, handle=loop.create_future())
@@ -101,13 +95,13 @@ class AsyncClient:
 
         For ``options`` see ``RangeOptions``.
         """
-        return await self._run(calls.range_(between(start, end), **options), timeout)
+        return await self._run(_calls.range_(between(start, end), **options), timeout)
 
     async def get_prefix(
         self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
         """All keys that begin with ``prefix``, in order; with an empty one every key. See ``RangeOptions``."""
-        return await self._run(calls.range_(starting_with(prefix), **options), timeout)
+        return await self._run(_calls.range_(starting_with(prefix), **options), timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
@@ -145,15 +139,15 @@ class AsyncClient:
     ) -> PutResult:
         """Set the key's value. The key is deleted when its ``lease`` ends, or after ``ttl`` seconds; with 0, never."""
         if ttl:
-            write = partial(calls.put, key, value)
+            write = partial(_calls.put, key, value)
             return await write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout))
         if lease:
-            return await self._run(calls.put(key, value, lease=lease), timeout)
+            return await self._run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
         timeout_s = self._shell.timeout(timeout)
         pipeline = self._core.pipeline()
         if pipeline is None or len(key) + len(value) > REQUEST_BYTES_MAX:
-            return await self._core.run_alone(calls.put(key, value), timeout_s)
+            return await self._core.run_alone(_calls.put(key, value), timeout_s)
         loop = pipeline.loop
         call = Pending.put(key, value, deadline=loop.time() + timeout_s, handle=loop.create_future())
         done: PutResult = await self._through(pipeline, call)
@@ -161,15 +155,15 @@ class AsyncClient:
 
     async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete one key; ``deleted`` is 0 if it was absent."""
-        return await self._run(calls.delete(one(key)), timeout)
+        return await self._run(_calls.delete(one(key)), timeout)
 
     async def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys that begin with ``prefix``; every key for the empty one."""
-        return await self._run(calls.delete(starting_with(prefix)), timeout)
+        return await self._run(_calls.delete(starting_with(prefix)), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys k with ``start`` ≤ k < ``end``; from ``start`` on with ``end`` None."""
-        return await self._run(calls.delete(between(start, end)), timeout)
+        return await self._run(_calls.delete(between(start, end)), timeout)
 
     async def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
@@ -179,9 +173,9 @@ class AsyncClient:
         With a ``ttl`` the key is deleted after so many seconds.
         """
         if ttl:
-            write = partial(calls.compare_and_swap, key, expected, new)
+            write = partial(_calls.compare_and_swap, key, expected, new)
             return await write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout))
-        return await self._run(calls.compare_and_swap(key, expected, new), timeout)
+        return await self._run(_calls.compare_and_swap(key, expected, new), timeout)
 
     def txn(self) -> "AsyncTransaction":
         """A transaction to be built: ``await client.txn().when(...).then(...).commit()``."""
@@ -223,7 +217,7 @@ class AsyncClient:
 
     async def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
         """The nodes of the cluster, with their addresses."""
-        return await self._core.run_alone(calls.members(), timeout)
+        return await self._core.run_alone(_calls.members(), timeout)
 
     @property
     def maintenance(self) -> AsyncMaintenance:
@@ -273,4 +267,4 @@ class AsyncTransaction(TransactionParts):
 
     async def commit(self, *, timeout: float | None = None) -> TxnResult:
         """Send it. The server does all that ``then`` has, or all that ``otherwise`` has, at one revision."""
-        return await self._client._run(calls.transaction(self), timeout)  # noqa: SLF001  # the client's other half
+        return await self._client._run(_calls.transaction(self), timeout)  # noqa: SLF001  # the client's other half

@@ -14,27 +14,20 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
-from kvclient import calls
-from kvclient.background import Background, check_not_forked, is_forked
-from kvclient.calls import Call, RangeOptions
-from kvclient.core import Core, StreamUnsupported
-from kvclient.endpoints import DEFAULT_ENDPOINT
+from kvclient import _calls
+from kvclient._bridge import Background, Turnstile, check_not_forked, is_forked
+from kvclient._calls import Call, RangeOptions, Scan
+from kvclient._connection import Core, StreamUnsupported
+from kvclient._session.pending import REQUEST_BYTES_MAX, Pending, carries
+from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, Shell, remaining
+from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
 from kvclient.errors import ClientClosed
 from kvclient.keys import Interval, Text, between, one, starting_with, to_bytes
-from kvclient.leasing.election import AsyncElection, Election
-from kvclient.leasing.expiring import write_with_ttl
-from kvclient.leasing.lease import DEFAULT_TTL_S, AsyncLease, Lease
-from kvclient.leasing.leases import AsyncLeases, Leases
-from kvclient.leasing.lock import AsyncLock, Lock
-from kvclient.maintaining.maintenance import AsyncMaintenance, Maintenance
+from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, Lease, Leases, write_with_ttl
+from kvclient.maintenance import AsyncMaintenance, Maintenance
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
-from kvclient.scan import Scan
-from kvclient.session.pending import REQUEST_BYTES_MAX, Pending, carries
-from kvclient.shell import DEFAULT_TIMEOUT_S, Shell, remaining
 from kvclient.transaction import TransactionParts
-from kvclient.turnstile import Turnstile
-from kvclient.watching.cursor import Cursor
-from kvclient.watching.watch import AsyncWatch, Watch
+from kvclient.watch import AsyncWatch, Cursor, Watch
 
 __all__ = ["Client", "Transaction"]
 
@@ -104,7 +97,7 @@ class Client:
         endpoint answers at once from its own copy, which may be old.
         """
         if not self._is_pipelined or revision or serializable or len(key) > REQUEST_BYTES_MAX:
-            return self._run(calls.get(key, revision=revision, serializable=serializable), timeout)
+            return self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         deadline = time.monotonic() + self._shell.timeout(timeout)
         found: KeyValue | None = self._through(Pending.get(to_bytes(key), deadline=deadline))
         return found
@@ -116,11 +109,11 @@ class Client:
 
         For ``options`` see ``RangeOptions``.
         """
-        return self._run(calls.range_(between(start, end), **options), timeout)
+        return self._run(_calls.range_(between(start, end), **options), timeout)
 
     def get_prefix(self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]) -> RangeResult:
         """All keys that begin with ``prefix``, in order; with an empty one every key. See ``RangeOptions``."""
-        return self._run(calls.range_(starting_with(prefix), **options), timeout)
+        return self._run(_calls.range_(starting_with(prefix), **options), timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
@@ -156,28 +149,28 @@ class Client:
     def put(self, key: Text, value: Text, *, lease: int = 0, ttl: int = 0, timeout: float | None = None) -> PutResult:
         """Set the key's value. The key is deleted when its ``lease`` ends, or after ``ttl`` seconds; with 0, never."""
         if ttl:
-            write = partial(calls.put, key, value)
+            write = partial(_calls.put, key, value)
             return self._await(write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout)))
         if lease:
-            return self._run(calls.put(key, value, lease=lease), timeout)
+            return self._run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
         deadline = time.monotonic() + self._shell.timeout(timeout)
         if not self._is_pipelined or len(key) + len(value) > REQUEST_BYTES_MAX:
-            return self._alone(calls.put(key, value), deadline)
+            return self._alone(_calls.put(key, value), deadline)
         done: PutResult = self._through(Pending.put(key, value, deadline=deadline))
         return done
 
     def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete one key; ``deleted`` is 0 if it was absent."""
-        return self._run(calls.delete(one(key)), timeout)
+        return self._run(_calls.delete(one(key)), timeout)
 
     def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys that begin with ``prefix``; every key for the empty one."""
-        return self._run(calls.delete(starting_with(prefix)), timeout)
+        return self._run(_calls.delete(starting_with(prefix)), timeout)
 
     def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys k with ``start`` ≤ k < ``end``; from ``start`` on with ``end`` None."""
-        return self._run(calls.delete(between(start, end)), timeout)
+        return self._run(_calls.delete(between(start, end)), timeout)
 
     def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
@@ -187,9 +180,9 @@ class Client:
         With a ``ttl`` the key is deleted after so many seconds.
         """
         if ttl:
-            write = partial(calls.compare_and_swap, key, expected, new)
+            write = partial(_calls.compare_and_swap, key, expected, new)
             return self._await(write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout)))
-        return self._run(calls.compare_and_swap(key, expected, new), timeout)
+        return self._run(_calls.compare_and_swap(key, expected, new), timeout)
 
     def txn(self) -> "Transaction":
         """A transaction to be built: ``client.txn().when(...).then(...).otherwise(...).commit()``."""
@@ -233,7 +226,7 @@ class Client:
 
     def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
         """The nodes of the cluster, with their addresses."""
-        return self._alone(calls.members(), time.monotonic() + self._shell.timeout(timeout))
+        return self._alone(_calls.members(), time.monotonic() + self._shell.timeout(timeout))
 
     @property
     def maintenance(self) -> Maintenance:
@@ -296,4 +289,4 @@ class Transaction(TransactionParts):
 
     def commit(self, *, timeout: float | None = None) -> TxnResult:
         """Send it. The server does all that ``then`` has, or all that ``otherwise`` has, at one revision."""
-        return self._client._run(calls.transaction(self), timeout)  # noqa: SLF001  # the client's other half
+        return self._client._run(_calls.transaction(self), timeout)  # noqa: SLF001  # the client's other half

@@ -4,13 +4,12 @@
 transport's types come in here: a thin front of the server puts the registry on a wire.
 """
 
-from kvstore.api.context import Context
+from kvstore.api.backend import ConfiguredMember, HeaderFields, NodeStatus, ReplicaPort, SessionSink, StateCopy
+from kvstore.api.base import REQUEST_TIMEOUT_S, Context
 from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
+from kvstore.api.kv import TOGETHER_BYTES_MAX, TOGETHER_MAX, Bunch
 from kvstore.api.maintenance import ETCD_API_VERSION
-from kvstore.api.port import ConfiguredMember, HeaderFields, NodeStatus, ReplicaPort, SessionSink, StateCopy
-from kvstore.api.service import REQUEST_TIMEOUT_S
-from kvstore.api.services import Handler, Method, StreamHandler, all_methods, etcd_methods
-from kvstore.api.together import TOGETHER_BYTES_MAX, TOGETHER_MAX, Bunch
+from kvstore.api.registry import Handler, Method, StreamHandler, all_methods, etcd_methods
 
 __all__ = [
     "ETCD_API_VERSION",

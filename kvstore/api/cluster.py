@@ -15,11 +15,10 @@ from kvproto.etcd.rpc_pb2 import (
     MemberUpdateResponse,
 )
 
-from kvstore.api.context import Context
+from kvstore.api.backend import ConfiguredMember
+from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
-from kvstore.api.port import ConfiguredMember
-from kvstore.api.service import Service
-from kvstore.mvcc.errors import Code
+from kvstore.state.errors import Code
 
 __all__ = ["Cluster"]
 

@@ -5,7 +5,7 @@ before or around it. ``TimedOut`` is Unavailable, as in etcd, but its text keeps
 may have been applied.
 """
 
-from kvstore.mvcc.errors import Code, Refused
+from kvstore.state.errors import Code, Refused
 
 __all__ = [
     "ApiError",

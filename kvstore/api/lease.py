@@ -24,11 +24,10 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 
-from kvstore.api.context import Context
+from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
-from kvstore.api.service import Service
-from kvstore.mvcc.errors import Refused
-from kvstore.mvcc.work import Work
+from kvstore.state.errors import Refused
+from kvstore.state.work import Work
 
 __all__ = ["RENEWALS_MAX", "Leases"]
 

@@ -22,10 +22,9 @@ from kvproto.etcd.rpc_pb2 import (
     StatusResponse,
 )
 
-from kvstore.api.context import Context
+from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
-from kvstore.api.service import Service
-from kvstore.mvcc.errors import Code, Refused
+from kvstore.state.errors import Code, Refused
 
 __all__ = ["ETCD_API_VERSION", "Maintenance"]
 

@@ -20,9 +20,8 @@ The paper does not say how long to wait for an answer (``Waits``), how to read w
 (``Leadership.add_read``, ``LeaseGrants``), and what becomes of an acceptor that lost its disk (``Healing``).
 """
 
-from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import (
+from kvstore.paxos.durability import (
     AcceptedValue,
     AcceptRecord,
     DurableState,
@@ -34,7 +33,6 @@ from kvstore.paxos.durable import (
     Write,
 )
 from kvstore.paxos.effects import Effects, LeadershipChanged, Role, Status
-from kvstore.paxos.errors import NotLeader, PaxosError, WindowFull
 from kvstore.paxos.types import (
     ZERO_BALLOT,
     Application,
@@ -42,10 +40,14 @@ from kvstore.paxos.types import (
     Configuration,
     NodeId,
     Noop,
+    NotLeader,
+    PaxosConfig,
+    PaxosError,
     ProposalId,
     ReadId,
     Slot,
     Value,
+    WindowFull,
     WriteId,
 )
 

@@ -4,8 +4,7 @@ It keeps L1 (never below its promise) and, through the gate, L2 (durable before 
 what is chosen or why it is asked.
 """
 
-from kvstore.paxos.durable import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord
-from kvstore.paxos.gate import Gate
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, Gate, LearnRecord, PromiseRecord
 from kvstore.paxos.messages import AcceptedEntry, DecidedEntry
 from kvstore.paxos.types import Application, Ballot, Slot, Value, WriteId
 

@@ -7,7 +7,7 @@ undecided slots and therefore need a quorum of every configuration that governs 
 
 from collections.abc import Collection, Mapping
 
-from kvstore.paxos.durable import GoverningConfiguration
+from kvstore.paxos.durability import GoverningConfiguration
 from kvstore.paxos.types import Configuration, NodeId, Slot
 
 __all__ = ["Configurations", "is_quorum"]

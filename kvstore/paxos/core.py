@@ -18,16 +18,12 @@ from random import Random
 from typing import assert_never
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.catch_up import CatchUpState
-from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.durable import DurableState, GoverningConfiguration
+from kvstore.paxos.acceptor_recovery import Healing
+from kvstore.paxos.durability import DurableState, Gate, GoverningConfiguration, Outbox
 from kvstore.paxos.effects import Effects, LeadershipChanged, LogRead, Role, Status
 from kvstore.paxos.election import Election
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.gate import Gate
-from kvstore.paxos.healing import Healing
-from kvstore.paxos.learner import Learner
-from kvstore.paxos.lease import LeaseGrants
+from kvstore.paxos.learner import CatchUpState, Learner
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -44,21 +40,22 @@ from kvstore.paxos.messages import (
     SuspectReply,
     Transfer,
 )
-from kvstore.paxos.outbox import Outbox
 from kvstore.paxos.proposer import Proposer
+from kvstore.paxos.read_lease import LeaseGrants
+from kvstore.paxos.timeouts import Waits
 from kvstore.paxos.types import (
     ZERO_BALLOT,
     Application,
     Ballot,
     Configuration,
     NodeId,
+    PaxosConfig,
     ProposalId,
     ReadId,
     Slot,
     Value,
     WriteId,
 )
-from kvstore.paxos.waits import Waits
 
 __all__ = ["Paxos"]
 

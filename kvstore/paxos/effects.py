@@ -3,7 +3,7 @@
 import enum
 from dataclasses import dataclass
 
-from kvstore.paxos.durable import Write
+from kvstore.paxos.durability import Write
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import Ballot, NodeId, ProposalId, ReadId, Slot, Value
 

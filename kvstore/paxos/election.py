@@ -7,9 +7,8 @@ ballots do not run away over a flapping link. Nothing here bears on safety (L14)
 
 from random import Random
 
-from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
-from kvstore.paxos.waits import Waits
+from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, PaxosConfig
 
 __all__ = ["Election"]
 

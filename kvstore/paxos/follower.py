@@ -10,13 +10,11 @@ again (``healing``).
 """
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.catch_up import CatchUpState
-from kvstore.paxos.config import PaxosConfig
+from kvstore.paxos.acceptor_recovery import Healing
+from kvstore.paxos.durability import Outbox
 from kvstore.paxos.effects import Role
 from kvstore.paxos.election import Election
-from kvstore.paxos.healing import Healing
-from kvstore.paxos.learner import Learner
-from kvstore.paxos.lease import LeaseGrants
+from kvstore.paxos.learner import CatchUpState, Learner
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -29,10 +27,10 @@ from kvstore.paxos.messages import (
     SuspectReply,
     Transfer,
 )
-from kvstore.paxos.outbox import Outbox
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.types import Ballot, NodeId, Slot
-from kvstore.paxos.waits import Waits
+from kvstore.paxos.read_lease import LeaseGrants
+from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.types import Ballot, NodeId, PaxosConfig, Slot
 
 __all__ = ["Follower"]
 

@@ -1,7 +1,7 @@
 """What nodes say to each other: one type per message, every field required.
 
 Which law a message serves, and when it may leave a node, is told in ``docs/protocol.md``; the durability gate itself is
-in ``kvstore.paxos.gate``.
+in ``kvstore.paxos.durability``.
 """
 
 from dataclasses import dataclass

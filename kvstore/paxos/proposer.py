@@ -8,20 +8,27 @@ proposes, beats, confirms reads (L7), hands over, and gives up when a higher bal
 When to stand, it is told. Of the acceptor on its own node it knows nothing: that one is asked, and answers, as all are.
 """
 
-from kvstore.paxos.config import PaxosConfig
+from kvstore.paxos.acceptor_recovery import Healing
 from kvstore.paxos.configurations import Configurations
+from kvstore.paxos.durability import Gate, Outbox
 from kvstore.paxos.effects import ReadFailed, ReadReady, Role
 from kvstore.paxos.election import Election
-from kvstore.paxos.errors import NotLeader, WindowFull
-from kvstore.paxos.gate import Gate
-from kvstore.paxos.healing import Healing
-from kvstore.paxos.leadership import Leadership, Transferring
+from kvstore.paxos.leader import Leadership, PhaseOne, Transferring
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatReply, Nack, Prepare, Promise, Transfer
-from kvstore.paxos.outbox import Outbox
-from kvstore.paxos.phase_one import PhaseOne
-from kvstore.paxos.types import Ballot, Configuration, NodeId, ProposalId, ReadId, Slot, Value
-from kvstore.paxos.waits import Waits
+from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.types import (
+    Ballot,
+    Configuration,
+    NodeId,
+    NotLeader,
+    PaxosConfig,
+    ProposalId,
+    ReadId,
+    Slot,
+    Value,
+    WindowFull,
+)
 
 __all__ = ["Proposer"]
 

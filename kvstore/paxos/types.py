@@ -1,6 +1,10 @@
 """The nouns of Multi-Paxos, named as the papers name them.
 
 Watermarks are half open: ``decided_end`` is the first slot that is not known to be decided.
+
+What a caller may have to handle. Everything impossible is an assertion instead.
+
+The constants of one node. Durations are seconds; every queue, page and window has a bound (L13).
 """
 
 from collections.abc import Mapping
@@ -14,10 +18,14 @@ __all__ = [
     "Configuration",
     "NodeId",
     "Noop",
+    "NotLeader",
+    "PaxosConfig",
+    "PaxosError",
     "ProposalId",
     "ReadId",
     "Slot",
     "Value",
+    "WindowFull",
     "WriteId",
 ]
 
@@ -68,7 +76,7 @@ class Configuration:
     """Who votes. Decided in slot s, it governs the slots from s + α on.
 
     ``addresses`` maps each member to ``host:port`` of its peer port. ``lease_ms`` > 0: a leader may answer reads by a
-    lease of that length (``kvstore.paxos.lease``).
+    lease of that length (``kvstore.paxos.read_lease``).
     """
 
     epoch: int
@@ -94,3 +102,60 @@ class Configuration:
 
 
 Value = Noop | Application | Configuration
+
+
+class PaxosError(Exception):
+    """Base of the errors that the core raises to its caller; nothing was changed."""
+
+
+class NotLeader(PaxosError):
+    """Only a leader proposes and confirms. ``hint`` is whom this node believes to lead, if anyone."""
+
+    def __init__(self, hint: NodeId | None) -> None:
+        super().__init__(f"not the leader; node {hint} may be" if hint else "not the leader; no leader is known")
+        self.hint = hint
+
+
+class WindowFull(PaxosError):
+    """As many slots are in flight as may be: propose again once one is decided."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PaxosConfig:
+    """``alpha`` is a constant of the cluster, fixed when it forms; the rest may differ from node to node.
+
+    A node suspects its leader after a random time in [``election_timeout_s``, 2 · ``election_timeout_s``] of silence.
+    Where a quorum takes long to answer, elections wait longer than that, up to ``wait_growth_max`` times as long.
+    ``announce_delay_s`` is how long a leader waits for an Accept to carry news of a decided slot before it sends a
+    Heartbeat for it. ``clock_drift_max`` is by what share of a lease two nodes' clocks may drift apart (L14).
+
+    A leader proposes in at most ``inflight_slots_max`` slots that are not decided yet. ``page_*`` bound what one
+    Promise or one Decided carries, ``cached_*`` the decided slots that stay in memory for replicas that are a little
+    behind.
+    """
+
+    node_id: NodeId
+    heartbeat_s: float = 0.1
+    election_timeout_s: float = 1.0
+    wait_growth_max: float = 10.0
+    announce_delay_s: float = 0.005
+    clock_drift_max: float = 0.1
+    alpha: int = 64
+    inflight_slots_max: int = 16
+    page_entries_max: int = 256
+    page_bytes_max: int = 1 << 20
+    cached_slots_max: int = 4096
+    cached_bytes_max: int = 64 << 20
+
+    def __post_init__(self) -> None:
+        if not 0 < self.heartbeat_s < self.election_timeout_s:
+            raise ValueError(
+                f"the heartbeat ({self.heartbeat_s * 1000:g} ms) must be shorter than the election timeout "
+                f"({self.election_timeout_s * 1000:g} ms)"
+            )
+        if not self.wait_growth_max >= 1:
+            raise ValueError(f"wait_growth_max ({self.wait_growth_max:g}) must be at least 1")
+        if not 0 <= self.clock_drift_max < 1:
+            raise ValueError(f"clock_drift_max ({self.clock_drift_max}) must be from 0 to less than 1")
+        if not 1 <= self.inflight_slots_max <= self.alpha:
+            raise ValueError(f"inflight_slots_max ({self.inflight_slots_max}) must be from 1 to alpha ({self.alpha})")

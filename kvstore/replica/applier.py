@@ -10,17 +10,16 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.mvcc.commands import decode_batch
-from kvstore.mvcc.store import Store
-from kvstore.mvcc.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import GoverningConfiguration
+from kvstore.paxos.durability import GoverningConfiguration
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Application, Configuration, Noop, Slot
-from kvstore.replica.comparison import Comparison
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.proposals import Proposals
-from kvstore.replica.writes import Writes
+from kvstore.replica.corruption import Comparison
+from kvstore.replica.writes import Proposals, Writes
+from kvstore.state.apply import decode_batch
+from kvstore.state.store import Store
+from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 __all__ = ["Applier"]
 

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from kvstore.mvcc.work import WORK_PER_ITERATION
 from kvstore.paxos.types import NodeId
-from kvstore.replica.history import EVERYTHING, HistoryKept
-from kvstore.replica.retention import LOG_BYTES_MAX, LOG_SLOTS_MAX
+from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
+from kvstore.replica.maintenance import EVERYTHING, HistoryKept
+from kvstore.state.work import WORK_PER_ITERATION
 
 __all__ = ["APPLY_WORK_MAX", "ReplicaConfig"]
 

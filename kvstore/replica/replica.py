@@ -1,4 +1,10 @@
-"""One replica: consensus, the state machine, and the order of a turn.
+"""What is left of a replica whose state must not be used any more.
+
+It applies nothing and answers nobody. Consensus needs no state, so it goes on promising and voting, and leads until
+somebody else does: the cluster misses nobody before the process ends. What it still has to say is the alarm CORRUPT,
+so that all know why this node is away.
+
+One replica: consensus, the state machine, and the order of a turn.
 
 A turn is: propose what waits, drain the core, send, commit, apply, answer. It yields steps and the shell performs them
 in that order; nothing here waits, so what can overlap does. Sending comes before the commit because everything that the
@@ -12,20 +18,18 @@ from math import inf
 
 from kvproto.command_pb2 import Entry
 
-from kvstore.mvcc.errors import StateDamaged
-from kvstore.mvcc.store import Store
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import GoverningConfiguration, Write
+from kvstore.paxos.durability import GoverningConfiguration, Write
 from kvstore.paxos.effects import DecidedValue, LogRead, Status
 from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
-from kvstore.paxos.types import Ballot, NodeId, Slot, WriteId
+from kvstore.paxos.types import Application, Ballot, NodeId, Slot, WriteId
 from kvstore.replica.applier import Applier
-from kvstore.replica.comparison import Comparison
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.departures import Departures
-from kvstore.replica.fence import Fence
-from kvstore.replica.housekeeping import Housekeeping
-from kvstore.replica.leases import Leases
+from kvstore.replica.corruption import Comparison, corrupt
+from kvstore.replica.leases import LeaseQuestions, Leases
+from kvstore.replica.linearizable_reads import Reads
+from kvstore.replica.log_truncation import Retention
+from kvstore.replica.maintenance import Housekeeping
 from kvstore.replica.messages import (
     Forward,
     ForwardRefused,
@@ -36,14 +40,13 @@ from kvstore.replica.messages import (
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.replica.proposals import Proposals
-from kvstore.replica.reads import Reads
-from kvstore.replica.renewals import LeaseQuestions
-from kvstore.replica.retention import Retention
+from kvstore.replica.node_session import UnarySession
+from kvstore.replica.router import Departures
 from kvstore.replica.steps import (
     AnswerAll,
     Commit,
     CutLog,
+    Fenced,
     FetchSnapshot,
     LeadershipStep,
     ReadAllowed,
@@ -52,12 +55,61 @@ from kvstore.replica.steps import (
     SessionAnswers,
     SessionOpenedHere,
     Step,
+    Turn,
 )
-from kvstore.replica.turn import Turn
-from kvstore.replica.unary import UnarySession
-from kvstore.replica.writes import Overloaded, Writes
+from kvstore.replica.writes import Overloaded, Proposals, Writes
+from kvstore.state.apply import decode_batch
+from kvstore.state.errors import StateDamaged
+from kvstore.state.store import Store
 
-__all__ = ["Replica"]
+__all__ = ["Fence", "Replica"]
+
+
+class Fence:
+    """``why`` the state must not be used; None as long as it may."""
+
+    def __init__(self, node_id: NodeId, writes: Writes, proposals: Proposals, departures: Departures) -> None:
+        self._writes = writes
+        self._proposals = proposals
+        self._departures = departures
+        self._alarm = corrupt(node_id)
+        self._is_told = False
+        self._is_known = False
+        self.why: StateDamaged | None = None
+
+    def put_up(self, why: StateDamaged) -> None:
+        """From now on the state is not used, because of ``why``. If that is so already, nothing changes."""
+        if self.why is None:
+            self.why = why
+            self._writes.propose(self._alarm)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether ``end_turn`` has something to say though nothing comes in."""
+        return not self._is_told
+
+    def end_turn(self, turn: Turn, now: float) -> Iterator[Step]:
+        """Ends a turn without applying anything or answering anybody. The steps tell the node why."""
+        assert self.why is not None, "the state may be used"
+        decided = turn.take_decided()
+        self._proposals.end_decided(decided)
+        if not self._is_told:
+            self._is_told = True
+            yield Fenced(self.why, is_known=False)
+        if not self._is_known and any(map(self._has_alarm, decided)):
+            self._is_known = True
+            yield Fenced(self.why, is_known=True)
+        leadership = turn.take_leadership()
+        if leadership is not None:
+            self._proposals.send_again()
+            self._departures.leadership_changed(now)
+            yield LeadershipStep(leadership)
+        self._proposals.end_lost(turn.lost)
+
+    def _has_alarm(self, decided: DecidedValue) -> bool:
+        if not isinstance(decided.value, Application):
+            return False
+        return any(entry.alarm == self._alarm.alarm for entry in decode_batch(decided.value.data).entries)
 
 
 class Replica:

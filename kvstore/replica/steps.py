@@ -1,19 +1,21 @@
 """What a turn asks its shell to do, in the order in which it asks, and how clients are answered.
 
 The shell performs steps and decides nothing: the same replica runs over real disks and sockets and in the simulator.
+
+What one turn of a replica gathers before it is handed out.
 """
 
 import enum
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from kvstore.mvcc.errors import StateDamaged
-from kvstore.mvcc.results import Result
-from kvstore.paxos.durable import Write
-from kvstore.paxos.effects import LeadershipChanged, LogRead
+from kvstore.paxos.durability import Write
+from kvstore.paxos.effects import DecidedValue, LeadershipChanged, LogRead
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import NodeId, ProposalId, Slot
 from kvstore.replica.messages import ReplicaMessage
+from kvstore.state.errors import StateDamaged
+from kvstore.state.results import Result
 
 __all__ = [
     "Answer",
@@ -31,6 +33,7 @@ __all__ = [
     "SessionAnswers",
     "SessionOpenedHere",
     "Step",
+    "Turn",
     "Undone",
     "WriteFailed",
 ]
@@ -159,3 +162,23 @@ class LeadershipStep:
 
 
 Step = Send | Commit | ReadLog | AnswerAll | LeadershipStep | CutLog | FetchSnapshot | Fenced
+
+
+@dataclass(slots=True)
+class Turn:
+    messages: list[Envelope[Message | ReplicaMessage]] = field(default_factory=list)
+    log_reads: list[LogRead] = field(default_factory=list)
+    decided: list[DecidedValue] = field(default_factory=list)
+    lost: list[ProposalId] = field(default_factory=list)
+    leadership: LeadershipChanged | None = None
+    answers: list[Answer] = field(default_factory=list)
+    offered_by: NodeId | None = None
+    """Who has a snapshot for this replica, which needs one."""
+
+    def take_decided(self) -> list[DecidedValue]:
+        decided, self.decided = self.decided, []
+        return decided
+
+    def take_leadership(self) -> LeadershipChanged | None:
+        leadership, self.leadership = self.leadership, None
+        return leadership

@@ -1,4 +1,14 @@
-"""Writes on their way into the log, from the node that received them to its own apply.
+"""An entry on its way through the node that it was given to: one request of a client, or a run of puts.
+
+A run stays whole from its client to its answer; all limits count the requests in it. Plain puts that came alone are
+``joined`` into runs where they lie next to each other in a batch, since a run costs a fraction in the log and in every
+replica; whoever waits for them does not notice.
+
+A queue of requests that wait on this node to be proposed or forwarded, and leave in batches of bounded size (L13).
+
+An item stays whole, however many requests are in it: a run of puts, or all that a follower forwarded in one message.
+
+Writes on their way into the log, from the node that received them to its own apply.
 
 Every write belongs to a session and has a sequence in it, so the state machine applies it once however often it is
 proposed (L12). That makes this room simple: what was proposed or forwarded and stays unanswered is sent again, whenever
@@ -8,23 +18,170 @@ A node answers its clients when it applies their entries itself, wherever they w
 change of leader, and a client always reads its own writes on the node that it wrote to.
 
 A run of puts is one entry, and stays whole from its client to its answer. All limits count the requests in it.
+
+What this node has proposed and does not know the fate of, and when it should propose more.
+
+An idle leader proposes at once. A busy one waits until as much has gathered as it has in flight, so that the batches of
+a constant load come to share it evenly between few slots, without a timer and at any round trip.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from math import inf
-from typing import NamedTuple, Self
+from typing import Generic, NamedTuple, Protocol, Self, TypeVar
 
 from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 
-from kvstore.mvcc.limits import LIMITS_VERSION
-from kvstore.mvcc.results import PutsAnswered, Result, SessionOpened
-from kvstore.paxos.types import NodeId
-from kvstore.replica.queue import Queue, total
-from kvstore.replica.submitted import Submitted, in_doubt, joined, requests_in
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.effects import DecidedValue
+from kvstore.paxos.types import NodeId, ProposalId
+from kvstore.state.results import PutsAnswered, Refusal, Result, SessionOpened
+from kvstore.state.validation import LIMITS_VERSION, is_plain_put
 
-__all__ = ["Forwarded", "Overloaded", "Proposal", "Writes"]
+__all__ = [
+    "Forwarded",
+    "Overloaded",
+    "Proposal",
+    "Proposals",
+    "Queue",
+    "Submitted",
+    "Writes",
+    "in_doubt",
+    "joined",
+    "requests_in",
+    "total",
+]
+
+
+class Submitted(NamedTuple):
+    """An entry, with what is often asked of it. ``sequence``: that of its first request."""
+
+    entry: Entry
+    session: int
+    sequence: int
+    requests: int
+    size_bytes: int
+
+    @classmethod
+    def of(cls, entry: Entry) -> Self:
+        # Unknown fields can nest so deeply that a request parses on its own, but no longer inside a batch.
+        entry.DiscardUnknownFields()
+        return cls(entry, entry.session, entry.sequence, requests_in(entry), entry.ByteSize())
+
+
+def requests_in(entry: Entry) -> int:
+    return len(entry.put_run.keys) if entry.HasField("put_run") else 1
+
+
+def joined(entries: Iterable[Submitted]) -> Iterator[Entry]:
+    """The same requests, in the same order; neighbouring plain puts of a session as one entry."""
+    neighbours: list[Entry] = []
+    following = (0, 0)  # the session and the sequence that would go on with them
+    for submitted in entries:
+        entry = submitted.entry
+        if neighbours and (submitted[1:3] != following or entry.unanswered_from or not _is_plain(entry)):
+            yield _joined(neighbours)
+            neighbours = []
+        if neighbours or _is_plain(entry):
+            neighbours.append(entry)
+            following = (submitted.session, submitted.sequence + 1)
+        else:
+            yield entry
+    if neighbours:
+        yield _joined(neighbours)
+
+
+def _joined(puts: list[Entry]) -> Entry:
+    first = puts[0]
+    if len(puts) == 1:
+        return first
+    run = Entry(session=first.session, sequence=first.sequence, unanswered_from=first.unanswered_from)
+    run.put_run.keys.extend([entry.put.key for entry in puts])
+    run.put_run.values.extend([entry.put.value for entry in puts])
+    return run
+
+
+def _is_plain(entry: Entry) -> bool:
+    return bool(entry.session) and entry.HasField("put") and is_plain_put(entry.put)
+
+
+def in_doubt(result: Result) -> Result:
+    """The answer to what left more than once: where the session is gone, nobody knows of the first copy."""
+    if isinstance(result, Refusal):
+        return _refused_in_doubt(result)
+    if isinstance(result, PutsAnswered) and result.refusals:
+        return replace(result, refusals={place: _refused_in_doubt(one) for place, one in result.refusals.items()})
+    return result
+
+
+def _refused_in_doubt(refusal: Refusal) -> Refusal:
+    return replace(refusal, fate_unknown=True) if refusal.session_expired else refusal
+
+
+class _Waiting(Protocol):
+    @property
+    def requests(self) -> int: ...
+
+    @property
+    def size_bytes(self) -> int: ...
+
+
+Item = TypeVar("Item", bound=_Waiting)
+
+
+class Queue(Generic[Item]):
+    """``is_given_up`` tells of an item that its client no longer waits for it: then it never leaves."""
+
+    def __init__(self, is_given_up: Callable[[Item], bool] = lambda _: False) -> None:
+        self._is_given_up = is_given_up
+        self._items: deque[Item] = deque()
+        self.requests = 0
+        """In all items together. Those given up count until ``take`` comes upon them, or ``sweep``."""
+
+    def add(self, items: Sequence[Item]) -> None:
+        """They wait behind all others."""
+        self._items.extend(items)
+        self.requests += total(items)
+
+    def put_back(self, items: Sequence[Item]) -> None:
+        """They left before and have to leave again: in the same order, and before all others."""
+        self._items.extendleft(reversed(items))
+        self.requests += total(items)
+
+    def take(self, *, requests_max: int, bytes_max: int, at_least_one: bool) -> list[Item]:
+        """As many items from the head as both limits allow; ``at_least_one``: the first one, however large it is."""
+        taken: list[Item] = []
+        requests = size_bytes = 0
+        while self._items:
+            item = self._items.popleft()
+            if not self._is_given_up(item):
+                requests += item.requests
+                size_bytes += item.size_bytes
+                if (requests > requests_max or size_bytes > bytes_max) and (taken or not at_least_one):
+                    self._items.appendleft(item)
+                    break
+                taken.append(item)
+            self.requests -= item.requests
+        return taken
+
+    def take_all(self) -> list[Item]:
+        """Everything, whatever its size."""
+        items = list(self._items)
+        self._items.clear()
+        self.requests = 0
+        return items
+
+    def sweep(self) -> None:
+        """Drops what is given up, wherever it is in the queue."""
+        self._items = deque(item for item in self._items if not self._is_given_up(item))
+        self.requests = total(self._items)
+
+
+def total(items: Iterable[_Waiting]) -> int:
+    """The requests in all of them."""
+    return sum([item.requests for item in items])
 
 
 _GIVEN_UP_MAX = 1024
@@ -372,3 +529,55 @@ class Writes:
         is_ours = asked.node_id == self._me and asked.incarnation == self._incarnation
         if is_ours and self._openings.pop(asked.number, None) is not None:
             self._opened.append((asked.number, opened.session))
+
+
+class Proposals:
+    """``requests_max``: a batch of so many requests is full, and does not wait for more."""
+
+    def __init__(self, paxos: Paxos, writes: Writes, *, requests_max: int) -> None:
+        self._paxos = paxos
+        self._writes = writes
+        self._requests_max = requests_max
+        self.open: dict[ProposalId, Proposal] = {}
+        """In flight, or lost without this node knowing it yet."""
+
+    @property
+    def next_is_due(self) -> bool:
+        """Whether to propose now what waits, or to let it grow while what is in flight is on its way."""
+        waiting = self._writes.waiting_count
+        if not waiting or not self._paxos.window_free:
+            return False
+        return waiting >= min(sum([proposal.requests for proposal in self.open.values()]), self._requests_max)
+
+    def propose_waiting(self, now: float) -> None:
+        """Proposes what waits, in as many slots as are due."""
+        while self.next_is_due and (proposal := self._writes.take_batch()) is not None:
+            self.propose(proposal, now)
+
+    def propose(self, proposal: Proposal, now: float) -> None:
+        """Proposes it in the next slot. The caller has seen that the window has room."""
+        proposal.batch.origin.round = self._paxos.ballot.round
+        self.open[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
+
+    def end(self, proposal_id: ProposalId) -> Proposal:
+        """Takes out a proposal whose slot is decided, or that is lost."""
+        return self.open.pop(proposal_id)
+
+    def end_decided(self, decided: Iterable[DecidedValue]) -> None:
+        """Takes out those that were proposed here, where nobody wants to know what became of them."""
+        for one in decided:
+            if one.proposal_id is not None:
+                self.end(one.proposal_id)
+
+    def end_lost(self, lost: list[ProposalId]) -> None:
+        """Takes them out. Their entries wait again already: proposals are lost only after the leader has changed."""
+        for proposal_id in lost:
+            self.end(proposal_id)
+        lost.clear()
+
+    def send_again(self) -> None:
+        """The leader has changed, and what was in flight may be lost: its entries wait to be sent again.
+
+        The proposals themselves stay here until the core has said what became of each.
+        """
+        self._writes.resend(self.open.values())

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.api.watch import PROGRESS_INTERVAL_S
+from kvstore.net import is_wildcard
 from kvstore.paxos.types import NodeId
-from kvstore.replica.history import EVERYTHING, HistoryKept
-from kvstore.replica.retention import LOG_BYTES_MAX, LOG_SLOTS_MAX
-from kvstore.sockets import is_wildcard
+from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
+from kvstore.replica.maintenance import EVERYTHING, HistoryKept
 
 __all__ = ["Address", "ConfigError", "ServerConfig", "load_toml", "parse_history", "parse_peers"]
 

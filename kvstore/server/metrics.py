@@ -6,9 +6,9 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.mvcc import Store
 from kvstore.server.node import Node
-from kvstore.storage.port import AcceptorLog
+from kvstore.state import Store
+from kvstore.storage.interface import AcceptorLog
 
 __all__ = ["metrics_of"]
 

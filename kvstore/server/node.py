@@ -1,4 +1,8 @@
-"""The node loop: the one task that owns the replica. It adds queues, futures and the disk; it decides nothing.
+"""Answers that somebody awaits, by the tickets under which they will come.
+
+Who wants to be told of something, until they stop it.
+
+The node loop: the one task that owns the replica. It adds queues, futures and the disk; it decides nothing.
 
 Everything that comes from outside (messages, hints about links, the clock) waits in the inbox while a turn runs, so no
 lock is needed. A turn's steps are performed in the order in which the replica gives them.
@@ -18,12 +22,14 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from io import BufferedReader
-from typing import Protocol, assert_never
+from typing import Generic, ParamSpec, Protocol, TypeVar, assert_never
 
 from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
 
+from kvstore.api.backend import ConfiguredMember, HeaderFields, NodeStatus, SessionSink
+from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
     ApiError,
     LeaderNotMoved,
@@ -34,12 +40,9 @@ from kvstore.api.errors import (
     SnapshotFailed,
     TooManyRequests,
 )
-from kvstore.api.port import ConfiguredMember, HeaderFields, NodeStatus, SessionSink
-from kvstore.api.service import yield_to_requests
 from kvstore.bootstrap import stored_governing
-from kvstore.mvcc.errors import StateDamaged
-from kvstore.mvcc.results import PutsAnswered, Refusal, Result
-from kvstore.paxos.durable import Write
+from kvstore.failpoints import failpoint
+from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import NodeId
@@ -65,14 +68,70 @@ from kvstore.replica.steps import (
     WriteFailed,
 )
 from kvstore.replica.writes import Overloaded
-from kvstore.server.awaited import Awaited
-from kvstore.server.failpoints import failpoint
-from kvstore.server.listeners import Listeners
-from kvstore.server.state_copies import OpenCopy, StateCopies
+from kvstore.snapshot.create import OpenCopy, StateCopies
+from kvstore.state.errors import StateDamaged
+from kvstore.state.results import PutsAnswered, Refusal, Result
 from kvstore.storage.errors import DiskFull, StorageError
-from kvstore.storage.port import AcceptorLog
+from kvstore.storage.interface import AcceptorLog
 
-__all__ = ["Node", "Peers", "monotonic_clock"]
+__all__ = ["Awaited", "Listeners", "Node", "Peers", "monotonic_clock"]
+
+T = TypeVar("T")
+
+
+class Awaited(Generic[T]):
+    """An answer to a ticket for which nobody waits, or waits any more, is dropped."""
+
+    def __init__(self) -> None:
+        self._futures: dict[int, asyncio.Future[T]] = {}
+
+    async def answer_to(self, ticket: int) -> T:
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._futures[ticket] = future
+        try:
+            return await future
+        finally:
+            del self._futures[ticket]
+
+    def answer(self, ticket: int, answer: T) -> None:
+        future = self._futures.get(ticket)
+        if future is not None and not future.done():
+            future.set_result(answer)
+
+    def fail(self, ticket: int, error: Exception) -> None:
+        future = self._futures.get(ticket)
+        if future is not None and not future.done():
+            future.set_exception(error)
+
+    def fail_all(self, make_error: Callable[[], Exception]) -> None:
+        for ticket in self._futures:
+            self.fail(ticket, make_error())
+
+    def __len__(self) -> int:
+        return len(self._futures)
+
+
+P = ParamSpec("P")
+
+
+class Listeners(Generic[P]):
+    def __init__(self) -> None:
+        self._listening: dict[object, Callable[P, None]] = {}
+
+    def add(self, listener: Callable[P, None]) -> Callable[[], None]:
+        """``listener`` is called until the returned function is."""
+        key = object()
+        self._listening[key] = listener
+
+        def stop() -> None:
+            self._listening.pop(key, None)
+
+        return stop
+
+    def tell(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        for listener in list(self._listening.values()):
+            listener(*args, **kwargs)
+
 
 logger = logging.getLogger(__name__)
 

@@ -28,7 +28,7 @@ from pathlib import Path
 from kvstore.paxos.types import Ballot, NodeId, Slot
 from kvstore.storage.directory import sync_directory, using
 from kvstore.storage.errors import Amnesia, LogWriteFailed, UnknownFormat
-from kvstore.storage.port import BIRTH_ID_BYTES
+from kvstore.storage.interface import BIRTH_ID_BYTES
 from kvstore.storage.records import CHAIN_BYTES
 
 __all__ = ["CLUSTER_ID_BYTES_MAX", "SLOTS", "SLOT_BYTES", "HighWaterFile", "Mark", "read_mark"]

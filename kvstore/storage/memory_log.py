@@ -11,19 +11,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from kvstore.paxos.durable import Write
+from kvstore.paxos.durability import Write
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.storage.anew import without_past
-from kvstore.storage.chain import genesis, link
-from kvstore.storage.contents import Contents
 from kvstore.storage.errors import DiskFull, WrongNode
-from kvstore.storage.formation import agree
 from kvstore.storage.high_water import Mark
+from kvstore.storage.index import Contents
+from kvstore.storage.interface import BIRTH_ID_BYTES, Formation, Identity, LogStats, RecoveredLog, agree
 from kvstore.storage.meta import Meta
-from kvstore.storage.port import BIRTH_ID_BYTES, Formation, Identity, LogStats, RecoveredLog
-from kvstore.storage.records import Row
-from kvstore.storage.recovery import prove_both, prove_identity, prove_whole
+from kvstore.storage.records import Row, genesis, link
+from kvstore.storage.recovery import prove_both, prove_identity, prove_whole, without_past
 
 __all__ = ["MemoryAcceptorLog", "MemoryDisk", "MemoryWitness"]
 
@@ -59,7 +56,7 @@ class MemoryDisk:
     full: bool = False
 
     def begin_anew(self, node_id: NodeId, *, now_s: int) -> None:
-        """An amnesiac log takes the place of one that cannot be vouched for (``kvstore.storage.anew``)."""
+        """An amnesiac log takes the place of one that cannot be vouched for (``kvstore.storage.recovery``)."""
         meta = without_past(self.witness.mark, self.meta, node_id=node_id, now_s=now_s)
         assert meta is not None, f"nothing says that this was node {node_id}"
         self.meta = meta

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvstore.paxos.types import Ballot, NodeId, Slot
-from kvstore.storage.chain import Anchor
 from kvstore.storage.errors import CorruptMeta
-from kvstore.storage.port import Formation, Identity
+from kvstore.storage.interface import Formation, Identity
+from kvstore.storage.records import Anchor
 
 __all__ = ["Meta", "read_meta", "write_anchor", "write_formation", "write_identity", "write_peer_sequences"]
 

@@ -1,21 +1,108 @@
-"""One row of the append-only log: what happened, in which order, and a checksum over all of it.
+"""A value as bytes: a version byte, a kind byte, the payload.
+
+Equal values have equal bytes. The format is storage's own: what is on the wire may change without the disk.
+
+One row of the append-only log: what happened, in which order, and a checksum over all of it.
 
 The checksum is CRC-32 (zlib's): over a 30 kB value it takes 7 µs where an 8-byte BLAKE2b takes 32 µs, and it finds
 every burst of up to 32 flipped bits and all but one in four billion other damages. It guards against disks, not against
 people. It covers the sequence, so that a record read from another's place does not pass either. A CRC says nothing
-about what is missing: that is the chain's part (``kvstore.storage.chain``).
+about what is missing: that is the chain's part (``kvstore.storage.records``).
+
+The chain of hashes through the log: each record's hash is keyed by that of the record before it.
+
+Two logs whose hashes at some sequence are equal are equal up to there. So the sixteen bytes in the high-water file
+vouch for the whole log, and a tail that SQLite dropped in silence, a database put back from a copy, or rows exchanged
+between nodes all show (L11). The chain begins at an anchor: at first a hash of who the node is, later whatever record
+was the last of a prefix that was cut off.
+
+A record's value enters the chain by its checksum, so each byte of it is read once.
 """
 
+import hashlib
+import json
 import struct
 import zlib
+from collections.abc import Iterable
+from dataclasses import dataclass
 from typing import NamedTuple, assert_never
 
-from kvstore.paxos.durable import AcceptRecord, HealedRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.types import Ballot, NodeId
-from kvstore.storage.codec import encode_value
-from kvstore.storage.errors import CorruptRecord, UnknownFormat
+from kvstore.paxos.durability import AcceptRecord, HealedRecord, LearnRecord, PromiseRecord, Record
+from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Noop, Slot, Value
+from kvstore.storage.errors import BrokenChain, CorruptRecord, LostRecord, UnknownFormat
 
-__all__ = ["ACCEPT", "CHAIN_BYTES", "HEALED", "LEARN", "PROMISE", "Row", "checksum_of", "fields_of", "verify_checksum"]
+__all__ = [
+    "ACCEPT",
+    "CHAIN_BYTES",
+    "HEALED",
+    "LEARN",
+    "PROMISE",
+    "Anchor",
+    "Row",
+    "checksum_of",
+    "decode_value",
+    "encode_value",
+    "fields_of",
+    "genesis",
+    "link",
+    "verify_checksum",
+    "verify_link",
+]
+
+_VERSION = 1
+_NOOP, _APPLICATION, _CONFIGURATION = 0, 1, 2
+_NOOP_BYTES = bytes((_VERSION, _NOOP))
+_APPLICATION_HEADER = bytes((_VERSION, _APPLICATION))
+_CONFIGURATION_HEADER = bytes((_VERSION, _CONFIGURATION))
+
+
+def encode_value(value: Value) -> bytes:
+    match value:
+        case Application(data):
+            return _APPLICATION_HEADER + data
+        case Noop():
+            return _NOOP_BYTES
+        case Configuration():
+            return _CONFIGURATION_HEADER + _encode_configuration(value)
+        case _:
+            assert_never(value)
+
+
+def decode_value(encoded: bytes) -> Value:
+    """The inverse. The bytes are trusted: their checksum was compared. Raises UnknownFormat."""
+    version, kind = encoded[0], encoded[1]
+    if version != _VERSION:
+        raise UnknownFormat("a value in the acceptor log", found=version, known=_VERSION)
+    if kind == _APPLICATION:
+        return Application(encoded[2:])
+    if kind == _NOOP:
+        assert len(encoded) == len(_NOOP_BYTES), f"a no-op has no payload, not {len(encoded) - 2} bytes"
+        return Noop()
+    assert kind == _CONFIGURATION, f"a value of version {_VERSION} has no kind {kind}"
+    return _decode_configuration(encoded[2:])
+
+
+def _encode_configuration(configuration: Configuration) -> bytes:
+    fields = {
+        "epoch": configuration.epoch,
+        "voters": configuration.voters,
+        "learners": configuration.learners,
+        "addresses": {str(node_id): address for node_id, address in configuration.addresses.items()},
+        "lease_ms": configuration.lease_ms,
+    }
+    return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
+
+
+def _decode_configuration(payload: bytes) -> Configuration:
+    fields = json.loads(payload)
+    return Configuration(
+        epoch=fields["epoch"],
+        voters=tuple(NodeId(n) for n in fields["voters"]),
+        learners=tuple(NodeId(n) for n in fields["learners"]),
+        addresses={NodeId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
+        lease_ms=fields["lease_ms"],
+    )
+
 
 PROMISE, ACCEPT, LEARN, HEALED = 1, 2, 3, 4
 CHAIN_BYTES = 16
@@ -86,3 +173,66 @@ def verify_checksum(row: Row) -> None:
     speaks_of_all = row.kind in (PROMISE, HEALED)
     assert (row.slot is None) == speaks_of_all, f"record {row.sequence}: slot {row.slot} in kind {row.kind}"
     assert (row.value is None) == speaks_of_all, f"record {row.sequence}: a value in kind {row.kind}"
+
+
+_LINK = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, node, checksum
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Anchor:
+    """What the log's lost prefix amounts to: the records after ``sequence`` continue it. At birth nothing is lost.
+
+    ``is_amnesiac``: nobody knows what it amounted to, and no record before ``sequence`` says that it matters no more.
+    """
+
+    sequence: int
+    chain: bytes
+    promised: Ballot
+    first_slot: Slot
+    is_amnesiac: bool = False
+
+
+def genesis(*, node_id: NodeId, birth_id: bytes, amnesiac_from: int | None = None) -> Anchor:
+    """The anchor of a log without records; ``amnesiac_from``: after which sequence one begins whose past was lost."""
+    chain = hashlib.blake2b(
+        birth_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_BYTES, person=b"kv-acceptor-log"
+    )
+    return Anchor(
+        sequence=amnesiac_from or 0,
+        chain=chain.digest(),
+        promised=ZERO_BALLOT,
+        first_slot=Slot(0),
+        is_amnesiac=amnesiac_from is not None,
+    )
+
+
+def link(records: Iterable[Record], *, sequence: int, chain: bytes) -> list[Row]:
+    """The rows that append ``records`` to a log that ends with ``sequence`` and ``chain``."""
+    assert len(chain) == CHAIN_BYTES, f"a chain hash has {CHAIN_BYTES} bytes, not {len(chain)}"
+    rows = []
+    for record in records:
+        sequence += 1
+        kind, slot, ballot, value = fields_of(record)
+        assert slot is None or slot >= 0, f"slot {slot} is negative"
+        checksum = checksum_of(sequence, kind, slot, ballot, value)
+        chain = _next(chain, sequence, kind, slot, ballot, checksum)
+        rows.append(Row(sequence, kind, slot, ballot[0], ballot[1], value, checksum, chain))
+    return rows
+
+
+def verify_link(row: Row, *, sequence: int, chain: bytes) -> None:
+    """That ``row`` is intact and follows the record ``sequence``. Raises CorruptRecord, LostRecord or BrokenChain."""
+    if row.sequence != sequence + 1:
+        raise LostRecord(sequence + 1, found=row.sequence)
+    verify_checksum(row)
+    computed = _next(chain, row.sequence, row.kind, row.slot, row.ballot, row.checksum)
+    if computed != row.chain:
+        stored = row.chain.hex() if isinstance(row.chain, bytes) else repr(row.chain)
+        raise BrokenChain(row.sequence, stored=stored, computed=computed.hex())
+
+
+def _next(  # noqa: PLR0917  called for every record
+    previous: bytes, sequence: int, kind: int, slot: int | None, ballot: Ballot, checksum: int
+) -> bytes:
+    content = _LINK.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], checksum)
+    return hashlib.blake2b(content, digest_size=CHAIN_BYTES, key=previous).digest()

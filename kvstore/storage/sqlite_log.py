@@ -1,4 +1,9 @@
-"""The acceptor log in SQLite: append-only records, one commit per write, proved whole at every start.
+"""Cutting the log: a prefix of the append order goes, and an anchor takes its place (L10).
+
+The anchor has what the prefix amounts to: the last sequence and its chain hash, which the next record continues; the
+highest promise; the first slot that the log still answers for. Whoever reads the log later proves the rest as before.
+
+The acceptor log in SQLite: append-only records, one commit per write, proved whole at every start.
 
 It keeps L2 (``append`` returns when the write is durable) and L11 (what cannot be proved whole is not opened), and
 decides nothing else. Start reading at ``open``: it tells the order in which a node finds out who it is.
@@ -13,39 +18,42 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
-from kvstore.paxos.durable import Write
+from kvstore.paxos.durability import Write
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage import schema
-from kvstore.storage.anew import SEQUENCES_APART
-from kvstore.storage.birth import finish_birth, read_or_bear, refuse_mixed_files, refuse_other_node
-from kvstore.storage.chain import link
-from kvstore.storage.contents import Contents
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.errors import (
-    Amnesia,
-    DiskFull,
-    LogWriteFailed,
-    StorageError,
-    WrongNode,
-    WrongPeers,
-    WrongReadMode,
-)
-from kvstore.storage.formation import agree
+from kvstore.storage.errors import Amnesia, DiskFull, LogWriteFailed, StorageError, WrongNode, WrongPeers, WrongReadMode
 from kvstore.storage.high_water import HighWaterFile, read_mark
-from kvstore.storage.meta import (
-    Meta,
-    write_formation,
-    write_identity,
-    write_peer_sequences,
+from kvstore.storage.index import Contents
+from kvstore.storage.interface import Formation, Identity, LogStats, RecoveredLog, agree
+from kvstore.storage.meta import Meta, write_anchor, write_formation, write_identity, write_peer_sequences
+from kvstore.storage.records import Anchor, Row, link
+from kvstore.storage.recovery import (
+    SEQUENCES_APART,
+    finish_birth,
+    prove_identity,
+    prove_whole,
+    read_or_bear,
+    read_rows,
+    refuse_mixed_files,
+    refuse_other_node,
 )
-from kvstore.storage.port import Formation, Identity, LogStats, RecoveredLog
-from kvstore.storage.records import Row
-from kvstore.storage.recovery import prove_identity, prove_whole, read_rows
-from kvstore.storage.sqlite_errors import is_full, translated
-from kvstore.storage.truncation import cut_prefix
+from kvstore.storage.schema import is_full, translated
 
-__all__ = ["SqliteAcceptorLog"]
+__all__ = ["SqliteAcceptorLog", "cut_prefix"]
+
+
+def cut_prefix(connection: sqlite3.Connection, contents: Contents, *, end: int, first_slot: Slot) -> Anchor:
+    """Deletes the records up to the sequence ``end``, in the caller's transaction; returns what takes their place."""
+    chain = contents.anchor.chain
+    if end > contents.anchor.sequence:
+        (chain,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
+        connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
+    anchor = contents.anchor_at(end, chain=chain, first_slot=first_slot)
+    write_anchor(connection, anchor)
+    return anchor
+
 
 _INSERT = (
     "INSERT INTO records (sequence, kind, slot, round, node, value, checksum, chain) VALUES (?, ?, ?, ?, ?, ?, ?, ?)"

@@ -18,7 +18,7 @@ import pytest
 if TYPE_CHECKING:
     from kvclient import Client
 
-    from kvstore.testing.in_process import InProcessCluster
+    from kvstore.testing.cluster import InProcessCluster
 
 __all__ = ["kv_client", "kv_cluster", "pytest_configure"]
 
@@ -37,7 +37,7 @@ def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InPr
     """
     nodes = _nodes_wanted(request)
 
-    from kvstore.testing.in_process import InProcessCluster  # noqa: PLC0415  see above
+    from kvstore.testing.cluster import InProcessCluster  # noqa: PLC0415  see above
 
     with InProcessCluster(tmp_path / "kv-cluster", nodes=nodes) as cluster:
         yield cluster

@@ -41,7 +41,7 @@ from kvstore.replica.messages import (
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.transport.parts import (
+from kvstore.transport.wire import (
     MalformedMessage,
     accepted_in,
     ballot_in,

@@ -16,7 +16,7 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
-from kvstore.transport.parts import NUMBER_MAX, MalformedMessage
+from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
 
 __all__ = [
     "PROTOCOL_VERSION",

@@ -10,8 +10,8 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
+from kvstore.membership.bootstrap import Formation, FormationRefused, Formed
 from kvstore.paxos.types import NodeId
-from kvstore.transport.formation import Formation, FormationRefused, Formed
 from kvstore.transport.wire import CHANNEL_OPTIONS, HELLO_METHOD
 
 __all__ = ["HELLO_TIMEOUT_S", "form", "say_hello"]

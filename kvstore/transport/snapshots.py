@@ -1,4 +1,6 @@
-"""A node's state on its way to another one, which lacks slots that no log has any more.
+"""Large transfers take no more than their share of a node's time, and of its client's disk.
+
+A node's state on its way to another one, which lacks slots that no log has any more.
 
 It takes a connection of its own, so that it delays no heartbeat and no forward, and no more than its share of time: the
 sender rests between chunks. Each chunk has a checksum, the whole a digest. A transfer that breaks goes on where it was,
@@ -20,16 +22,15 @@ from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
-from kvstore.http2 import CallRefused
+from kvstore.net.http2 import CallRefused
 from kvstore.paxos.types import NodeId
-from kvstore.transport.caller import Reply
 from kvstore.transport.handshake import Handshake, Refusal, handshake_from_wire, handshake_to_wire
-from kvstore.transport.parts import MalformedMessage
-from kvstore.transport.throttle import Throttle
+from kvstore.transport.inbound import Reply
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
-from kvstore.transport.wire import CHANNEL_OPTIONS, EOF, KEEPALIVE_S, SNAPSHOT_METHOD
+from kvstore.transport.wire import CHANNEL_OPTIONS, EOF, KEEPALIVE_S, SNAPSHOT_METHOD, MalformedMessage
 
 __all__ = [
+    "BYTES_PER_S_MAX",
     "DIGEST_BYTES",
     "SnapshotBroken",
     "SnapshotDestination",
@@ -37,8 +38,25 @@ __all__ = [
     "SnapshotSender",
     "SnapshotSource",
     "SnapshotSupply",
+    "Throttle",
     "fetch_snapshot",
 ]
+
+BYTES_PER_S_MAX: Final = 64 << 20
+
+
+class Throttle:
+    """For one transfer, which begins now: on average it gets no faster than so many bytes a second."""
+
+    def __init__(self, bytes_per_s_max: float = BYTES_PER_S_MAX) -> None:
+        self._bytes_per_s_max = bytes_per_s_max
+        self._due_at = asyncio.get_running_loop().time()
+
+    async def passed(self, size_bytes: int) -> None:
+        """So many more bytes have gone; returns when the next may go."""
+        self._due_at += size_bytes / self._bytes_per_s_max
+        await asyncio.sleep(self._due_at - asyncio.get_running_loop().time())
+
 
 logger = logging.getLogger(__name__)
 

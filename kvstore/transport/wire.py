@@ -1,8 +1,26 @@
-"""What both ends of a peer connection must agree on: method paths, sizes, and how a dead connection is noticed."""
+"""What both ends of a peer connection must agree on: method paths, sizes, and how a dead connection is noticed.
 
-from typing import Any, Final
+What messages between nodes are made of, to the wire and back: ballots, slots, values, configurations.
+
+What comes from the wire is *well formed* or raises ``MalformedMessage``: every required part is there, and numbers are
+in the range that the rooms inside can hold.
+
+What goes over a stream at once: messages that are encoded already, and sometimes a handshake before them.
+
+In protobuf's format the concatenation of fields is the message. So a frame is put together from what ``codec.encode``
+made, and a message to several peers is encoded once.
+"""
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, assert_never
 
 import grpc.aio
+from google.protobuf.message import DecodeError
+from kvproto import paxos_pb2 as pb
+
+from kvstore.paxos.messages import AcceptedEntry, DecidedEntry
+from kvstore.paxos.types import Application, Ballot, Configuration, NodeId, Noop, Slot, Value
 
 __all__ = [
     "CHANNEL_OPTIONS",
@@ -11,9 +29,24 @@ __all__ = [
     "HELLO_METHOD",
     "KEEPALIVE_S",
     "LINK_METHOD",
+    "NUMBER_MAX",
     "SERVICE",
     "SILENCE_S",
     "SNAPSHOT_METHOD",
+    "MalformedMessage",
+    "accepted_in",
+    "ballot_in",
+    "ballot_or_none_yet",
+    "decided_in",
+    "encode_frame",
+    "finite",
+    "parse_frame",
+    "put_ballot",
+    "put_entry",
+    "put_value",
+    "slot_in",
+    "value_in",
+    "value_slot_in",
 ]
 
 SERVICE: Final = "kvstore.paxos.v1.Peer"
@@ -41,3 +74,161 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
 )
+
+
+NUMBER_MAX = 2**63 - 1
+"""Slots, rounds and epochs end up in SQLite, whose integers have a sign."""
+
+
+class MalformedMessage(Exception):
+    """A peer sent what no correct node of this protocol version sends."""
+
+
+# To the wire
+
+
+def put_ballot(out: pb.Ballot, ballot: Ballot) -> None:
+    out.round, out.node_id = ballot
+
+
+def put_entry(out: pb.AcceptedValue | pb.DecidedValue, entry: AcceptedEntry | DecidedEntry) -> None:
+    out.slot = entry.slot
+    put_ballot(out.ballot, entry.ballot)
+    put_value(out.value, entry.value)
+
+
+def put_value(out: pb.Value, value: Value) -> None:
+    match value:
+        case Application(data):
+            out.application = data
+        case Noop():
+            out.noop.SetInParent()
+        case Configuration():
+            configuration = out.configuration
+            configuration.epoch = value.epoch
+            configuration.voters.extend(value.voters)
+            configuration.learners.extend(value.learners)
+            for node_id, address in value.addresses.items():
+                configuration.addresses[node_id] = address
+            configuration.lease_ms = value.lease_ms
+        case _:
+            assert_never(value)
+
+
+# From the wire
+
+
+def slot_in(wire: Any, name: str) -> Slot:
+    """The watermark that is field ``name`` of ``wire``."""
+    number = getattr(wire, name)
+    if number > NUMBER_MAX:
+        raise MalformedMessage(f"{name} {number} exceeds {NUMBER_MAX}")
+    return Slot(number)
+
+
+def value_slot_in(wire: Any) -> Slot:
+    """The slot of a value: the watermark behind it must be a number too."""
+    number = wire.slot
+    if number >= NUMBER_MAX:
+        raise MalformedMessage(f"slot {number} exceeds {NUMBER_MAX - 1}")
+    return Slot(number)
+
+
+def finite(wire: Any, name: str) -> float:
+    """The seconds that are field ``name`` of ``wire``."""
+    seconds: float = getattr(wire, name)
+    if not math.isfinite(seconds):
+        raise MalformedMessage(f"{name} is {seconds}")
+    return seconds
+
+
+def ballot_in(wire: Any, name: str = "ballot") -> Ballot:
+    """One in which somebody proposes."""
+    ballot = getattr(wire, name)
+    ballot_round, node_id = ballot.round, ballot.node_id
+    if 0 < ballot_round <= NUMBER_MAX and node_id:
+        return Ballot(ballot_round, node_id)
+    none = ballot_or_none_yet(wire, name)
+    raise MalformedMessage(f"{wire.DESCRIPTOR.name} at ballot {none}, in which nobody proposes")
+
+
+def ballot_or_none_yet(wire: Any, name: str) -> Ballot:
+    """Of a node that may never have promised."""
+    if not wire.HasField(name):
+        raise MalformedMessage(f"{wire.DESCRIPTOR.name} without {name}")
+    ballot = getattr(wire, name)
+    if ballot.round > NUMBER_MAX:
+        raise MalformedMessage(f"round {ballot.round} exceeds {NUMBER_MAX}")
+    if (ballot.round == 0) != (ballot.node_id == 0):
+        raise MalformedMessage(f"no node can hold ballot {ballot.round}.{ballot.node_id}")
+    return Ballot(ballot.round, NodeId(ballot.node_id))
+
+
+def accepted_in(wires: Sequence[pb.AcceptedValue]) -> tuple[AcceptedEntry, ...]:
+    return tuple(AcceptedEntry(value_slot_in(wire), ballot_in(wire), value_in(wire)) for wire in wires)
+
+
+def decided_in(wires: Sequence[pb.DecidedValue]) -> tuple[DecidedEntry, ...]:
+    return tuple(DecidedEntry(value_slot_in(wire), ballot_in(wire), value_in(wire)) for wire in wires)
+
+
+def value_in(wire: Any) -> Value:
+    """The field ``value`` of ``wire``: an Accept, an AcceptedValue or a DecidedValue."""
+    value: pb.Value = wire.value
+    match value.WhichOneof("kind"):
+        case "application":
+            return Application(value.application)
+        case "noop":
+            return Noop()
+        case "configuration":
+            return _configuration(value.configuration)
+        case _:
+            raise MalformedMessage(f"{wire.DESCRIPTOR.name} in slot {wire.slot} without a value")
+
+
+def _configuration(wire: pb.Configuration) -> Configuration:
+    voters, learners = tuple(wire.voters), tuple(wire.learners)
+    if not voters or list(voters) != sorted(set(voters)):
+        raise MalformedMessage(f"voters must be some, sorted and distinct: {voters}")
+    if len(set(learners)) != len(learners) or set(voters) & set(learners):
+        raise MalformedMessage(f"learners must be distinct and not vote: {learners} beside {voters}")
+    if 0 in voters or 0 in learners or 0 in wire.addresses:
+        raise MalformedMessage("a configuration with node 0, which is nobody")
+    if wire.epoch > NUMBER_MAX:
+        raise MalformedMessage(f"epoch {wire.epoch} exceeds {NUMBER_MAX}")
+    return Configuration(
+        epoch=wire.epoch,
+        voters=tuple(NodeId(voter) for voter in voters),
+        learners=tuple(NodeId(learner) for learner in learners),
+        # Sorted: a map arrives in no order, and whoever encodes this again must get one answer (L8).
+        addresses={NodeId(node_id): wire.addresses[node_id] for node_id in sorted(wire.addresses)},
+        lease_ms=wire.lease_ms,
+    )
+
+
+_MESSAGES_TAG = bytes([pb.Frame.MESSAGES_FIELD_NUMBER << 3 | 2])  # wire type 2: length, then bytes
+
+
+def encode_frame(encoded: Iterable[bytes], *, handshake: pb.Handshake | None = None) -> bytes:
+    """One serialized ``Frame`` of messages that ``codec.encode`` made, in their order."""
+    parts = [] if handshake is None else [pb.Frame(handshake=handshake).SerializeToString()]
+    for message in encoded:
+        parts += (_MESSAGES_TAG, _varint(len(message)), message)
+    return b"".join(parts)
+
+
+def parse_frame(raw: bytes) -> pb.Frame:
+    """The frame that ``raw`` is; its messages are not looked at yet. Raises MalformedMessage."""
+    try:
+        return pb.Frame.FromString(raw)
+    except DecodeError as error:
+        raise MalformedMessage(f"{len(raw)} bytes are not a frame: {error}") from error
+
+
+def _varint(number: int) -> bytes:
+    out = bytearray()
+    while number > 0x7F:
+        out.append(number & 0x7F | 0x80)
+        number >>= 7
+    out.append(number)
+    return bytes(out)

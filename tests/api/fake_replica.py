@@ -10,7 +10,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvproto.session_pb2 import Leader
 
 from kvstore.api import ApiError, ConfiguredMember, HeaderFields, NodeStatus, SessionSink
-from kvstore.mvcc import PutsAnswered, Refusal, Result, SessionOpened, Store
+from kvstore.state import PutsAnswered, Refusal, Result, SessionOpened, Store
 
 __all__ = ["FakeReplica"]
 

@@ -8,10 +8,10 @@ from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseH
 
 from kvstore.api import ApiError, Context
 from kvstore.api.kv import Kv
-from kvstore.mvcc.errors import Code
-from kvstore.mvcc.validate import REQUEST_BYTES_MAX
+from kvstore.state.errors import Code
+from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import compact, delete, get, put, txn
+from tests.state.helpers import compact, delete, get, put, txn
 
 CONTEXT = Context()
 HAS_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))

@@ -19,9 +19,9 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
 from kvstore.api.lease import Leases
-from kvstore.mvcc.errors import Code
+from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import grant, put, revoke
+from tests.state.helpers import grant, put, revoke
 from tests.waiting import underway, until
 
 CONTEXT = Context()

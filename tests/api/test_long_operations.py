@@ -5,13 +5,13 @@ import asyncio
 from kvproto.etcd.rpc_pb2 import HashRequest, LeaseKeepAliveRequest
 
 from kvstore.api import Context
+from kvstore.api.base import TimeLimits
 from kvstore.api.kv import Kv
 from kvstore.api.lease import Leases
 from kvstore.api.maintenance import Maintenance
-from kvstore.api.time_limits import TimeLimits
-from kvstore.mvcc.work import finish
+from kvstore.state.work import finish
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import batch, entry, get, put, txn
+from tests.state.helpers import batch, entry, get, put, txn
 
 
 def test_stalled_renewal_does_not_block_other_leases_on_its_stream():

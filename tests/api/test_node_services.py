@@ -25,10 +25,10 @@ from kvstore.api import ApiError, ConfiguredMember, Context, etcd_methods
 from kvstore.api.cluster import Cluster
 from kvstore.api.errors import TooManyRequests
 from kvstore.api.maintenance import Maintenance
-from kvstore.mvcc import Store, open_state
-from kvstore.mvcc.errors import Code
+from kvstore.state import Store, open_state
+from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import compact, put
+from tests.state.helpers import compact, put
 
 CONTEXT = Context()
 HAS_LEADER = Context(metadata=(("hasleader", "true"),))

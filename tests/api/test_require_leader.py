@@ -5,19 +5,19 @@ import asyncio
 import pytest
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest
 
-from kvstore.api import Context, NoLeader, vacancy
-from kvstore.api.inner_watch import follow
+from kvstore.api import Context, NoLeader, base
+from kvstore.api.concurrency import follow
 from kvstore.api.kv import Kv
 from kvstore.api.watch import Watches
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import put
+from tests.state.helpers import put
 from tests.waiting import underway
 
 HAS_LEADER = (("hasleader", "true"),)
 
 
 def test_calls_and_streams_outlast_an_election(monkeypatch):
-    monkeypatch.setattr(vacancy, "VACANT_AFTER_S", 0)  # the shorter delay of sessions must not apply
+    monkeypatch.setattr(base, "VACANT_AFTER_S", 0)  # the shorter delay of sessions must not apply
 
     async def scenario() -> None:
         replica, context = FakeReplica(), Context(metadata=HAS_LEADER)

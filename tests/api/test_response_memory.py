@@ -5,13 +5,14 @@ import weakref
 
 from kvproto.session_pb2 import Read
 
-from kvstore.api import Context, service, session, session_outbox
+from kvstore.api import Context, base, session
+from kvstore.api import session as session_outbox
 from kvstore.api.kv import Kv
-from kvstore.mvcc import ranges
-from kvstore.mvcc.work import BYTES_PER_UNIT
+from kvstore.state import ranges
+from kvstore.state.work import BYTES_PER_UNIT
 from tests.api.conversations import conversation, run
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import get, put, txn
+from tests.state.helpers import get, put, txn
 
 MB = 1_000_000
 
@@ -33,7 +34,7 @@ def test_concurrent_large_ranges_take_turns(monkeypatch):
         return step(scan)
 
     monkeypatch.setattr(ranges.RangeScan, "step", measured_step)
-    monkeypatch.setattr(service, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_UNIT)
+    monkeypatch.setattr(base, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_UNIT)
 
     async def story() -> None:
         kv = Kv(await filled(10))
@@ -48,7 +49,7 @@ def test_concurrent_large_ranges_take_turns(monkeypatch):
 
 
 def test_queued_stream_reads_are_all_answered(monkeypatch):
-    monkeypatch.setattr(service, "_SHARED_READ_UNITS", MB // BYTES_PER_UNIT)
+    monkeypatch.setattr(base, "_SHARED_READ_UNITS", MB // BYTES_PER_UNIT)
 
     async def story() -> None:
         async with conversation(await filled(9)) as talk:

@@ -8,11 +8,11 @@ from kvproto.session_pb2 import ClientBatch, Read
 
 from kvstore.api import ApiError, Context
 from kvstore.api.session import PUT_RUN_MAX, REQUESTS_MAX, Sessions
-from kvstore.mvcc.errors import Code
-from kvstore.mvcc.validate import REQUEST_BYTES_MAX
+from kvstore.state.errors import Code
+from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.conversations import Conversation, conversation, run
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import delete, get, put, txn
+from tests.state.helpers import delete, get, put, txn
 
 
 def test_a_stream_opens_a_session_in_the_log_and_says_its_limits_and_who_leads():

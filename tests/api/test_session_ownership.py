@@ -8,10 +8,10 @@ from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession
 from kvstore.api import ApiError, Context
 from kvstore.api.kv import Kv
 from kvstore.api.session import Sessions
-from kvstore.mvcc.errors import Code
+from kvstore.state.errors import Code
 from tests.api.conversations import Conversation, conversation, run
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import put
+from tests.state.helpers import put
 from tests.waiting import until
 
 

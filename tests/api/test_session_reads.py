@@ -5,10 +5,10 @@ from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Read
 
 from kvstore.api import ApiError
-from kvstore.api.session_outbox import READ_BYTES_MAX
+from kvstore.api.session import READ_BYTES_MAX
 from tests.api.conversations import conversation, run
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import delete, get, put, txn
+from tests.state.helpers import delete, get, put, txn
 
 
 def test_the_reads_of_a_batch_share_one_confirmation():

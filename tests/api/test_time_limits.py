@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.api.time_limits import TimeLimits
+from kvstore.api.base import TimeLimits
 from tests.waiting import underway
 
 

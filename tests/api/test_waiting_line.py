@@ -16,10 +16,10 @@ from kvproto.etcd.election_pb2 import (
 )
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 
-from kvstore.api import ApiError, Context, etcd_methods, waiting_line
-from kvstore.mvcc.errors import Code
+from kvstore.api import ApiError, Context, concurrency, etcd_methods
+from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import delete, get, grant, put, revoke
+from tests.state.helpers import delete, get, grant, put, revoke
 from tests.waiting import until
 
 CONTEXT = Context()
@@ -156,7 +156,7 @@ def test_no_lock_hangs_on_a_lease_that_is_not_there():
 
 
 def test_a_lock_without_a_lease_gets_one_that_is_renewed_while_it_waits(monkeypatch):
-    monkeypatch.setattr(waiting_line, "_RENEW_EVERY_S", 0.001)
+    monkeypatch.setattr(concurrency, "_RENEW_EVERY_S", 0.001)
 
     async def story() -> None:
         node = Node()
@@ -177,7 +177,7 @@ def test_a_lock_without_a_lease_gets_one_that_is_renewed_while_it_waits(monkeypa
 
 
 def test_a_bounded_number_waits(monkeypatch):
-    monkeypatch.setattr(waiting_line, "WAITING_MAX", 1)
+    monkeypatch.setattr(concurrency, "WAITING_MAX", 1)
 
     async def story() -> None:
         node = Node()

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 from kvclient import AsyncClient, AsyncTransaction, Client
 
-from kvstore.testing.in_process import InProcessCluster
+from kvstore.testing.cluster import InProcessCluster
 from tests.client.cli import KvClient
 from tests.client.etcd import EtcdProcess, etcd
 from tests.client.servers import EventLoop, Served, served, shared_loop

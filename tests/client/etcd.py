@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kvclient import Client, KvError
 
-from kvstore.server.ports import free_base_port
+from kvstore.net.ports import free_base_port
 from tests.waiting import until_blocking
 
 __all__ = ["ETCD", "EtcdProcess", "etcd"]

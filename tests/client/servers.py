@@ -19,7 +19,7 @@ import pytest
 from kvclient import DeadlineExceeded, KvError, Unavailable
 
 from kvstore.api import etcd_methods
-from kvstore.front import Front
+from kvstore.frontend import Front
 from tests.api.fake_replica import FakeReplica
 
 __all__ = [
@@ -81,7 +81,7 @@ class EventLoop:
 
 
 def _handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """grpc.aio wakes all loops of a process, and those that find nothing complain: see kvclient.background."""
+    """grpc.aio wakes all loops of a process, and those that find nothing complain: see kvclient._bridge."""
     if not isinstance(context.get("exception"), BlockingIOError):
         loop.default_exception_handler(context)
 

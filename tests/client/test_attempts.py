@@ -3,12 +3,20 @@
 from random import Random
 
 import pytest
-from kvclient import Code, DeadlineExceeded, InvalidArgument, NoLeader, ServerFailed, Unavailable, UnknownOutcome, calls
-from kvclient.attempts import PAUSE_FIRST_S, PAUSE_MAX_S, TIMEOUT_MAX_S, Attempt, Attempts, checked_timeout
-from kvclient.decisions import Failure
+from kvclient import (
+    Code,
+    DeadlineExceeded,
+    InvalidArgument,
+    NoLeader,
+    ServerFailed,
+    Unavailable,
+    UnknownOutcome,
+    _calls,
+)
+from kvclient._retry import PAUSE_FIRST_S, PAUSE_MAX_S, TIMEOUT_MAX_S, Attempt, Attempts, Failure, checked_timeout
 
-READ = calls.get("a", revision=0, serializable=False)
-WRITE = calls.put("a", "1")
+READ = _calls.get("a", revision=0, serializable=False)
+WRITE = _calls.put("a", "1")
 ENDPOINTS = ("a:1", "b:2", "c:3")
 NO_LEADER = "etcdserver: no leader"
 

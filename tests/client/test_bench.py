@@ -5,7 +5,7 @@ import re
 from itertools import pairwise
 
 import pytest
-from kvclient.cli.load import KINDS, Histogram
+from kvclient.cli.bench import KINDS, Histogram
 from kvproto.session_pb2 import ClientBatch
 
 from tests.client.cli import KvClient, one_line

@@ -202,7 +202,7 @@ def test_server_client_and_aetcd_live_in_one_process():
         program = f"""
 import {order}
 import kvproto.etcd.rpc_pb2, kvproto.paxos_pb2
-import kvstore.api, kvstore.front
+import kvstore.api, kvstore.frontend
 from aetcd.rpc import PutRequest
 theirs, ours = PutRequest(key=b"a", value=b"1"), kvproto.etcd.rpc_pb2.PutRequest(key=b"a", value=b"1")
 assert theirs.SerializeToString() == ours.SerializeToString()

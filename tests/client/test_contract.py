@@ -1,17 +1,7 @@
 """What both clients do alike, over this store and over a real etcd: each story is told three times."""
 
 import pytest
-from kvclient import (
-    Compare,
-    Delete,
-    DeleteResult,
-    Get,
-    KeyValue,
-    Put,
-    PutResult,
-    RangeResult,
-    TxnResult,
-)
+from kvclient import Compare, Delete, DeleteResult, Get, KeyValue, Put, PutResult, RangeResult, TxnResult
 
 
 def kv(key: bytes, value: bytes, created: int, modified: int | None = None, version: int = 1) -> KeyValue:

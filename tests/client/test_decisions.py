@@ -27,7 +27,7 @@ from kvclient import (
     UnknownOutcome,
     Unsupported,
 )
-from kvclient.decisions import CLOSED_DURING_THE_CALL, Failure, SendAgain, decide
+from kvclient._retry import CLOSED_DURING_THE_CALL, Failure, SendAgain, decide
 
 NEVER, ELSEWHERE, ANYWHERE = SendAgain.NEVER, SendAgain.ELSEWHERE, SendAgain.ANYWHERE
 TEXT = "etcdserver: some text"

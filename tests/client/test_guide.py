@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.testing.in_process import InProcessCluster
+from kvstore.testing.cluster import InProcessCluster
 from tests.docs.pages import ROOT, Page
 
 BLOCKS = Page(ROOT / "docs/client.md").blocks("python")

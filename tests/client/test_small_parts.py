@@ -6,10 +6,10 @@ import pickle
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvclient import Compare, Delete, Get, KeyValue, Put, PutResult, RangeResult, calls
-from kvclient.endpoints import channel_options, parse_endpoints
+from kvclient import Compare, Delete, Get, KeyValue, Put, PutResult, RangeResult, _calls
+from kvclient._calls import PAGE_KEYS_MAX, Scan
+from kvclient._transport import channel_options, parse_endpoints
 from kvclient.keys import between, one, starting_with, to_bytes
-from kvclient.scan import PAGE_KEYS_MAX, Scan
 from kvclient.transaction import TransactionParts
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -130,7 +130,7 @@ def test_a_transaction_adds_up_in_order():
         .then(Delete("b"), Get("c", prefix=True))
         .otherwise(Get("d"))
     )
-    assert rpc.TxnRequest.FromString(calls.transaction(parts).payload) == rpc.TxnRequest(
+    assert rpc.TxnRequest.FromString(_calls.transaction(parts).payload) == rpc.TxnRequest(
         compare=[
             rpc.Compare(key=b"a", target="VALUE", result="EQUAL", value=b"1"),
             rpc.Compare(key=b"b", target="MOD", result="GREATER", mod_revision=3),
@@ -147,7 +147,7 @@ def test_a_transaction_adds_up_in_order():
 
 def test_zero_is_compared_with_zero_and_not_with_nothing():
     """On the wire an operand that is left out, and one that is 0, differ for a server that looks."""
-    payload = calls.transaction(TransactionParts().when(Compare.absent("a"), Compare.value("a") == "")).payload
+    payload = _calls.transaction(TransactionParts().when(Compare.absent("a"), Compare.value("a") == "")).payload
     absent, empty = rpc.TxnRequest.FromString(payload).compare
     assert (absent.WhichOneof("target_union"), empty.WhichOneof("target_union")) == ("version", "value")
 
@@ -163,7 +163,7 @@ def test_zero_is_compared_with_zero_and_not_with_nothing():
     ],
 )
 def test_a_transaction_is_a_read_if_no_branch_could_write(parts, is_read):
-    assert calls.transaction(parts).is_read is is_read
+    assert _calls.transaction(parts).is_read is is_read
 
 
 def test_a_comparison_is_no_bool():
@@ -230,12 +230,12 @@ def test_a_page_is_as_long_as_fits_into_a_mebibyte(value_bytes, limit):
 def test_reads_and_writes_are_known_as_such():
     options = {"limit": 0, "revision": 0, "keys_only": False, "count_only": False, "descending": False}
     reads = [
-        calls.get("a", revision=0, serializable=False),
-        calls.range_(one("a"), serializable=True, **options),
-        calls.status("a:1"),
-        calls.members(),
+        _calls.get("a", revision=0, serializable=False),
+        _calls.range_(one("a"), serializable=True, **options),
+        _calls.status("a:1"),
+        _calls.members(),
     ]
-    writes = [calls.put("a", "1"), calls.delete(one("a")), calls.compare_and_swap("a", None, "1")]
+    writes = [_calls.put("a", "1"), _calls.delete(one("a")), _calls.compare_and_swap("a", None, "1")]
     assert [call.is_read for call in reads + writes] == [True] * 4 + [False] * 3
     assert [call.needs_leader for call in reads + writes] == [True, False, False, True, True, True, True]
 
@@ -243,7 +243,7 @@ def test_reads_and_writes_are_known_as_such():
 def test_an_answer_to_another_question_is_unreadable():
     answer = rpc.TxnResponse(responses=[rpc.ResponseOp()]).SerializeToString()
     with pytest.raises(ValueError, match="not asked for"):
-        calls.transaction(TransactionParts()).decode(answer)
+        _calls.transaction(TransactionParts()).decode(answer)
 
 
 def test_results_are_values():

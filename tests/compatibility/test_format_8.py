@@ -18,12 +18,12 @@ import pytest
 from click.testing import CliRunner
 from kvclient import AsyncClient
 
-from kvstore.mvcc import Store, open_state
-from kvstore.server.admin.main import cli
-from kvstore.server.assembly import Server
+from kvstore.cli.admin import cli
+from kvstore.net.ports import free_base_port
 from kvstore.server.config import ServerConfig
-from kvstore.server.ports import free_base_port
-from tests.mvcc.helpers import delete, run
+from kvstore.server.server import Server
+from kvstore.state import Store, open_state
+from tests.state.helpers import delete, run
 from tests.waiting import WAIT_S
 
 LEASE = 2**62 + 1

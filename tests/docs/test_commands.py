@@ -14,12 +14,12 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from benchmarks.compare import main as compare
-from kvstore.mvcc import Store, open_state
-from kvstore.server.admin.main import cli as kv_admin
-from kvstore.server.cluster import cli as kv_cluster
-from kvstore.server.etcd_command import command as kvstore_etcd
-from kvstore.server.main import command as kv_server
-from kvstore.testing.cli.main import cli as kv_sim
+from kvstore.cli.admin import cli as kv_admin
+from kvstore.cli.cluster import cli as kv_cluster
+from kvstore.cli.etcd import command as kvstore_etcd
+from kvstore.cli.server import command as kv_server
+from kvstore.sim.cli.main import cli as kv_sim
+from kvstore.state import Store, open_state
 from tests.docs.pages import PAGES, ROOT, Page, commands_in
 
 COMMANDS: dict[str, click.Command] = {

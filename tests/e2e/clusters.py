@@ -14,9 +14,9 @@ from kvclient import Client, KvError
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.etcd.rpc_pb2 import StatusRequest
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.ports import free_base_port
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
+from kvstore.net.ports import free_base_port
 
 __all__ = [
     "STEADY",
@@ -43,7 +43,7 @@ STEADY = ("--election-timeout-ms", "5000")
 WHOLE_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")
 """For nodes whose logs are read from the first slot on afterwards."""
 
-_KV_SERVER = (sys.executable, "-m", "kvstore.server.main")
+_KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 
 T = TypeVar("T")
 

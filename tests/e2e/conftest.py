@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import STEADY, clients_of, running
 
 

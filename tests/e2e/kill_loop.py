@@ -25,11 +25,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from kvstore.server.failpoints import POINTS as ALL_POINTS
-from kvstore.server.failpoints import VARIABLE
-from kvstore.server.local_cluster import Health, LocalCluster
-from kvstore.server.ports import free_base_port
-from kvstore.server.processes import send, wait_until
+from kvstore.devcluster.cluster import Health, LocalCluster
+from kvstore.devcluster.state import send, wait_until
+from kvstore.failpoints import POINTS as ALL_POINTS
+from kvstore.failpoints import VARIABLE
+from kvstore.net.ports import free_base_port
 from tests.e2e.clusters import WAIT_S, WHOLE_LOG, leader_of
 from tests.e2e.load import Fate, WriteLoad
 from tests.e2e.verify import check_cluster

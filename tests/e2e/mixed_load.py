@@ -18,9 +18,19 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.paxos.types import Application, Value
-from kvstore.storage.codec import encode_value
-from kvstore.testing import checking
-from kvstore.testing.checking import Action, Command, CompareAndSwap, Delete, LoggedSlot, Opaque, Put, Range, Response
+from kvstore.sim import linearizability
+from kvstore.sim.linearizability import (
+    Action,
+    Command,
+    CompareAndSwap,
+    Delete,
+    LoggedSlot,
+    Opaque,
+    Put,
+    Range,
+    Response,
+)
+from kvstore.storage.records import encode_value
 
 __all__ = ["MixedLoad", "logged"]
 
@@ -35,7 +45,7 @@ class MixedLoad:
         self._clients_per_node = clients_per_node
         self._keys = [f"mixed/{number}".encode() for number in range(keys)]
         self._timeout_s = timeout_s
-        self._recorder = checking.Recorder()
+        self._recorder = linearizability.Recorder()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="mixed load")
         self._fault: BaseException | None = None
@@ -54,7 +64,7 @@ class MixedLoad:
         if self._fault is not None:
             raise self._fault
 
-    def history(self) -> checking.History:
+    def history(self) -> linearizability.History:
         return self._recorder.history()
 
     def _run(self) -> None:
@@ -99,16 +109,16 @@ class MixedLoad:
 
     async def _operation(self, client: AsyncClient, name: str, action: Action, seen: dict[bytes, bytes | None]) -> None:
         ticket = self._recorder.invoked(name, action, at=time.monotonic())
-        outcome: checking.Outcome
+        outcome: linearizability.Outcome
         try:
             outcome = await _ask(client, action)
             self.answered += 1
             if isinstance(action, Range) and not action.range_end:
                 seen[action.key] = outcome.entries[0].value if outcome.entries else None
         except UnknownOutcome as error:
-            outcome = checking.Unknown(error.text)
+            outcome = linearizability.Unknown(error.text)
         except KvError as error:
-            outcome = checking.Failed(error.text)
+            outcome = linearizability.Failed(error.text)
         self._recorder.returned(ticket, outcome, at=time.monotonic())
 
 
@@ -119,7 +129,8 @@ async def _ask(client: AsyncClient, action: Action) -> Response:
         case Range(key, range_end):
             found = await client.range(key, range_end or key + b"\0")
             entries = tuple(
-                checking.KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version) for kv in found
+                linearizability.KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
+                for kv in found
             )
             return Response(found.revision, entries, count=found.count)
         case Delete(key):

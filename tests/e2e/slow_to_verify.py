@@ -3,11 +3,11 @@
 from math import inf
 from pathlib import Path
 
-from kvstore.server import scrub
-from kvstore.server.main import main
-from kvstore.server.processes import wait_until
+from kvstore.cli.server import main
+from kvstore.devcluster.state import wait_until
+from kvstore.server import integrity
 
-check_database = scrub._check_database
+check_database = integrity._check_database
 
 
 def check_when_let(state: Path) -> None:
@@ -15,5 +15,5 @@ def check_when_let(state: Path) -> None:
     check_database(state)
 
 
-scrub._check_database = check_when_let
+integrity._check_database = check_when_let
 main()

@@ -14,9 +14,9 @@ from kvclient import Client
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.mvcc.validate import REQUEST_BYTES_MAX
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
+from kvstore.state.validation import REQUEST_BYTES_MAX
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.e2e.clusters import WAIT_S, statuses
 

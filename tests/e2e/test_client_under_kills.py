@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import Client, Event, LeaseLost, Lock
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, followers_of, leader_of
 from tests.waiting import until_blocking
 

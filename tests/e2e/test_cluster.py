@@ -11,8 +11,8 @@ import pytest
 from kvclient import Client, DeadlineExceeded, NoLeader, Unavailable, UnknownOutcome
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.server.local_cluster import Health, LocalCluster
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.cluster import Health, LocalCluster
+from kvstore.devcluster.state import wait_until
 from tests.e2e.clusters import (
     STEADY,
     WAIT_S,

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
 from tests.e2e.clusters import WAIT_S, clients_of, eventually, followers_of, installed, leader_of, running
 from tests.storage.helpers import flip
 

@@ -11,9 +11,9 @@ import pytest
 from kvclient import Client, KvError
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest
 
-from kvstore.mvcc.progress import read_progress, write_progress
-from kvstore.replica.agreement import COMPARED_EVERY_SLOTS
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.replica.corruption import COMPARED_EVERY_SLOTS
+from kvstore.state.schema import read_progress, write_progress
 from tests.e2e.clusters import WHOLE_LOG, answers_itself, followers_of, installed, leader_of, running
 from tests.e2e.test_snapshots import SHORT_LOG, write
 from tests.storage.helpers import flip, hide_rows

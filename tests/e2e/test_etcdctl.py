@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import leader_of
 
 pytestmark = [

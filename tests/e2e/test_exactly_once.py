@@ -8,8 +8,8 @@ from itertools import count, takewhile
 import pytest
 from kvclient import Client, Put
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
 from tests.e2e.clusters import WAIT_S, clients_of, leader_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

@@ -12,10 +12,10 @@ from google.protobuf.json_format import MessageToJson
 from kvclient import Client, Get, Put, ResourceExhausted
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import STEADY, WAIT_S, leader_of, running
 from tests.e2e.test_long_operations import call
-from tests.mvcc.helpers import get, put, txn
+from tests.state.helpers import get, put, txn
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 

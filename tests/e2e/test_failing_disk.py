@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client, KvError
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, answers_itself, eventually, followers_of, leader_of, preloaded, running
 from tests.e2e.test_snapshots import SHORT_LOG, check_alike, leave_behind, snapshots_taken, write
 from tests.waiting import until_blocking

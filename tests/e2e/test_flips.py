@@ -7,9 +7,9 @@ from random import Random
 import pytest
 from kvclient import Client, KvError
 
-from kvstore.server.admin.inspection import check_log, check_state
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
+from kvstore.admin.check import check_log, check_state
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
 from tests.e2e.clusters import WAIT_S, answers_itself, running
 from tests.e2e.test_damaged_log import HEALED
 from tests.e2e.test_snapshots import SHORT_LOG

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
 from tests.e2e.clusters import WAIT_S, leader_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

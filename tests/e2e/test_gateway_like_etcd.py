@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvstore.testing.in_process import InProcessCluster
+from kvstore.testing.cluster import InProcessCluster
 from tests.client.etcd import etcd
 
 pytestmark = [

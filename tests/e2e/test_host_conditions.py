@@ -10,14 +10,14 @@ import pytest
 from kvclient import Client
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
-from kvstore.http2.frames import PREFACE, SETTINGS, frame
+from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
 from tests.e2e.clusters import STEADY, WAIT_S, leader_of, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def server_after(prelude: str) -> tuple[str, ...]:
-    return (sys.executable, "-c", f"{prelude}\nfrom kvstore.server.main import main\nmain()")
+    return (sys.executable, "-c", f"{prelude}\nfrom kvstore.cli.server import main\nmain()")
 
 
 def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
 from tests.e2e.test_etcdctl import run
 from tests.waiting import until_blocking
 
@@ -20,7 +20,7 @@ pytestmark = [
 
 def test_what_launches_an_etcd_launches_this(tmp_path: Path) -> None:
     launched = tmp_path / "etcd"
-    launched.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.server.etcd_command "$@"\n', encoding="utf-8")
+    launched.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.cli.etcd "$@"\n', encoding="utf-8")
     launched.chmod(0o755)
     base = free_base_port()
     names = {name: base + PORTS_A_NODE * number for number, name in enumerate("abc")}

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.ports import free_base_port, is_free
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.state import wait_until
+from kvstore.net.ports import free_base_port, is_free
 from tests.e2e.clusters import WAIT_S, installed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

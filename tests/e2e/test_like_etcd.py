@@ -16,10 +16,10 @@ import pytest
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.mvcc.interval import interval
+from kvstore.state.validation import interval
 from tests.client.etcd import etcd
 from tests.e2e.clusters import running
-from tests.mvcc.helpers import op
+from tests.state.helpers import op
 
 pytestmark = [
     pytest.mark.e2e,

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
-from kvstore.testing.checking import check, write_history
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
+from kvstore.sim.linearizability import check, write_history
 from tests.e2e.clusters import WAIT_S, followers_of, leader_of
 from tests.e2e.mixed_load import MixedLoad, logged
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks

@@ -10,7 +10,7 @@ import pytest
 from kvproto.etcd import lock_pb2 as lock
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, leader_of
 from tests.waiting import until
 

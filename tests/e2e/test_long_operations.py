@@ -10,9 +10,9 @@ import grpc
 import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import clients_of, leader_of, status_of
-from tests.mvcc.helpers import compact, delete, get, grant, put, revoke, txn
+from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
 
 KEYS = 200_000
 ALL = (b"k/", b"k0")

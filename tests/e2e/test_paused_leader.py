@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from kvclient import AsyncClient, Client, KeyValue, KvError
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, eventually, leader_of
 
 pytestmark = pytest.mark.e2e

@@ -11,8 +11,8 @@ import pytest
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.ports import PORTS_A_NODE, free_base_port
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.ports import PORTS_A_NODE, free_base_port
 from tests.e2e.clusters import WAIT_S, installed, leader_of
 from tests.tcp_proxy import ProxiedConnection, TcpProxy
 from tests.waiting import until

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, preloaded, running
 from tests.e2e.load import Fate, WriteLoad
 from tests.e2e.verify import check_cluster

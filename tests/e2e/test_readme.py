@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.ports import free_base_port
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.state import wait_until
+from kvstore.net.ports import free_base_port
 from tests.docs.pages import ROOT, Page
 from tests.e2e.clusters import WAIT_S, installed
 

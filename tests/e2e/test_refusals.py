@@ -17,14 +17,14 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.ports import free_base_port
-from kvstore.server.processes import wait_until
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
+from kvstore.net.ports import free_base_port
 from tests.e2e.clusters import WAIT_S, running
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-KV_SERVER = (sys.executable, "-m", "kvstore.server.main")
+KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 
 
 def environment() -> dict[str, str]:
@@ -233,7 +233,7 @@ def test_a_log_of_which_nothing_is_left(formed: Formed, copies: Formed) -> None:
 
 
 def test_python_without_assertions() -> None:
-    line = refusal(command=(sys.executable, "-O", "-m", "kvstore.server.main"))
+    line = refusal(command=(sys.executable, "-O", "-m", "kvstore.cli.server"))
 
     assert line.startswith("python -O removes the assertions")
 

@@ -10,13 +10,12 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kvclient import AsyncClient, Client, ClusterChanged, ClusterChangedLeaseLost, Compacted, UnknownOutcome
-from kvclient.leasing import term
-from kvclient.session.pipeline import STREAM_METHOD
+from kvclient import AsyncClient, Client, ClusterChanged, ClusterChangedLeaseLost, Compacted, UnknownOutcome, lease
+from kvclient._session.pipeline import STREAM_METHOD
 from kvproto.session_pb2 import ClientBatch, Open
 
-from kvstore.server.admin.backups import restore
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.admin.restore import restore
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, installed, running
 from tests.waiting import underway, until_blocking
 
@@ -122,7 +121,7 @@ def test_watches_fail_and_fencing_tokens_rise_over_two_restores(cluster: LocalCl
 
 def test_leases_locks_elections_and_commands_end(single: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has a client of its own and so detects the change by itself, although its lease is in the backup."""
-    monkeypatch.setattr(term, "PARTS", TTL_S * 4)  # renew four times per second
+    monkeypatch.setattr(lease, "PARTS", TTL_S * 4)  # renew four times per second
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
         clients = [stack.enter_context(connect(single)) for _ in range(5)]
         leadership = clients[0].election("election", TTL_S).campaign("me")

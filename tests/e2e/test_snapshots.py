@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from kvclient import Client
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, answers_itself, followers_of, leader_of, running, statuses
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_order, check_read_back

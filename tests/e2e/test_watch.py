@@ -7,7 +7,7 @@ import subprocess
 import pytest
 from kvclient import AsyncClient, Put
 
-from kvstore.server.local_cluster import LocalCluster
+from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, leader_of
 from tests.e2e.watching import Follower
 from tests.waiting import until

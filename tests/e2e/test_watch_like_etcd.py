@@ -13,7 +13,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.etcd import etcd
 from tests.e2e.clusters import running
-from tests.mvcc.helpers import delete, put, txn
+from tests.state.helpers import delete, put, txn
 from tests.waiting import until
 
 pytestmark = [

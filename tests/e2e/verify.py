@@ -17,11 +17,11 @@ from kvclient import Client
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.mvcc import Store, open_state
-from kvstore.mvcc.progress import read_progress
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
 from kvstore.paxos.types import Application, NodeId, Slot, Value
-from kvstore.server.local_cluster import LocalCluster
-from kvstore.server.processes import wait_until
+from kvstore.state import Store, open_state
+from kvstore.state.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
 from tests.e2e.clusters import WAIT_S, answers_itself, eventually, status_of
 from tests.e2e.load import Fate, Write

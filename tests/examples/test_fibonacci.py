@@ -7,7 +7,7 @@ import pytest
 from kvclient import Client, KeyValue
 
 from examples import fibonacci
-from kvstore.testing.in_process import InProcessCluster
+from kvstore.testing.cluster import InProcessCluster
 from tests.examples.running import run
 
 

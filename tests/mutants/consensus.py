@@ -3,12 +3,10 @@
 from typing import Final
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.catch_up import CatchUpState
 from kvstore.paxos.configurations import Configurations
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.leadership import Leadership
-from kvstore.paxos.learner import Learner
-from kvstore.paxos.phase_one import PhaseOne
+from kvstore.paxos.leader import Leadership, PhaseOne
+from kvstore.paxos.learner import CatchUpState, Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.types import Configuration
 from tests.mutants.mutant import Edit, Mutant

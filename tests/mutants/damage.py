@@ -2,10 +2,8 @@
 
 from typing import Final
 
-from kvstore.storage.anew import _beyond
-from kvstore.storage.chain import genesis, verify_link
-from kvstore.storage.records import verify_checksum
-from kvstore.storage.recovery import prove_both, prove_whole
+from kvstore.storage.records import genesis, verify_checksum, verify_link
+from kvstore.storage.recovery import _beyond, prove_both, prove_whole
 from kvstore.transport.handshake import refusal
 from tests.mutants.mutant import Edit, Mutant
 

@@ -2,17 +2,17 @@
 
 from typing import Final
 
-from kvstore.mvcc.store import Store
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.core import Paxos
+from kvstore.paxos.durability import Gate
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.gate import Gate
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.replica.applier import Applier
-from kvstore.replica.housekeeping import Housekeeping
+from kvstore.replica.maintenance import Housekeeping
 from kvstore.replica.replica import Replica
-from kvstore.storage.contents import Contents
+from kvstore.state.store import Store
+from kvstore.storage.index import Contents
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["DURABILITY"]

@@ -2,9 +2,9 @@
 
 from typing import Final
 
+from kvstore.paxos.acceptor_recovery import Healing
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.healing import Healing
-from kvstore.storage.contents import Contents
+from kvstore.storage.index import Contents
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["HEALING"]

@@ -2,12 +2,11 @@
 
 from typing import Final
 
-from kvstore.api.waiting_line import WaitingLines
-from kvstore.mvcc.commands import Commands
-from kvstore.mvcc.leases import Leases as LeasesOfTheState
-from kvstore.replica.lease_timers import LeaseTimers
-from kvstore.replica.leases import Leases
-from kvstore.replica.renewals import LeaseAnswers, LeaseQuestions
+from kvstore.api.concurrency import WaitingLines
+from kvstore.replica.lease_expiry import LeaseTimers
+from kvstore.replica.leases import LeaseAnswers, LeaseQuestions, Leases
+from kvstore.state.apply import Commands
+from kvstore.state.leases import Leases as LeasesOfTheState
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["HOLDERS"]

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cache
 from types import FrameType
 
-from kvstore.testing.sim import LawBroken, Simulation
+from kvstore.sim import LawBroken, Simulation
 from tests.mutants.mutant import Mutant
 
 __all__ = ["SEEDS_MAX", "Catch", "fails_unmutated", "hunt"]

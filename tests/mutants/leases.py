@@ -3,9 +3,9 @@
 from typing import Final
 
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.leadership import Leadership
-from kvstore.paxos.lease import LeaseGrants
+from kvstore.paxos.leader import Leadership
 from kvstore.paxos.proposer import Proposer
+from kvstore.paxos.read_lease import LeaseGrants
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["LEASES"]

@@ -2,22 +2,19 @@
 
 from typing import Final
 
-from kvstore.mvcc import txn
-from kvstore.mvcc.budget import Budget
-from kvstore.mvcc.commands import Commands
-from kvstore.mvcc.revisions import Revisions
-from kvstore.mvcc.sessions import Sessions
-from kvstore.mvcc.state_hash import StateHash
-from kvstore.mvcc.store import Store
 from kvstore.replica.applier import Applier
-from kvstore.replica.departures import Departures
-from kvstore.replica.leases import Leases
-from kvstore.replica.proposals import Proposals
-from kvstore.replica.queue import Queue
-from kvstore.replica.reads import Reads
-from kvstore.replica.renewals import LeaseAnswers
-from kvstore.replica.unary import UnarySession
-from kvstore.replica.writes import Writes
+from kvstore.replica.leases import LeaseAnswers, Leases
+from kvstore.replica.linearizable_reads import Reads
+from kvstore.replica.node_session import UnarySession
+from kvstore.replica.router import Departures
+from kvstore.replica.writes import Proposals, Queue, Writes
+from kvstore.state import txn
+from kvstore.state.apply import Commands
+from kvstore.state.budget import Budget
+from kvstore.state.revisions import Revisions
+from kvstore.state.sessions import Sessions
+from kvstore.state.state_hash import StateHash
+from kvstore.state.store import Store
 from kvstore.transport.link_state import LinkState
 from tests.mutants.mutant import Edit, Mutant
 
@@ -47,12 +44,12 @@ _SUSPENDED: Final = (
     Mutant(
         "commits a suspended slot",
         Edit(Store.commit, "if self.is_applying:", "if False:"),
-        test="tests/mvcc/test_work.py::test_a_half_applied_command_is_never_committed",
+        test="tests/state/test_work.py::test_a_half_applied_command_is_never_committed",
     ),
     Mutant(
         "reads the writes of a suspended command",
         Edit(Store.range_in_steps, "at=self.revision", "at=None"),
-        test="tests/mvcc/test_work.py::test_readers_never_see_a_half_applied_command[delete]",
+        test="tests/state/test_work.py::test_readers_never_see_a_half_applied_command[delete]",
     ),
     Mutant(
         "delays renewals while a slot is suspended",
@@ -88,22 +85,22 @@ _SESSIONS: Final = (
             "[(id_, s.floor) for id_, s in changed if s.floor]",
             "[(id_, s.highest) for id_, s in changed]",
         ),
-        test="tests/mvcc/test_sessions.py::test_large_answers_make_room_by_their_weight",
+        test="tests/state/test_sessions.py::test_large_answers_make_room_by_their_weight",
     ),
     Mutant(
         "gives the session's newest answer",
         Edit(Sessions.recall, "_ANSWER, session_id, sequence)", "_ANSWER, session_id, session.highest)"),
-        test="tests/mvcc/test_sessions.py::test_a_retry_of_an_older_request_gets_its_own_stored_answer",
+        test="tests/state/test_sessions.py::test_a_retry_of_an_older_request_gets_its_own_stored_answer",
     ),
     Mutant(
         "takes a request at its floor for a new one",
         Edit(Sessions.recall, "if sequence <= session.floor:", "if sequence < session.floor:"),
-        test="tests/mvcc/test_sessions.py::test_only_the_newest_answers_are_kept",
+        test="tests/state/test_sessions.py::test_only_the_newest_answers_are_kept",
     ),
     Mutant(
         "forgets all answers of a session but the newest",
         Edit(Sessions._answered, "newest - self._limits.answers_per_session_max", "newest - 1"),
-        test="tests/mvcc/test_sessions.py::test_sequences_may_come_out_of_order",
+        test="tests/state/test_sessions.py::test_sequences_may_come_out_of_order",
     ),
     Mutant(
         "keeps the answers of a session for ever",
@@ -112,22 +109,22 @@ _SESSIONS: Final = (
             "session.floor = max(session.floor, newest - self._limits.answers_per_session_max)",
             "pass",
         ),
-        test="tests/mvcc/test_sessions.py::test_only_the_newest_answers_are_kept",
+        test="tests/state/test_sessions.py::test_only_the_newest_answers_are_kept",
     ),
     Mutant(
         "leaves forgotten answers on the disk",
         Edit(Sessions.flush, "executemany(_FORGET_ANSWERS,", "(_FORGET_ANSWERS,"),
-        test="tests/mvcc/test_sessions.py::test_large_answers_make_room_by_their_weight",
+        test="tests/state/test_sessions.py::test_large_answers_make_room_by_their_weight",
     ),
     Mutant(
         "keeps the answers of plain puts in memory only",
         Edit(Sessions.flush, "s.puts.pack()", 'b""'),
-        test="tests/mvcc/test_sessions.py::test_a_retry_gets_the_first_answer_and_is_not_applied_again",
+        test="tests/state/test_sessions.py::test_a_retry_gets_the_first_answer_and_is_not_applied_again",
     ),
     Mutant(
         "drops a session that was used in the slot that it may not be older than",
         Edit(Sessions.expire, "session.last_slot < unused_since_slot", "session.last_slot <= unused_since_slot"),
-        test="tests/mvcc/test_sessions.py::test_sessions_that_were_unused_for_long_expire_together",
+        test="tests/state/test_sessions.py::test_sessions_that_were_unused_for_long_expire_together",
     ),
     Mutant(
         "begins anew with a session that it dropped",
@@ -136,17 +133,17 @@ _SESSIONS: Final = (
             "raise SessionExpired(session_id)",
             "session = self._sessions[session_id] = _Session(session_id, slot)",
         ),
-        test="tests/mvcc/test_sessions.py::test_an_unknown_session_is_refused_its_fate_unknown",
+        test="tests/state/test_sessions.py::test_an_unknown_session_is_refused_its_fate_unknown",
     ),
     Mutant(
         "does not see a session as used by its requests",
         Edit(Sessions._use, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
-        test="tests/mvcc/test_sessions.py::test_the_session_unused_for_longest_makes_room",
+        test="tests/state/test_sessions.py::test_the_session_unused_for_longest_makes_room",
     ),
     Mutant(
         "drops of the sessions of one slot the one that was used first",
         Edit(Sessions._longest_unused, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
-        test="tests/mvcc/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
+        test="tests/state/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
     ),
     Mutant(
         "takes a session that its former life opened for its own",
@@ -262,12 +259,12 @@ _DATA: Final = (
     Mutant(
         "rejects a command that was logged before the limits",
         Edit(Store._select_limits, "enforced=version > 0", "enforced=True"),
-        test="tests/mvcc/test_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
+        test="tests/state/test_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
     ),
     Mutant(
         "charges for tombstones that wait for the sweep",
         Edit(Budget._select, "self._history[1]", "0"),
-        test="tests/mvcc/test_budget.py::test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly",
+        test="tests/state/test_budget.py::test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly",
     ),
     Mutant(
         "gives a delete and the next write one revision",

@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from kvstore.api.service import Service
+from kvstore.api.base import Service
 from kvstore.api.session import Sessions
-from kvstore.mvcc.restore import finish_restore
-from kvstore.mvcc.revisions import Revisions
+from kvstore.state.restore import finish_restore
+from kvstore.state.revisions import Revisions
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["RESTORE"]
@@ -31,11 +31,11 @@ RESTORE: Final[tuple[Mutant, ...]] = (
     Mutant(
         "bumps the revision by the same amount in every restore",
         Edit(finish_restore, "formed_at_us > store.revision", "False"),
-        test="tests/mvcc/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
+        test="tests/state/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
     ),
     Mutant(
         "leaves history readable after a restore",
         Edit(Revisions.bump, "self.compacted_revision = revision", "pass"),
-        test="tests/mvcc/test_restore.py::test_restore_keeps_keys_and_drops_history_and_tokens",
+        test="tests/state/test_restore.py::test_restore_keeps_keys_and_drops_history_and_tokens",
     ),
 )

@@ -6,7 +6,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
-from kvstore.testing.cli.main import cli as kv_sim
+from kvstore.sim.cli.main import cli as kv_sim
 from tests.mutants.catalogue import MUTANTS, recorded
 from tests.mutants.hunt import SEEDS_MAX, hunt
 from tests.mutants.mutant import ROOT, Edit, Mutant

@@ -2,9 +2,8 @@
 
 from random import Random
 
-from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import AcceptedValue, DurableState, GoverningConfiguration
+from kvstore.paxos.durability import AcceptedValue, DurableState, GoverningConfiguration
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import (
     Accepted,
@@ -19,7 +18,7 @@ from kvstore.paxos.messages import (
     Suspect,
     SuspectReply,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Slot, WriteId
+from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, PaxosConfig, Slot, WriteId
 
 __all__ = [
     "Bench",

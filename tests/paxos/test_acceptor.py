@@ -3,12 +3,10 @@
 import pytest
 
 from kvstore.paxos.acceptor import Acceptor, size_of
-from kvstore.paxos.durable import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.gate import Gate
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, Gate, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Noop, Slot
-
-from .bench import app, ballot, config_of, slot
+from tests.paxos.bench import app, ballot, config_of, slot
 
 
 class Stand:

@@ -1,11 +1,9 @@
 """Whom a replica that is behind asks, and when: one question at a time, of somebody else when it did not help."""
 
-from kvstore.paxos.catch_up import CatchUpState
-from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.types import NodeId
-from kvstore.paxos.waits import Waits
-
-from .bench import node, slot
+from kvstore.paxos.learner import CatchUpState
+from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.types import NodeId, PaxosConfig
+from tests.paxos.bench import node, slot
 
 OTHERS = (node(2), node(3), node(4))
 

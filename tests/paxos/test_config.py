@@ -2,9 +2,8 @@
 
 import pytest
 
-from kvstore.paxos.config import PaxosConfig
-
-from .bench import node
+from kvstore.paxos.types import PaxosConfig
+from tests.paxos.bench import node
 
 
 def test_the_limits_of_the_settings_are_checked() -> None:

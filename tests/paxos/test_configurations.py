@@ -5,10 +5,9 @@ import itertools
 import pytest
 
 from kvstore.paxos.configurations import Configurations, is_quorum
-from kvstore.paxos.durable import GoverningConfiguration
+from kvstore.paxos.durability import GoverningConfiguration
 from kvstore.paxos.types import Configuration
-
-from .bench import config_of, node, slot
+from tests.paxos.bench import config_of, node, slot
 
 ALPHA = 4
 

@@ -4,12 +4,10 @@ from random import Random
 
 import pytest
 
-from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.election import Election
-from kvstore.paxos.types import ZERO_BALLOT
-from kvstore.paxos.waits import Waits
-
-from .bench import ballot, node
+from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.types import ZERO_BALLOT, PaxosConfig
+from tests.paxos.bench import ballot, node
 
 CONFIG = PaxosConfig(node_id=node(1), heartbeat_s=0.1, election_timeout_s=1.0)
 

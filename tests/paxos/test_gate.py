@@ -2,12 +2,10 @@
 
 import pytest
 
-from kvstore.paxos.durable import AcceptRecord, PromiseRecord, Write
-from kvstore.paxos.gate import Gate
+from kvstore.paxos.durability import AcceptRecord, Gate, PromiseRecord, Write
 from kvstore.paxos.messages import Accepted, Envelope, Message, Prepare
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
-
-from .bench import app, ballot, node, slot
+from tests.paxos.bench import app, ballot, node, slot
 
 B = ballot(1, 1)
 

@@ -1,14 +1,12 @@
 """What only a leader knows, by itself: slots in flight, contradictions, contact, reads."""
 
 from kvstore.paxos.configurations import Configurations
-from kvstore.paxos.durable import GoverningConfiguration
+from kvstore.paxos.durability import GoverningConfiguration
 from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.leadership import Leadership
+from kvstore.paxos.leader import Leadership, PhaseOne
 from kvstore.paxos.messages import AcceptedEntry, Promise
-from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Noop, ReadId
-
-from .bench import app, ballot, config_of, node, slot
+from tests.paxos.bench import app, ballot, config_of, node, slot
 
 B = ballot(5, 1)
 

@@ -6,8 +6,7 @@ from random import Random
 import pytest
 
 from kvstore.paxos.types import NodeId
-
-from .world import World
+from tests.paxos.world import World
 
 TIMEOUT_S = 1.0
 Links = frozenset[tuple[NodeId, NodeId]]

@@ -6,14 +6,12 @@ in our own words.
 
 import pytest
 
-from kvstore.paxos.durable import AcceptedValue, AcceptRecord, PromiseRecord, Write
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, PromiseRecord, Write
 from kvstore.paxos.effects import DecidedValue, Role
-from kvstore.paxos.errors import NotLeader
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Envelope, Nack, Prepare, Promise
-from kvstore.paxos.types import ZERO_BALLOT, Application, Noop, WriteId
-
-from .bench import Bench, app, ballot, node, slot, to_all
-from .world import World
+from kvstore.paxos.types import ZERO_BALLOT, Application, Noop, NotLeader, WriteId
+from tests.paxos.bench import Bench, app, ballot, node, slot, to_all
+from tests.paxos.world import World
 
 # §2.1 The problem
 
@@ -316,7 +314,7 @@ def test_3_a_configuration_chosen_in_slot_i_governs_from_i_plus_alpha() -> None:
     """The servers that execute instance i + α are determined by the state after instance i."""
     world = World((1, 2, 3), spare=(4,), alpha=4, inflight_slots_max=2)
     world.elect(1)
-    from .bench import config_of
+    from tests.paxos.bench import config_of
 
     world.propose_configuration(1, config_of(1, 2, 4, epoch=2))
     world.run(0.3)

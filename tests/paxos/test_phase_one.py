@@ -2,11 +2,10 @@
 
 import pytest
 
+from kvstore.paxos.leader import PhaseOne
 from kvstore.paxos.messages import AcceptedEntry, Promise
-from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Slot
-
-from .bench import app, ballot, node, slot
+from tests.paxos.bench import app, ballot, node, slot
 
 B = ballot(9, 1)
 Accepts = dict[int, tuple[int, str]]

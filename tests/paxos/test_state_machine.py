@@ -19,10 +19,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from kvstore.paxos.errors import NotLeader, WindowFull
-from kvstore.paxos.types import Configuration, NodeId
-
-from .world import World
+from kvstore.paxos.types import Configuration, NodeId, NotLeader, WindowFull
+from tests.paxos.world import World
 
 NODES = tuple(NodeId(number) for number in range(1, 6))
 IN_FLIGHT_MAX = 60

@@ -2,10 +2,9 @@
 
 import pytest
 
-from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.waits import Waits
-
-from .bench import node
+from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.types import PaxosConfig
+from tests.paxos.bench import node
 
 ME, TWO, THREE = node(1), node(2), node(3)
 

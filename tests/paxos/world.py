@@ -10,16 +10,15 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durable import AcceptRecord, DurableState, GoverningConfiguration, Write
+from kvstore.paxos.durability import AcceptRecord, DurableState, GoverningConfiguration, Write
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
-from kvstore.paxos.types import Configuration, NodeId, ProposalId, ReadId, Slot, Value, WriteId
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
+from kvstore.sim.checkers.consensus import ConsensusJudge
+from kvstore.sim.checkers.invariants import Ledger
+from kvstore.sim.engine.state_file import WatchedPaxos
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
-from kvstore.testing.sim.consensus_judge import ConsensusJudge
-from kvstore.testing.sim.laws import Ledger
-from kvstore.testing.sim.watched import WatchedPaxos
 
 __all__ = ["TIMEOUT_S", "InFlight", "World", "cluster"]
 

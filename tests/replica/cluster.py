@@ -14,12 +14,9 @@ from unittest.mock import Mock
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
-from kvstore.mvcc.limits import Limits
-from kvstore.mvcc.results import Result
-from kvstore.paxos.config import PaxosConfig
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.messages import Message
-from kvstore.paxos.types import Configuration, NodeId
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.steps import (
@@ -36,18 +33,19 @@ from kvstore.replica.steps import (
     Undone,
     WriteFailed,
 )
+from kvstore.sim.checkers.consensus import ConsensusJudge
+from kvstore.sim.checkers.invariants import Ledger
+from kvstore.sim.checkers.state import StateJudge
+from kvstore.sim.engine.disk import SimulatedDisk
+from kvstore.sim.engine.events import Trace
+from kvstore.sim.engine.network import Network
+from kvstore.sim.engine.node import ProcessSettings
+from kvstore.sim.engine.process import Process
+from kvstore.sim.engine.scheduler import Clock, Scheduler
+from kvstore.sim.engine.state_file import StateFile
+from kvstore.state.results import Result
+from kvstore.state.validation import Limits
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.testing.sim.boot import ProcessSettings
-from kvstore.testing.sim.clock import Clock
-from kvstore.testing.sim.consensus_judge import ConsensusJudge
-from kvstore.testing.sim.disk import SimulatedDisk
-from kvstore.testing.sim.laws import Ledger
-from kvstore.testing.sim.network import Network
-from kvstore.testing.sim.process import Process
-from kvstore.testing.sim.scheduler import Scheduler
-from kvstore.testing.sim.state_file import StateFile
-from kvstore.testing.sim.state_judge import StateJudge
-from kvstore.testing.sim.trace import Trace
 
 __all__ = ["Cluster", "Member", "Wire", "of_session", "put"]
 

@@ -4,12 +4,11 @@ import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, PutResponse
 
-from kvstore.mvcc.errors import StateDamaged
-from kvstore.mvcc.results import Refusal
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.replica.agreement import COMPARED_EVERY_SLOTS, Agreement
-from kvstore.replica.comparison import corrupt
+from kvstore.replica.corruption import COMPARED_EVERY_SLOTS, Agreement, corrupt
 from kvstore.replica.messages import StateDigest
+from kvstore.state.errors import StateDamaged
+from kvstore.state.results import Refusal
 from tests.replica.cluster import Cluster, Member, put
 
 END = Slot(COMPARED_EVERY_SLOTS)
@@ -71,7 +70,7 @@ def test_in_a_rolling_upgrade_nobody_is_outvoted(others: dict[str, int]) -> None
 @pytest.fixture
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replicas compare at every tenth slot."""
-    monkeypatch.setattr("kvstore.replica.comparison.COMPARED_EVERY_SLOTS", 10)
+    monkeypatch.setattr("kvstore.replica.corruption.COMPARED_EVERY_SLOTS", 10)
 
 
 def published(**limits: object) -> tuple[Cluster, Member, Member, Member]:

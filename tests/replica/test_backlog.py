@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
+from kvstore.replica.leases import LeaseQuestions
 from kvstore.replica.messages import LeaseTimesReply
-from kvstore.replica.renewals import LeaseQuestions
-from tests.mvcc.helpers import delete, entry, grant, put, revoke, txn
 from tests.replica.cluster import Cluster, Member
+from tests.state.helpers import delete, entry, grant, put, revoke, txn
 
 KEYS = 600
 LOCK, BULK = 1, 2

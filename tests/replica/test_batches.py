@@ -3,13 +3,12 @@
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.mvcc.results import SessionOpened
 from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import Forward, ForwardRefused
 from kvstore.replica.writes import Forwarded, Overloaded, Proposal, Writes
-from kvstore.testing.sim.requests import requests_of
-
-from .cluster import RETRY_S, Cluster, of_session, put
+from kvstore.sim.workloads.actions import requests_of
+from kvstore.state.results import SessionOpened
+from tests.replica.cluster import RETRY_S, Cluster, of_session, put
 
 SIZE = of_session(1, 1, "k00", "x" * 50).ByteSize()
 

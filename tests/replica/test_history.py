@@ -6,14 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.mvcc import Store, open_state
-from kvstore.mvcc.errors import Compacted
-from kvstore.replica.history import EVERYTHING, History, HistoryKept
-from kvstore.replica.upkeep import Upkeep
-from kvstore.storage.reading import open_to_read
-from tests.mvcc.helpers import batch, compact, entry, new_store, run, turn, txn
-from tests.mvcc.helpers import put as mvcc_put
+from kvstore.replica.maintenance import EVERYTHING, History, HistoryKept, Upkeep
+from kvstore.state import Store, open_state
+from kvstore.state.errors import Compacted
+from kvstore.storage.directory import open_to_read
 from tests.replica.cluster import Cluster, put
+from tests.state.helpers import batch, compact, entry, new_store, run, turn, txn
+from tests.state.helpers import put as mvcc_put
 
 
 def due(history: History, now: float, revision: int, compacted: int = 0) -> int | None:

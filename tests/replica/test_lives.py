@@ -2,15 +2,14 @@
 
 import pytest
 
-from kvstore.mvcc.store import Store
-from kvstore.paxos.durable import GoverningConfiguration
+from kvstore.paxos.durability import GoverningConfiguration
 from kvstore.paxos.effects import LogRead
 from kvstore.paxos.messages import CatchUp, Decided
 from kvstore.paxos.types import Configuration, NodeId, Noop, Slot
 from kvstore.replica.steps import ReadLog
-from kvstore.storage.codec import decode_value
-
-from .cluster import Cluster, Member, put
+from kvstore.state.store import Store
+from kvstore.storage.records import decode_value
+from tests.replica.cluster import Cluster, Member, put
 
 # Handing over
 

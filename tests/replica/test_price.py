@@ -7,9 +7,8 @@ soon most of it.
 import sys
 from types import FrameType
 
-from kvstore.testing.sim import life, watched
-
-from .cluster import Cluster, of_session
+from kvstore.sim.engine import node, state_file
+from tests.replica.cluster import Cluster, of_session
 
 PUTS = 20
 
@@ -26,14 +25,14 @@ class CallCounter:
         sys.setprofile(None)
 
     def _count(self, frame: FrameType | None, event: str, _argument: object) -> None:
-        if frame and frame.f_globals is vars(watched):
+        if frame and frame.f_globals is vars(state_file):
             return
         while frame and event in ("call", "c_call"):
             module = frame.f_globals.get("__name__", "")
             if module.startswith(("kvstore.replica", "kvstore.storage")):
                 self.calls += 1
                 return
-            if module == life.__name__:
+            if module == node.__name__:
                 return
             frame = frame.f_back
 

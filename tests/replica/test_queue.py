@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
-from kvstore.replica.queue import Queue
+from kvstore.replica.writes import Queue
 
 
 class Item(NamedTuple):

@@ -3,8 +3,8 @@
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest
 
-from kvstore.mvcc.errors import Code
-from kvstore.mvcc.results import Refusal
+from kvstore.state.errors import Code
+from kvstore.state.results import Refusal
 from tests.replica.cluster import Cluster, put
 
 FULL = Refusal(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")

@@ -5,11 +5,10 @@ import pytest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import NodeId, Slot
+from kvstore.replica.linearizable_reads import Reads, RemoteReader
 from kvstore.replica.messages import ReadIndex, ReadIndexReply
-from kvstore.replica.reads import Reads, RemoteReader
 from kvstore.replica.writes import Overloaded
-
-from .cluster import RETRY_S, Cluster, put
+from tests.replica.cluster import RETRY_S, Cluster, put
 
 
 def test_one_confirmation_serves_all_reads_of_a_turn() -> None:

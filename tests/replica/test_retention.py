@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.paxos.types import Slot
-from kvstore.replica.retention import Retention
+from kvstore.replica.log_truncation import Retention
 from kvstore.replica.steps import CutLog
 from tests.replica.cluster import Cluster, put
 

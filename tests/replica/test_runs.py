@@ -4,11 +4,10 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, PutRun
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
-from kvstore.mvcc.results import PutsAnswered, Refusal
 from kvstore.paxos.types import NodeId
-from kvstore.replica.submitted import Submitted, joined
-from kvstore.replica.writes import Overloaded, Writes
-from kvstore.testing.sim.requests import requests_of
+from kvstore.replica.writes import Overloaded, Submitted, Writes, joined
+from kvstore.sim.workloads.actions import requests_of
+from kvstore.state.results import PutsAnswered, Refusal
 from tests.replica.cluster import Cluster, of_session, put
 
 

@@ -6,15 +6,14 @@ import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
-from kvstore.mvcc.results import Refusal
 from kvstore.paxos.types import NodeId
+from kvstore.replica.maintenance import Past
 from kvstore.replica.messages import Forward
-from kvstore.replica.past import Past
 from kvstore.replica.steps import AnswerAll, SessionAnswers
 from kvstore.replica.writes import Writes
-from kvstore.testing.sim.requests import requests_of
-
-from .cluster import Cluster, Member, of_session
+from kvstore.sim.workloads.actions import requests_of
+from kvstore.state.results import Refusal
+from tests.replica.cluster import Cluster, Member, of_session
 
 # Attached
 

@@ -7,8 +7,7 @@ import pytest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.replica.steps import AnswerAll, Answered, Commit, LeadershipStep, ReadAllowed, ReadLog, Send
-
-from .cluster import Cluster, put
+from tests.replica.cluster import Cluster, put
 
 LETTERS = {Send: "s", Commit: "c", ReadLog: "r", AnswerAll: "a", LeadershipStep: "l"}
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.replica.history import HistoryKept
+from kvstore.replica.maintenance import HistoryKept
 from kvstore.server.config import Address, ConfigError, ServerConfig, load_toml, parse_peers
 
 THREE = "1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"

@@ -11,10 +11,10 @@ from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 from kvstore.api.errors import ApiError, NoLeader, NotProposed
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
-from kvstore.server.assembly import publish
 from kvstore.server.node import Node
+from kvstore.server.server import publish
 from kvstore.storage.errors import DiskFull
-from kvstore.testing.in_process.cluster import InProcessCluster, NodeFailed
+from kvstore.testing.cluster import InProcessCluster, NodeFailed
 from tests.waiting import WAIT_S, underway, until
 
 

@@ -16,14 +16,14 @@ from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch
 
+from kvstore.admin.restore import AdminError, save_state
 from kvstore.api.errors import Quarantined
 from kvstore.bootstrap import is_marked_damaged, mark_damaged
-from kvstore.mvcc.errors import StateDamaged
-from kvstore.server import assembly
-from kvstore.server.admin.backups import AdminError, save_state
-from kvstore.server.assembly import Server
+from kvstore.net.ports import free_base_port
+from kvstore.server import server as assembly
 from kvstore.server.config import ServerConfig
-from kvstore.server.ports import free_base_port
+from kvstore.server.server import Server
+from kvstore.state.errors import StateDamaged
 from tests.storage.helpers import flip
 from tests.waiting import WAIT_S, underway, until
 

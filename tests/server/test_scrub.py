@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.bootstrap import open_store
-from kvstore.mvcc.errors import StateDamaged
-from kvstore.server import scrub
-from kvstore.server.scrub import verify_state
+from kvstore.server import integrity
+from kvstore.server.integrity import verify_state
+from kvstore.state.errors import StateDamaged
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until
 
@@ -19,7 +19,7 @@ def test_a_state_that_cannot_be_opened_for_a_while_is_not_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Clients may have all the descriptors."""
-    monkeypatch.setattr(scrub, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(integrity, "_AGAIN_S", 0.01)
     log = open_sqlite(tmp_path / "data")
     state = log.directory.state
     connection, _ = open_store(log, has_others=False)
@@ -50,16 +50,16 @@ def test_waiting_for_descriptors_is_no_work(monkeypatch: pytest.MonkeyPatch) -> 
         nonlocal now
         now += (took_s := next(tries))
         if took_s == 5.0:
-            raise scrub._Unopened("too many open files")
+            raise integrity._Unopened("too many open files")
         return "found"
 
-    monkeypatch.setattr(scrub, "_AGAIN_S", 0)
-    monkeypatch.setattr(scrub, "time", SimpleNamespace(monotonic=lambda: now))
-    assert asyncio.run(scrub._once_opened(look)) == ("found", 2.0)
+    monkeypatch.setattr(integrity, "_AGAIN_S", 0)
+    monkeypatch.setattr(integrity, "time", SimpleNamespace(monotonic=lambda: now))
+    assert asyncio.run(integrity._once_opened(look)) == ("found", 2.0)
 
 
 def test_a_state_that_is_gone_is_damaged(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     with pytest.raises(StateDamaged, match="unable to open"):
-        asyncio.run(scrub.scrub(log))
+        asyncio.run(integrity.scrub(log))
     log.close()

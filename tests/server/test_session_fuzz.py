@@ -10,10 +10,10 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from kvclient import Client
-from kvclient.session.pipeline import STREAM_METHOD
+from kvclient._session.pipeline import STREAM_METHOD
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
-from kvstore.testing.in_process import InProcessCluster
+from kvstore.testing.cluster import InProcessCluster
 from tests.waiting import WAIT_S
 
 NUMBERS = (0, 1, 2, 3, 4, 5, 4097, -1, 2**31 - 1, -(2**63), 2**63 - 2, 2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)

@@ -5,11 +5,10 @@ from dataclasses import dataclass, field
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.paxos.types import NodeId
-from kvstore.testing.checking.model import Action, Put, Range
-from kvstore.testing.sim import World, WorldConfig
-from kvstore.testing.sim.calls import Reply
-from kvstore.testing.sim.clients import Attempt, Script, outcome_of
-from kvstore.testing.sim.events import Consistency
+from kvstore.sim import World, WorldConfig
+from kvstore.sim.engine.events import Consistency, Reply
+from kvstore.sim.linearizability.model import Action, Put, Range
+from kvstore.sim.workloads.clients import Attempt, Script, outcome_of
 
 __all__ = ["Asked", "ask", "elect", "read", "started", "write"]
 

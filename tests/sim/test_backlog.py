@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.testing.sim import Simulation, SimulationConfig
+from kvstore.sim import Simulation, SimulationConfig
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.mvcc.store import Store
-from kvstore.mvcc.work import finish
-from kvstore.testing.sim.simulation import Simulation, SimulationConfig
+from kvstore.sim.simulation import Simulation, SimulationConfig
+from kvstore.state.store import Store
+from kvstore.state.work import finish
 
 
 def hash_of(store: Store) -> int:

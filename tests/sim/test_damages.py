@@ -7,11 +7,10 @@ from random import Random
 import pytest
 
 from kvstore.paxos.types import NodeId
-from kvstore.testing.sim import Event, World
-from kvstore.testing.sim.events import CommitLost, CommitPersisted, LogBegunAnew
-from kvstore.testing.sim.medium import Medium
-
-from .stories import elect, read, started, write
+from kvstore.sim import Event, World
+from kvstore.sim.engine.disk import Medium
+from kvstore.sim.engine.events import CommitLost, CommitPersisted, LogBegunAnew
+from tests.sim.stories import elect, read, started, write
 
 Strike = Callable[[Medium, Random], bool]
 

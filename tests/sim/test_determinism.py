@@ -7,11 +7,12 @@ import sys
 
 import pytest
 
-from kvstore.testing.sim import LawBroken, Simulation, SimulationConfig, narrate
+from kvstore.sim import LawBroken, Simulation, SimulationConfig
+from kvstore.sim.engine import event_text
 
 _DIGEST = """
 import hashlib, sys
-from kvstore.testing.sim import Simulation, narrate
+from kvstore.sim import Simulation, narrate
 simulation, digest = Simulation(int(sys.argv[1])), hashlib.sha256()
 simulation.trace.subscribe(lambda event: digest.update(narrate(event).encode() + b"\\n"))
 simulation.run()
@@ -22,7 +23,7 @@ print(digest.hexdigest())
 def _text(seed: int, config: SimulationConfig | None = None) -> list[str]:
     simulation = Simulation(seed, config)
     lines: list[str] = []
-    simulation.trace.subscribe(lambda event: lines.append(narrate(event)))
+    simulation.trace.subscribe(lambda event: lines.append(event_text(event)))
     simulation.run()
     return lines
 
@@ -52,7 +53,7 @@ def test_another_seed_is_another_run() -> None:
 def test_who_listens_does_not_disturb() -> None:
     """A run without a subscriber ends with the same report as one that is listened to."""
     listened = Simulation(5)
-    listened.trace.subscribe(narrate)
+    listened.trace.subscribe(event_text)
     assert listened.run() == Simulation(5).run()
 
 
@@ -77,4 +78,4 @@ def test_a_broken_law_names_the_seed_and_tells_the_last_events(monkeypatch: pyte
     assert broken.events
     text = str(broken)
     assert text.startswith("seed 7 breaks L5 (")
-    assert narrate(broken.events[-1]) in text
+    assert event_text(broken.events[-1]) in text

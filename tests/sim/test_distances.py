@@ -4,10 +4,9 @@ import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 
 from kvstore.paxos.types import NodeId
-from kvstore.testing.checking.model import Put, Range
-from kvstore.testing.sim import World
-
-from .stories import ask, started
+from kvstore.sim import World
+from kvstore.sim.linearizability.model import Put, Range
+from tests.sim.stories import ask, started
 
 _ELECTION_TIMEOUT_S = 0.5
 

@@ -5,7 +5,7 @@ from itertools import cycle
 
 import pytest
 
-from kvstore.testing.sim import FaultKind, Simulation, SimulationConfig
+from kvstore.sim import FaultKind, Simulation, SimulationConfig
 
 pytestmark = pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.long) for seed in range(1, 11)]

@@ -12,18 +12,16 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeResponse,
 )
 
-from kvstore.mvcc.results import LeasesExpired
 from kvstore.paxos.types import NodeId
-from kvstore.testing.checking.history import Unknown
-from kvstore.testing.checking.model import Model, Put
-from kvstore.testing.sim import World
-from kvstore.testing.sim.calls import LOCK, AboutLease, Reply
-from kvstore.testing.sim.clients import Attempt, Script
-from kvstore.testing.sim.laws import Broken, Ledger
-from kvstore.testing.sim.lease_books import LeaseBooks
-from kvstore.testing.sim.lock_books import LockBooks
-
-from .stories import ask, elect, read, started
+from kvstore.sim import World
+from kvstore.sim.checkers.invariants import Broken, Ledger
+from kvstore.sim.checkers.leases import LeaseBooks, LockBooks
+from kvstore.sim.engine.events import LOCK, AboutLease, Reply
+from kvstore.sim.linearizability.history import Unknown
+from kvstore.sim.linearizability.model import Model, Put
+from kvstore.sim.workloads.clients import Attempt, Script
+from kvstore.state.results import LeasesExpired
+from tests.sim.stories import ask, elect, read, started
 
 TTL_S = 2
 N1, N2 = NodeId(1), NodeId(2)

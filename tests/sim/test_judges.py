@@ -10,10 +10,7 @@ from typing import Any
 import pytest
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.mvcc import commands
-from kvstore.mvcc.state_hash import StateHash
-from kvstore.mvcc.store import Store
-from kvstore.paxos.durable import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
@@ -29,10 +26,13 @@ from kvstore.paxos.types import (
     Value,
     WriteId,
 )
-from kvstore.testing.sim import LawBroken, Simulation
-from kvstore.testing.sim.consensus_judge import ConsensusJudge
-from kvstore.testing.sim.laws import Broken, Ledger
-from kvstore.testing.sim.state_judge import StateJudge
+from kvstore.sim import LawBroken, Simulation
+from kvstore.sim.checkers.consensus import ConsensusJudge
+from kvstore.sim.checkers.invariants import Broken, Ledger
+from kvstore.sim.checkers.state import StateJudge
+from kvstore.state import apply as commands
+from kvstore.state.state_hash import StateHash
+from kvstore.state.store import Store
 
 N1, N2, N3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
 B1, B2 = Ballot(1, N1), Ballot(2, N2)

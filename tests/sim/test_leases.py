@@ -3,18 +3,16 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
-from kvstore.paxos.durable import PromiseRecord
+from kvstore.paxos.durability import PromiseRecord
 from kvstore.paxos.effects import ReadReady
 from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Promise, Transfer
 from kvstore.paxos.types import Ballot, NodeId, ReadId, Slot
-from kvstore.testing.checking.model import Range
-from kvstore.testing.sim.clock import Clock, wander
-from kvstore.testing.sim.laws import Broken
-from kvstore.testing.sim.scheduler import Scheduler
-from kvstore.testing.sim.world import World
-
-from .stories import ask, elect, read, started, write
-from .test_judges import B1, B2, N1, N2, N3, S0, Told
+from kvstore.sim.checkers.invariants import Broken
+from kvstore.sim.engine.scheduler import Clock, Scheduler, wander
+from kvstore.sim.linearizability.model import Range
+from kvstore.sim.world import World
+from tests.sim.stories import ask, elect, read, started, write
+from tests.sim.test_judges import B1, B2, N1, N2, N3, S0, Told
 
 LEASE_S = 0.5
 

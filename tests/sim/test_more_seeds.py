@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.testing.sim import Simulation
+from kvstore.sim import Simulation
 
 _SEEDS = range(41, 301)
 _BLOCK = 10

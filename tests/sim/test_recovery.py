@@ -3,9 +3,8 @@
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.testing.sim import Simulation, SimulationConfig, World, WorldConfig
-
-from .stories import elect, read, write
+from kvstore.sim import Simulation, SimulationConfig, World, WorldConfig
+from tests.sim.stories import elect, read, write
 
 _SLOW = 1
 """The number under which a disk is slow by hand."""

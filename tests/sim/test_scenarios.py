@@ -5,10 +5,9 @@ from itertools import combinations
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 
-from kvstore.testing.checking.model import Put, Range
-from kvstore.testing.sim import World
-
-from .stories import ask, elect, started
+from kvstore.sim import World
+from kvstore.sim.linearizability.model import Put, Range
+from tests.sim.stories import ask, elect, started
 
 
 def test_a_leader_with_a_small_cache_accepts_all_that_it_proposes() -> None:

@@ -5,9 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.types import NodeId
-from kvstore.testing.sim import FaultKind, Report, Simulation, SimulationConfig
+from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig
 
 _SEEDS = 40
 

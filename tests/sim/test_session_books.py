@@ -6,20 +6,18 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, ExpireSessions, OpenSession
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutRequest, PutResponse
 
-from kvstore.mvcc.errors import AnswerForgotten, SessionExpired
-from kvstore.mvcc.limits import Limits
-from kvstore.mvcc.results import Refusal, Result, SessionOpened, SessionsExpired
-from kvstore.mvcc.seals import ANSWERS, SESSIONS
 from kvstore.paxos.types import Configuration, NodeId, ReadId, Slot
-from kvstore.testing.checking.model import Put, Range
-from kvstore.testing.sim.consensus_judge import ConsensusJudge
-from kvstore.testing.sim.laws import Broken, Ledger
-from kvstore.testing.sim.session_books import SessionBooks
-from kvstore.testing.sim.state_file import StateFile
-from kvstore.testing.sim.state_judge import StateJudge
-from kvstore.testing.sim.world import World, WorldConfig
-
-from .stories import ask, elect, started
+from kvstore.sim.checkers.consensus import ConsensusJudge
+from kvstore.sim.checkers.invariants import Broken, Ledger
+from kvstore.sim.checkers.state import SessionBooks, StateJudge
+from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.linearizability.model import Put, Range
+from kvstore.sim.world import World, WorldConfig
+from kvstore.state.checksums import ANSWERS, SESSIONS
+from kvstore.state.errors import AnswerForgotten, SessionExpired
+from kvstore.state.results import Refusal, Result, SessionOpened, SessionsExpired
+from kvstore.state.validation import Limits
+from tests.sim.stories import ask, elect, started
 
 N1, N2, N3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
 LIMITS = Limits(sessions_max=2, answers_per_session_max=2, answer_bytes_per_session_max=100)

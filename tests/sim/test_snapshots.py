@@ -1,8 +1,7 @@
 """Nodes that were away until the others had cut their logs go on with somebody else's state."""
 
-from kvstore.testing.sim import World
-
-from .stories import elect, started, write
+from kvstore.sim import World
+from tests.sim.stories import elect, started, write
 
 _WRITES = 200
 

@@ -5,10 +5,8 @@ from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 
 from kvstore.paxos.effects import Role
 from kvstore.replica.messages import Forward
-from kvstore.testing.checking.history import Failed, Unknown
-from kvstore.testing.checking.model import Put, Range
-from kvstore.testing.sim import Event
-from kvstore.testing.sim.events import (
+from kvstore.sim import Event
+from kvstore.sim.engine.events import (
     CommitLost,
     CommitPersisted,
     DropCause,
@@ -18,10 +16,11 @@ from kvstore.testing.sim.events import (
     ProcessCrashed,
     ProcessStarted,
 )
-from kvstore.testing.sim.kill_switch import KILL_POINTS
-from kvstore.testing.sim.network import Weather
-
-from .stories import ask, elect, read, started, write
+from kvstore.sim.engine.network import Weather
+from kvstore.sim.faults import KILL_POINTS
+from kvstore.sim.linearizability.history import Failed, Unknown
+from kvstore.sim.linearizability.model import Put, Range
+from tests.sim.stories import ask, elect, read, started, write
 
 
 def test_a_write_through_any_node_is_read_through_every_other() -> None:

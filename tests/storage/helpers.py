@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from kvstore.paxos.durable import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
 from kvstore.paxos.types import Application, Ballot, NodeId, Slot, WriteId
-from kvstore.storage.port import AcceptorLog
+from kvstore.storage.interface import AcceptorLog
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
 
 ME = NodeId(1)

@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.paxos.durable import HealedRecord
+from kvstore.paxos.durability import HealedRecord
 from kvstore.paxos.types import Slot
-from kvstore.storage.anew import begin_anew
 from kvstore.storage.errors import DirectoryUnusable, StorageError
-
-from .helpers import ME, accept, ballot, edit, open_sqlite, promise, write
+from kvstore.storage.recovery import begin_anew
+from tests.storage.helpers import ME, accept, ballot, edit, open_sqlite, promise, write
 
 
 @pytest.fixture

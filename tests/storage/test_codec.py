@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.paxos.types import Application, Configuration, NodeId, Noop, Value
-from kvstore.storage.codec import decode_value, encode_value
 from kvstore.storage.errors import UnknownFormat
+from kvstore.storage.records import decode_value, encode_value
 
 CONFIGURATION = Configuration(7, (NodeId(1), NodeId(12)), (NodeId(3),), {NodeId(12): "b:2", NodeId(1): "a:1"}, 500)
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from kvstore.paxos.durable import AcceptedValue, AcceptRecord
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import ZERO_BALLOT, Application, Configuration, NodeId, Noop, Slot, Value
 from kvstore.storage.errors import DiskFull, WrongCluster, WrongNode
+from kvstore.storage.interface import AcceptorLog, RecoveredLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
-from kvstore.storage.port import AcceptorLog, RecoveredLog
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
 from tests.storage.helpers import ME, Restartable, accept, ballot, learn, open_sqlite, promise, write
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.storage.incoming_state import put_in_place
-from kvstore.storage.reading import exchanging, open_to_read
+from kvstore.snapshot.install import put_in_place
+from kvstore.storage.directory import exchanging, open_to_read
 
 EXCHANGES = 100
 

@@ -7,10 +7,10 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.paxos.durable import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Noop, Slot
+from kvstore.storage.interface import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
-from kvstore.storage.port import AcceptorLog
 from tests.storage.helpers import ME, open_sqlite, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))

@@ -34,7 +34,7 @@ from kvstore.replica.messages import (
     StateDigest,
 )
 from kvstore.transport.codec import PeerMessage
-from kvstore.transport.parts import NUMBER_MAX
+from kvstore.transport.wire import NUMBER_MAX
 
 EXAMPLES = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 """For a machine that does other things too."""

@@ -18,12 +18,10 @@ from kvstore.paxos.messages import CatchUp
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.messages import Forward
 from kvstore.transport.codec import PeerMessage, encode
-from kvstore.transport.frames import encode_frame
 from kvstore.transport.handshake import Expectation, Handshake, Lane, Refusal, handshake_to_wire, refusal
-from kvstore.transport.link import PeerLink
+from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.listener import PeerListener
-from kvstore.transport.outbound import OutboundQueue
-from kvstore.transport.wire import CHANNEL_OPTIONS, LINK_METHOD, SERVICE
+from kvstore.transport.wire import CHANNEL_OPTIONS, LINK_METHOD, SERVICE, encode_frame
 
 ME, PEER, THIRD = NodeId(1), NodeId(2), NodeId(3)
 CLUSTER = b"\xc1" * 8

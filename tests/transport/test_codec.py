@@ -13,8 +13,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.paxos.types import Application, Ballot, Configuration, NodeId, Slot
 from kvstore.transport.codec import PeerMessage, decode, decode_messages, encode
-from kvstore.transport.frames import encode_frame, parse_frame
-from kvstore.transport.parts import NUMBER_MAX, MalformedMessage
+from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import ADDRESSES, BATCHES, BY_TYPE, EXAMPLES, MESSAGES
 
 BALLOT = {"round": 3, "nodeId": 1}

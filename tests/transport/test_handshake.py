@@ -8,7 +8,6 @@ from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
-from kvstore.transport.frames import encode_frame, parse_frame
 from kvstore.transport.handshake import (
     PROTOCOL_VERSION,
     Expectation,
@@ -19,7 +18,7 @@ from kvstore.transport.handshake import (
     handshake_to_wire,
     refusal,
 )
-from kvstore.transport.parts import NUMBER_MAX, MalformedMessage
+from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import EXAMPLES, NODE_IDS
 
 ME, PEER = NodeId(1), NodeId(2)

@@ -9,15 +9,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.transport.codec import encode
 from kvstore.transport.handshake import Lane
 from kvstore.transport.wire import EOF, FRAME_BYTES_MAX
-from tests.transport.peers import (
-    ME,
-    a_stranger,
-    accept,
-    forward,
-    linked,
-    listening,
-    numbered,
-)
+from tests.transport.peers import ME, a_stranger, accept, forward, linked, listening, numbered
 from tests.waiting import until
 
 

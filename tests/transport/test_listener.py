@@ -8,13 +8,12 @@ import grpc
 import pytest
 from kvproto import paxos_pb2 as pb
 
+from kvstore.net.listener import ConnectionLimits
 from kvstore.paxos.types import NodeId
-from kvstore.sockets.listener import ConnectionLimits
 from kvstore.transport import listener as listener_module
 from kvstore.transport.codec import encode
-from kvstore.transport.frames import encode_frame
 from kvstore.transport.handshake import PROTOCOL_VERSION, Lane, handshake_to_wire
-from kvstore.transport.wire import EOF, HELLO_METHOD
+from kvstore.transport.wire import EOF, HELLO_METHOD, encode_frame
 from tests.transport.peers import (
     BIRTHS,
     ME,

@@ -9,7 +9,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import Handshake, Lane, PeerMemory
-from kvstore.transport.mesh import Mesh
+from kvstore.transport.transport import Mesh
 from tests.transport.peers import BIRTHS, CLUSTER, ME, PEER, a_stranger, accept, introduction, no_snapshot
 from tests.waiting import until
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.transport.handshake import Lane
-from kvstore.transport.outbound import OutboundQueue
+from kvstore.transport.link import OutboundQueue
 from tests.transport.messages import EXAMPLES
 
 

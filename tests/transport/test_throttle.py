@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvstore.transport.throttle import Throttle
+from kvstore.transport.snapshots import Throttle
 
 
 def test_a_transfer_takes_its_time() -> None:

@@ -1,4 +1,8 @@
-"""Results on stdout: plain for people and pipes, json for programs, table for looking at.
+"""Progress bars: on stderr, and only where somebody looks.
+
+Tables, by rich. In a pipe they are as wide as they need to be: what is cut off there is lost.
+
+Results on stdout: plain for people and pipes, json for programs, table for looking at.
 
 Plain output is bytes, exactly as stored. json is one line, with etcdctl's names and base64 for keys and values.
 """
@@ -6,12 +10,12 @@ Plain output is bytes, exactly as stored. json is one line, with etcdctl's names
 import base64
 import json
 import sys
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, assert_never
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, assert_never
 
 import click
 
-from kvclient.cli.tables import print_table
 from kvclient.keys import readable
 from kvclient.results import (
     Alarm,
@@ -40,6 +44,8 @@ __all__ = [
     "lease",
     "lease_ids",
     "members",
+    "print_table",
+    "progress_bars",
     "put",
     "size",
     "snapshot",
@@ -48,6 +54,44 @@ __all__ = [
     "time_to_live",
     "transaction",
 ]
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+
+@contextmanager
+def progress_bars() -> "Iterator[Progress]":
+    """Tasks have a description, a total and a ``note``."""
+    # Commands that show none start a fifth faster without it.
+    from rich.console import Console  # noqa: PLC0415
+    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
+
+    console = Console(stderr=True)
+    columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn(), TextColumn("{task.fields[note]}"))
+    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
+        yield progress
+
+
+PIPE_WIDTH = 10_000
+
+
+def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    """Print it on stdout. Cells are text, never markup."""
+    # Commands that print no table start a fifth faster without it.
+    from rich.console import Console  # noqa: PLC0415
+    from rich.table import Table  # noqa: PLC0415
+    from rich.text import Text  # noqa: PLC0415
+
+    table = Table()
+    for column in columns:
+        table.add_column(column, overflow="fold")
+    for row in rows:
+        table.add_row(*map(Text, row))
+    console = Console(file=sys.stdout)
+    if not console.is_terminal:
+        console.width = PIPE_WIDTH
+    console.print(table)
+
 
 KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")

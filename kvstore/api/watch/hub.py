@@ -33,18 +33,16 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
 
+from kvstore.api.backend import StatePort
 from kvstore.api.errors import TooManyRequests
-from kvstore.api.port import StatePort
-from kvstore.api.watch.events import Event, Selection
-from kvstore.api.watch.history import History, PartialRevision
+from kvstore.api.watch.events import Event, History, PartialRevision, Selection, WatchLimits
 from kvstore.api.watch.intervals import Intervals
-from kvstore.api.watch.limits import WatchLimits
-from kvstore.mvcc import Store
-from kvstore.mvcc.changes import Change
-from kvstore.mvcc.errors import Compacted
-from kvstore.mvcc.interval import interval
-from kvstore.mvcc.revisions import Pin
-from kvstore.mvcc.work import BYTES_PER_UNIT
+from kvstore.state import Store
+from kvstore.state.errors import Compacted
+from kvstore.state.history import Change
+from kvstore.state.revisions import Pin
+from kvstore.state.validation import interval
+from kvstore.state.work import BYTES_PER_UNIT
 
 __all__ = ["Hub", "Stream"]
 

@@ -9,7 +9,7 @@ Adding and removing cost O(log n), in whatever order intervals come and go.
 from collections.abc import Iterator
 from typing import Generic, TypeVar
 
-from kvstore.mvcc.interval import Interval
+from kvstore.state.validation import Interval
 
 __all__ = ["Intervals"]
 

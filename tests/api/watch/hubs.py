@@ -3,10 +3,10 @@
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 
+from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.hub import Hub
-from kvstore.api.watch.limits import WatchLimits
 from tests.api.fake_replica import FakeReplica
-from tests.mvcc.helpers import entry
+from tests.state.helpers import entry
 
 __all__ = ["Client", "World", "brief"]
 

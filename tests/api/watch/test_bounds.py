@@ -9,8 +9,8 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 
 from tests.api.watch.hubs import World
-from tests.front.fronts import fronted
-from tests.mvcc.helpers import put, txn
+from tests.frontend.fronts import fronted
+from tests.state.helpers import put, txn
 
 
 def test_a_client_that_does_not_read_costs_no_more_than_what_feeds_remember():

@@ -4,7 +4,7 @@ from kvproto.etcd.rpc_pb2 import WatchResponse
 
 from tests.api.watch.hubs import World
 from tests.api.watch.test_hub import header
-from tests.mvcc.helpers import compact, delete, put
+from tests.state.helpers import compact, delete, put
 
 
 def sweep(world: World) -> None:

@@ -12,7 +12,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Event, KeyValue, WatchCreateRequest, WatchResponse
 
 from tests.api.watch.hubs import Client, World
-from tests.mvcc.helpers import delete, put, txn
+from tests.state.helpers import delete, put, txn
 
 KEYS = [b"a", b"aa", b"b", b"c"]
 ENDS = [b"", b"", b"aa", b"b", b"d", b"\0"]

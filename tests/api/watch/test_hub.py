@@ -4,7 +4,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import Event, KeyValue, ResponseHeader, WatchCreateRequest, WatchResponse
 
 from tests.api.watch.hubs import World, brief
-from tests.mvcc.helpers import delete, put, txn
+from tests.state.helpers import delete, put, txn
 
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.api.watch.intervals import Intervals
-from kvstore.mvcc.interval import Interval, interval
+from kvstore.state.validation import Interval, interval
 
 keys = st.binary(max_size=2)
 spans = st.builds(interval, keys.filter(bool), keys)

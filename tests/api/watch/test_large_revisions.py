@@ -3,7 +3,7 @@
 import pytest
 
 from tests.api.watch.hubs import World, brief
-from tests.mvcc.helpers import compact, delete, put
+from tests.state.helpers import compact, delete, put
 
 KEYS = [b"k%02d" % n for n in range(40)]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.api.watch.pace import PAUSE_S, rest_s
+from kvstore.api.watch.service import PAUSE_S, rest_s
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from kvproto.etcd.rpc_pb2 import WatchResponse
 
 from tests.api.watch.hubs import World, brief
 from tests.api.watch.test_hub import header
-from tests.mvcc.helpers import put
+from tests.state.helpers import put
 
 
 def test_a_quiet_watch_is_told_how_far_it_is_if_it_asked_for_it():

@@ -16,12 +16,12 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.api import ApiError, Context
 from kvstore.api.watch import Watches
-from kvstore.api.watch.limits import WatchLimits
-from kvstore.api.watch.pace import PAUSE_S
-from kvstore.mvcc.errors import Code, StateDamaged
+from kvstore.api.watch.events import WatchLimits
+from kvstore.api.watch.service import PAUSE_S
+from kvstore.state.errors import Code, StateDamaged
 from tests.api.fake_replica import FakeReplica
 from tests.api.watch.hubs import brief
-from tests.mvcc.helpers import put
+from tests.state.helpers import put
 from tests.waiting import until
 
 HAS_LEADER = (("hasleader", "true"),)

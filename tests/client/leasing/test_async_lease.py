@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from kvclient import AsyncClient, LeaseLost
-from kvclient.leasing import lock as lock_module
+from kvclient import concurrency as lock_module
 
 
 def test_the_block_is_cancelled_when_the_lease_is_lost(loop, store):

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from kvclient.leasing.body import Body
+from kvclient.lease import Body
 
 
 async def run(block, *, cancels: bool) -> bool:

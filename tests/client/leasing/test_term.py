@@ -1,6 +1,6 @@
 """What the owner of a lease may believe, on a clock of the test's own."""
 
-from kvclient.leasing.term import Term
+from kvclient.lease import Term
 
 
 def test_a_term_counts_from_before_it_was_asked_for():

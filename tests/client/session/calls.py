@@ -4,12 +4,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from kvclient import calls
-from kvclient.decisions import Failure
+from kvclient import _calls
+from kvclient._retry import Failure
+from kvclient._session.engine import Engine
+from kvclient._session.pending import Pending
 from kvclient.errors import Code
 from kvclient.keys import one
-from kvclient.session.engine import Engine
-from kvclient.session.pending import Pending
 from kvclient.transaction import Compare, Put, TransactionParts
 from kvproto.session_pb2 import ClientBatch, Opened, Refusal, ServerBatch
 
@@ -42,12 +42,12 @@ def get(key: str = "k", *, deadline: float = 100.0) -> Pending:
 
 
 def delete(key: str = "k", *, deadline: float = 100.0) -> Pending:
-    return Pending.of(calls.delete(one(key)), deadline=deadline, handle=Outcomes())
+    return Pending.of(_calls.delete(one(key)), deadline=deadline, handle=Outcomes())
 
 
 def txn(key: str = "k", *, deadline: float = 100.0) -> Pending:
     parts = TransactionParts().when(Compare.exists(key)).then(Put(key, "new"))
-    return Pending.of(calls.transaction(parts), deadline=deadline, handle=Outcomes())
+    return Pending.of(_calls.transaction(parts), deadline=deadline, handle=Outcomes())
 
 
 class Driven:

@@ -1,8 +1,8 @@
 """What the stories of sessions begin with."""
 
 import pytest
-from kvclient import shell
-from kvclient.session import pipeline
+from kvclient import _transport
+from kvclient._session import pipeline
 
 from tests.client.servers import WAIT_S
 from tests.client.session.calls import Driven
@@ -17,4 +17,4 @@ def driven() -> Driven:
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that is slow because this machine is busy is not left for another one: stories count who was asked."""
     monkeypatch.setattr(pipeline, "OPEN_TIMEOUT_S", WAIT_S)
-    monkeypatch.setattr(shell, "SILENCE_MAX_S", WAIT_S)
+    monkeypatch.setattr(_transport, "SILENCE_MAX_S", WAIT_S)

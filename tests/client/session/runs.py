@@ -2,7 +2,7 @@
 
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
-from kvstore.testing.sim.requests import requests_of
+from kvstore.sim.workloads.actions import requests_of
 
 __all__ = ["add_puts", "apart"]
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 import grpc
 import grpc.aio
-from kvclient.session.pipeline import STREAM_METHOD
+from kvclient._session.pipeline import STREAM_METHOD
 from kvproto.command_pb2 import Entry
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, Read, ServerBatch

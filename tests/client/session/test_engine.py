@@ -3,10 +3,10 @@ waits."""
 
 import pytest
 from kvclient import errors
-from kvclient.decisions import CLOSED_DURING_THE_CALL, Failure
+from kvclient._retry import CLOSED_DURING_THE_CALL, Failure
+from kvclient._session import engine as rules
 from kvclient.errors import Code
 from kvclient.results import DeleteResult, KeyValue, PutResult
-from kvclient.session import engine as rules
 from kvproto.session_pb2 import ServerBatch
 
 from tests.client.session.calls import LOST, delete, get, put, txn, unavailable

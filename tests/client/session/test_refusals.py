@@ -2,10 +2,9 @@
 
 import pytest
 from kvclient import errors
+from kvclient._session.engine import Leave
+from kvclient._session.in_flight import LAST_COPY_S, REFUSED_MAX_S
 from kvclient.results import PutResult
-from kvclient.session.engine import Leave
-from kvclient.session.patience import REFUSED_MAX_S
-from kvclient.session.writes import LAST_COPY_S
 from kvproto.session_pb2 import Refusal, ServerBatch
 
 from tests.client.session.calls import EXPIRED, Driven, get, put, unavailable

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from kvclient.session.route import MISLED_ENDPOINT_S, MISLED_S, Route
+from kvclient._session.pipeline import MISLED_ENDPOINT_S, MISLED_S, Route
 
 
 def route(*endpoints: str, first: int = 0) -> Route:

@@ -1,7 +1,7 @@
 """Plain puts travel in runs, of neighbouring sequences; what they are told does not show it."""
 
+from kvclient._session.pending import PUT_RUN_MAX
 from kvclient.results import KeyValue, PutResult
-from kvclient.session.batch import PUT_RUN_MAX
 from kvproto.session_pb2 import Found, ServerBatch
 
 from tests.client.session.calls import delete, get, put

@@ -2,9 +2,9 @@
 
 import pytest
 from kvclient import errors
+from kvclient._session.engine import Leave
+from kvclient._session.pending import REQUEST_BYTES_MAX
 from kvclient.results import PutResult
-from kvclient.session.engine import Leave
-from kvclient.session.pending import REQUEST_BYTES_MAX
 from kvproto.session_pb2 import ServerBatch
 
 from tests.client.session.calls import SILENCE_S, Driven, get, put

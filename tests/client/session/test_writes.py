@@ -2,10 +2,9 @@
 
 import pytest
 from kvclient import errors
+from kvclient._session.engine import Leave
+from kvclient._session.in_flight import HOLD_MAX_S, IDLE_MAX_S
 from kvclient.results import PutResult
-from kvclient.session.engine import Leave
-from kvclient.session.window import HOLD_MAX_S
-from kvclient.session.writes import IDLE_MAX_S
 
 from tests.client.session.calls import EXPIRED, get, put, txn, unavailable
 

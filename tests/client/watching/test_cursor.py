@@ -2,10 +2,10 @@
 
 import pytest
 from kvclient import Compacted, Event, KeyValue, Refused
-from kvclient.decisions import Failure
+from kvclient._retry import Failure
 from kvclient.errors import Code
 from kvclient.keys import one, starting_with
-from kvclient.watching.cursor import Cursor, Reader
+from kvclient.watch import Cursor, Reader
 from kvproto.etcd import rpc_pb2 as rpc
 
 

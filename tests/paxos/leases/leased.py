@@ -1,7 +1,7 @@
 """A world whose node 1 leads by a lease, and what all stories of leases do with it."""
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.leadership import Leadership
+from kvstore.paxos.leader import Leadership
 from kvstore.paxos.types import Application, NodeId
 from tests.paxos.world import World
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvstore.paxos.gate import Gate
-from kvstore.paxos.lease import LeaseGrants
+from kvstore.paxos.durability import Gate
 from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Promise, Transfer
+from kvstore.paxos.read_lease import LeaseGrants
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, Slot
 from tests.paxos.leases.leased import LEASE_S, is_answered, leadership, leased, run_until_another_writes
 from tests.paxos.world import InFlight

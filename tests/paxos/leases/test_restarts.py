@@ -2,9 +2,8 @@
 
 import pytest
 
-from kvstore.paxos.durable import AcceptedValue, DurableState, GoverningConfiguration
-from kvstore.paxos.gate import Gate
-from kvstore.paxos.lease import LeaseGrants
+from kvstore.paxos.durability import AcceptedValue, DurableState, Gate, GoverningConfiguration
+from kvstore.paxos.read_lease import LeaseGrants
 from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Slot
 from tests.paxos.leases.leased import LEASE_S, beat, hurry, is_answered, leased, run_until_another_writes
 

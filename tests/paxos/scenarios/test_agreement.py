@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.paxos.durable import AcceptedValue, LearnRecord
+from kvstore.paxos.durability import AcceptedValue, LearnRecord
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, CatchUp, Decided, DecidedEntry, Envelope, Heartbeat, Prepare, Promise
 from tests.paxos.bench import Bench, accepted, app, ballot, decided, node, slot

@@ -1,6 +1,6 @@
 """Faults of catching up: questions that nobody can answer, and what a snapshot could have swallowed."""
 
-from kvstore.paxos.durable import GoverningConfiguration
+from kvstore.paxos.durability import GoverningConfiguration
 from kvstore.paxos.messages import Accept, Accepted, CatchUp, SnapshotOffer, SuspectReply
 from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot
 from tests.paxos.bench import Bench, config_of, node, slot

@@ -3,7 +3,6 @@
 import pytest
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.errors import NotLeader
 from kvstore.paxos.messages import (
     Accept,
     AcceptedEntry,
@@ -16,7 +15,7 @@ from kvstore.paxos.messages import (
     Suspect,
     SuspectReply,
 )
-from kvstore.paxos.types import ZERO_BALLOT
+from kvstore.paxos.types import ZERO_BALLOT, NotLeader
 from tests.paxos.bench import Bench, app, ballot, node, slot, to_all
 from tests.paxos.world import TIMEOUT_S, World, cluster
 

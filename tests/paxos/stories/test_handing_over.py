@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.errors import NotLeader
 from kvstore.paxos.messages import Envelope, Transfer
+from kvstore.paxos.types import NotLeader
 from tests.paxos.bench import Bench, app, ballot, node
 from tests.paxos.world import TIMEOUT_S, cluster
 

@@ -2,11 +2,10 @@
 
 import pytest
 
-from kvstore.paxos.durable import GoverningConfiguration
+from kvstore.paxos.durability import GoverningConfiguration
 from kvstore.paxos.effects import ReadReady, Role
-from kvstore.paxos.errors import WindowFull
 from kvstore.paxos.messages import Accept, Prepare, Promise, SuspectReply
-from kvstore.paxos.types import ZERO_BALLOT, Application
+from kvstore.paxos.types import ZERO_BALLOT, Application, WindowFull
 from tests.paxos.bench import Bench, ballot, config_of, confirm, node, slot, to_all
 from tests.paxos.world import World
 

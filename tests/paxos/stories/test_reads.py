@@ -3,8 +3,8 @@
 import pytest
 
 from kvstore.paxos.effects import ReadFailed, ReadReady
-from kvstore.paxos.errors import NotLeader
 from kvstore.paxos.messages import AcceptedEntry, Heartbeat, HeartbeatReply, Nack, Prepare, Promise
+from kvstore.paxos.types import NotLeader
 from tests.paxos.bench import Bench, app, ballot, confirm, heartbeats, slot
 
 

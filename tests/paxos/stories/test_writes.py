@@ -2,10 +2,8 @@
 
 import pytest
 
-from kvstore.paxos.config import PaxosConfig
-from kvstore.paxos.durable import AcceptedValue, AcceptRecord, GoverningConfiguration
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, GoverningConfiguration
 from kvstore.paxos.effects import DecidedValue, Effects, Role
-from kvstore.paxos.errors import WindowFull
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -17,7 +15,7 @@ from kvstore.paxos.messages import (
     HeartbeatReply,
     Prepare,
 )
-from kvstore.paxos.types import Noop
+from kvstore.paxos.types import Noop, PaxosConfig, WindowFull
 from tests.paxos.bench import Bench, app, ballot, config_of, heartbeats, node, slot, to_all
 
 # Pipelining and durability

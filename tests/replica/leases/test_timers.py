@@ -5,10 +5,10 @@ from math import inf
 import pytest
 from kvproto.command_pb2 import ExpireLeases
 
-from kvstore.mvcc import Lease
 from kvstore.paxos.types import Ballot, NodeId
-from kvstore.replica import lease_timers
-from kvstore.replica.lease_timers import LeaseTimers
+from kvstore.replica import lease_expiry
+from kvstore.replica.lease_expiry import LeaseTimers
+from kvstore.state import Lease
 
 OLD, MINE, NEWER = (Ballot(round_, NodeId(1)) for round_ in (3, 5, 7))
 
@@ -79,7 +79,7 @@ def test_no_lease_is_answered_for_while_its_end_is_on_its_way() -> None:
 
 def test_one_expiry_is_on_its_way_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The longest overdue go first."""
-    monkeypatch.setattr(lease_timers, "_EXPIRED_MAX", 2)
+    monkeypatch.setattr(lease_expiry, "_EXPIRED_MAX", 2)
     timers = leading(Lease(1, 12), Lease(2, 10), Lease(3, 11))
     assert timers.take_due(200.0, applied_end=50) == ExpireLeases(ids=[2, 3], applied_end=50)
     assert timers.next_deadline() == inf
@@ -90,7 +90,7 @@ def test_one_expiry_is_on_its_way_at_a_time(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_a_turn_looks_at_a_bounded_number_of_renewed_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """All stand in the queue under their first deadline; the turns after that move them, and one that is due waits."""
-    monkeypatch.setattr(lease_timers, "_LOOKED_AT_MAX", 2)
+    monkeypatch.setattr(lease_expiry, "_LOOKED_AT_MAX", 2)
     timers = leading(Lease(1, 10), Lease(2, 10), Lease(3, 10), Lease(4, 10))
     for lease_id in (1, 2, 3):
         timers.renew(lease_id, 105.0)
@@ -148,7 +148,7 @@ def test_an_id_that_is_granted_again_is_another_lease() -> None:
 
 
 def test_leases_that_were_revoked_early_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lease_timers, "_LOOKED_AT_MAX", 4)
+    monkeypatch.setattr(lease_expiry, "_LOOKED_AT_MAX", 4)
     timers = leading()
     for lease_id in range(1, 101):
         timers.applied([Lease(lease_id, 1000)], newest=MINE, now=100.0)

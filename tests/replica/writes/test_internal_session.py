@@ -4,11 +4,11 @@ import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, PutRun
 from kvproto.etcd.rpc_pb2 import PutResponse
 
-from kvstore.mvcc.results import PutsAnswered
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Undone
 from kvstore.replica.writes import Overloaded
-from kvstore.testing.sim.requests import requests_of
+from kvstore.sim.workloads.actions import requests_of
+from kvstore.state.results import PutsAnswered
 from tests.replica.cluster import Cluster, Member, Wire, put
 from tests.replica.writes.wires import forwards_of, lose_forwards, proposed
 

@@ -5,7 +5,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import Application
 from kvstore.replica.messages import Forward
-from kvstore.testing.sim.requests import requests_of
+from kvstore.sim.workloads.actions import requests_of
 from tests.replica.cluster import Cluster, Wire
 
 __all__ = ["forwards_of", "lose_forwards", "proposed", "times_proposed"]

@@ -1,0 +1,344 @@
+"""Every call: which method, which bytes to send, what the answer's bytes mean. No I/O, no clock, no endpoint chosen.
+
+Method paths and messages are etcd's, whether a call travels by itself or among others on a session's stream.
+
+A large range as pages of one state. No I/O.
+
+The first page fixes the revision; what is written meanwhile is not seen. Pages are measured by what they weigh: keys
+and values are small or large, and an answer should be neither.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
+
+from google.protobuf.message import DecodeError, Message
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient.keys import Interval, Text, one, to_bytes
+from kvclient.results import (
+    DeleteResult,
+    EndpointStatus,
+    KeyValue,
+    Member,
+    OperationResult,
+    PutResult,
+    RangeResult,
+    TxnResult,
+)
+from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionParts
+
+__all__ = [
+    "Call",
+    "RangeOptions",
+    "Scan",
+    "compare_and_swap",
+    "delete",
+    "first_key_value",
+    "get",
+    "key_value",
+    "members",
+    "put",
+    "put_result",
+    "range_",
+    "status",
+    "transaction",
+]
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Call(Generic[T]):
+    """``is_read``: to send it twice changes nothing. ``read`` turns the answer's message into the call's result.
+
+    ``read`` raises ValueError on a message that is no answer to the request.
+    """
+
+    method: str
+    request: Message
+    response_class: type[Message]
+    read: Callable[[Any], T]
+    is_read: bool
+    needs_leader: bool = True
+
+    @property
+    def payload(self) -> bytes:
+        """The request as bytes."""
+        return self.request.SerializeToString()
+
+    def decode(self, payload: bytes) -> T:
+        """The result in these bytes; raises ValueError on bytes that are no answer to the request."""
+        try:
+            message = self.response_class.FromString(payload)
+        except DecodeError as error:
+            raise ValueError(str(error)) from None
+        return self.read(message)
+
+    @property
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """A node that knows no leader then says so at once, before it does anything, instead of waiting for one."""
+        return (("hasleader", "true"), ("kvstore-fail-fast", "true")) if self.needs_leader else ()
+
+
+# Reads
+
+
+def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None]:
+    """One key, or None."""
+    request = _range_request(one(key))
+    request.revision = revision
+    request.serializable = serializable
+    return _range_call(request, first_key_value)
+
+
+class RangeOptions(TypedDict, total=False):
+    """How to read many keys; each option may be left out.
+
+    ``limit``: how many keys at most; 0: all. ``revision``: as they were at that revision; 0: as they are now.
+    ``keys_only``: without their values. ``count_only``: no keys at all, only how many there are. ``descending``: the
+    last key first. ``serializable``: the endpoint answers at once from its own copy, which may be old.
+    """
+
+    limit: int
+    revision: int
+    keys_only: bool
+    count_only: bool
+    serializable: bool
+    descending: bool
+
+
+def range_(interval: Interval, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
+    """All keys in the interval, in order."""
+    request = _range_request(interval)
+    request.limit = options.get("limit", 0)
+    request.revision = options.get("revision", 0)
+    request.keys_only = options.get("keys_only", False)
+    request.count_only = options.get("count_only", False)
+    request.serializable = options.get("serializable", False)
+    if options.get("descending", False):
+        request.sort_order = rpc.RangeRequest.DESCEND
+    return _range_call(request, _range_result)
+
+
+def status(endpoint: str) -> Call[EndpointStatus]:
+    """What this endpoint says about itself. It needs no leader for that."""
+
+    def read(response: rpc.StatusResponse) -> EndpointStatus:
+        return EndpointStatus(
+            endpoint=endpoint,
+            member_id=response.header.member_id,
+            leader=response.leader,
+            ballot_round=response.raftTerm,
+            decided=response.raftIndex,
+            applied=response.raftAppliedIndex,
+            size_bytes=response.dbSize,
+            version=response.version,
+            is_learner=response.isLearner,
+            revision=response.header.revision,
+        )
+
+    return Call(
+        "/etcdserverpb.Maintenance/Status",
+        rpc.StatusRequest(),
+        rpc.StatusResponse,
+        read,
+        is_read=True,
+        needs_leader=False,
+    )
+
+
+def members() -> Call[tuple[Member, ...]]:
+    """The nodes of the cluster, by a linearizable read of its configuration."""
+
+    def read(response: rpc.MemberListResponse) -> tuple[Member, ...]:
+        return tuple(
+            Member(
+                member_id=member.ID,
+                name=member.name,
+                peer_urls=tuple(member.peerURLs),
+                client_urls=tuple(member.clientURLs),
+                is_learner=member.isLearner,
+            )
+            for member in response.members
+        )
+
+    return Call(
+        "/etcdserverpb.Cluster/MemberList",
+        rpc.MemberListRequest(linearizable=True),
+        rpc.MemberListResponse,
+        read,
+        is_read=True,
+    )
+
+
+# Writes
+
+
+def put(key: Text, value: Text, lease: int = 0) -> Call[PutResult]:
+    """Put one key. With a ``lease`` it ends when the lease does."""
+    request = rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease)
+    return Call("/etcdserverpb.KV/Put", request, rpc.PutResponse, put_result, is_read=False)
+
+
+def delete(interval: Interval) -> Call[DeleteResult]:
+    """Delete all keys in the interval."""
+    request = rpc.DeleteRangeRequest(key=interval.key, range_end=interval.range_end)
+    return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _delete_result, is_read=False)
+
+
+def transaction(parts: TransactionParts) -> Call[TxnResult]:
+    """All of it or nothing, at one revision. Made of reads alone, it is a read."""
+    request = rpc.TxnRequest(
+        compare=map(_comparison, parts.comparisons),
+        success=map(_operation, parts.success),
+        failure=map(_operation, parts.failure),
+    )
+    is_read = all(isinstance(operation, Get) for operation in (*parts.success, *parts.failure))
+    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, _txn_result, is_read=is_read)
+
+
+def compare_and_swap(key: Text, expected: Text | None, new: Text, lease: int = 0) -> Call[bool]:
+    """Put ``new`` if the key's value is ``expected``, or with None if the key is absent; whether it did."""
+    comparison = Compare.absent(key) if expected is None else Compare.value(key) == expected
+    swap = transaction(TransactionParts().when(comparison).then(Put(key, new, lease)))
+    return Call(swap.method, swap.request, rpc.TxnResponse, lambda response: bool(response.succeeded), is_read=False)
+
+
+# To and from messages
+
+
+def _range_request(interval: Interval) -> rpc.RangeRequest:
+    return rpc.RangeRequest(key=interval.key, range_end=interval.range_end)
+
+
+def _range_call(request: rpc.RangeRequest, read: Callable[[rpc.RangeResponse], T]) -> Call[T]:
+    return Call(
+        "/etcdserverpb.KV/Range",
+        request,
+        rpc.RangeResponse,
+        read,
+        is_read=True,
+        needs_leader=not request.serializable,
+    )
+
+
+def _comparison(comparison: Comparison) -> rpc.Compare:
+    message = rpc.Compare(key=comparison.key, target=comparison.target, result=comparison.relation)
+    match comparison.target, comparison.operand:
+        case "VALUE", bytes(value):
+            message.value = value
+        case "VERSION", int(number):
+            message.version = number
+        case "CREATE", int(number):
+            message.create_revision = number
+        case "MOD", int(number):
+            message.mod_revision = number
+        case "LEASE", int(number):
+            message.lease = number
+        case _:
+            raise TypeError(f"{comparison.target} cannot be compared with {comparison.operand!r}")
+    return message
+
+
+def _operation(operation: Operation) -> rpc.RequestOp:
+    match operation:
+        case Put(key, value, lease):
+            return rpc.RequestOp(request_put=rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease))
+        case Get(interval=interval):
+            return rpc.RequestOp(request_range=_range_request(interval))
+        case Delete(interval=interval):
+            request = rpc.DeleteRangeRequest(key=interval.key, range_end=interval.range_end)
+            return rpc.RequestOp(request_delete_range=request)
+        case _:
+            assert_never(operation)
+
+
+def _txn_result(response: rpc.TxnResponse) -> TxnResult:
+    return TxnResult(
+        succeeded=response.succeeded,
+        results=tuple(map(_operation_result, response.responses)),
+        revision=response.header.revision,
+    )
+
+
+def _operation_result(response: rpc.ResponseOp) -> OperationResult:
+    match response.WhichOneof("response"):
+        case "response_put":
+            return put_result(response.response_put)
+        case "response_range":
+            return _range_result(response.response_range)
+        case "response_delete_range":
+            return _delete_result(response.response_delete_range)
+        case kind:
+            raise ValueError(f"an operation that was not asked for was answered: {kind}")
+
+
+def put_result(response: rpc.PutResponse) -> PutResult:
+    """The revision."""
+    return PutResult(revision=response.header.revision)
+
+
+def _delete_result(response: rpc.DeleteRangeResponse) -> DeleteResult:
+    return DeleteResult(deleted=response.deleted, revision=response.header.revision)
+
+
+def _range_result(response: rpc.RangeResponse) -> RangeResult:
+    return RangeResult(
+        kvs=tuple(map(key_value, response.kvs)),
+        count=response.count,
+        more=response.more,
+        revision=response.header.revision,
+    )
+
+
+def first_key_value(response: rpc.RangeResponse) -> KeyValue | None:
+    """What a get of one key found."""
+    kvs = response.kvs
+    return key_value(kvs[0]) if kvs else None
+
+
+def key_value(message: rpc.KeyValue) -> KeyValue:
+    """A key as it was at some revision."""
+    return KeyValue(
+        key=message.key,
+        value=message.value,
+        create_revision=message.create_revision,
+        mod_revision=message.mod_revision,
+        version=message.version,
+        lease=message.lease,
+    )
+
+
+PAGE_BYTES: Final = 1 << 20
+PAGE_KEYS_FIRST: Final = 100
+PAGE_KEYS_MAX: Final = 10_000
+
+
+class Scan:
+    """``call`` is the next page's, None after the last one."""
+
+    def __init__(self, interval: Interval, *, revision: int, keys_only: bool) -> None:
+        self._interval = interval
+        self._revision = revision
+        self._keys_only = keys_only
+        self._limit = PAGE_KEYS_FIRST
+        self.call: Call[RangeResult] | None = self._next_call()
+
+    def received(self, page: RangeResult) -> tuple[KeyValue, ...]:
+        """The keys in it."""
+        if page.more:
+            weight = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
+            self._limit = max(1, min(PAGE_KEYS_MAX, len(page.kvs) * PAGE_BYTES // max(1, weight)))
+            self._interval = Interval(page.kvs[-1].key + b"\0", self._interval.range_end)
+            self._revision = self._revision or page.revision
+        self.call = self._next_call() if page.more else None
+        return page.kvs
+
+    def _next_call(self) -> Call[RangeResult]:
+        return range_(
+            self._interval,
+            limit=self._limit,
+            revision=self._revision,
+            keys_only=self._keys_only,
+        )

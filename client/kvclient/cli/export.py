@@ -1,0 +1,145 @@
+"""``kv-client export`` and ``import``: keys as lines of JSON, to look at, to change, to take elsewhere."""
+
+import base64
+import json
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager
+from typing import Any, BinaryIO, Final, cast
+
+import click
+
+from kvclient.cli.common import BYTES, Settings, complain, number_option, shown
+from kvclient.cli.render import progress_bars
+from kvclient.keys import to_bytes
+from kvclient.results import KeyValue
+from kvclient.transaction import Put
+
+__all__ = ["LineError", "export", "import_", "line_of", "puts_in", "transactions_of"]
+
+OPERATIONS_MAX: Final = 128  # of a transaction, as etcd has it
+TRANSACTION_BYTES_MAX: Final = 1 << 20
+
+
+class LineError(ValueError):
+    """What is wrong, and in which line."""
+
+
+@click.command()
+@click.argument("prefix", type=BYTES, default="")
+@click.argument("file", type=click.File("wb"), default="-")
+@click.option("--rev", type=int, default=0, metavar="N", callback=number_option, help="As of this revision; 0 is now.")
+@click.pass_obj
+def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> None:
+    """Write all keys that begin with PREFIX to FILE, or to standard output: all as of one revision.
+
+    Each is a line such as {"key": "user/1", "value": "Ada"}. What is no text stands in base64 under "key_base64" or
+    "value_base64". Leases are not written.
+
+    \b
+    Examples:
+      kv-client export > everything.jsonl
+      kv-client export user/ users.jsonl
+    """
+    with settings.client() as client, progress_bars() as progress:
+        counted = client.get_prefix(prefix, revision=rev, count_only=True)
+        task = progress.add_task("export", total=counted.count, note="")
+        for kv in client.scan(prefix, revision=rev or counted.revision):
+            file.write(line_of(kv))
+            progress.advance(task)
+        file.flush()
+    if prefix and not counted.count:
+        complain(f"no key begins with {shown(prefix)}")  # which may have been meant for FILE
+
+
+@click.command(name="import")
+@click.argument("file", type=click.Path(), default="-")
+@click.pass_obj
+def import_(settings: Settings, file: str) -> None:
+    """Put all keys in FILE, or on standard input, that export has written. Prints how many.
+
+    Keys that exist are overwritten, others are left alone. If it ends early, whatever its exit code, some keys may have
+    been put; it may be done again from the beginning.
+
+    \b
+    Examples:
+      kv-client import users.jsonl
+      kv-client --endpoints old:2379 export user/ | kv-client --endpoints new:2379 import
+    """
+    done = 0
+    with _opened(file) as lines, settings.client() as client, progress_bars() as progress:
+        task = progress.add_task("import", total=_size(lines), note="")
+        try:
+            for puts in transactions_of(puts_in(lines)):
+                client.txn().then(*puts).commit()
+                done += len(puts)
+                if progress.tasks[task].total is not None:
+                    progress.update(task, completed=lines.tell(), note=f"{done} keys")
+        except LineError as error:
+            raise click.UsageError(f"{error}; {done} keys were put before it") from None
+    click.echo(done)
+
+
+def line_of(kv: KeyValue) -> bytes:
+    """One key as a line of JSON."""
+    document = dict((_field("key", kv.key), _field("value", kv.value)))
+    return json.dumps(document, ensure_ascii=False).encode() + b"\n"
+
+
+def puts_in(lines: Iterable[bytes]) -> Iterator[Put]:
+    """What those lines say; raises LineError."""
+    for number, line in enumerate(lines, start=1):
+        if line.strip():
+            try:
+                document = json.loads(line)
+                yield Put(_bytes_in(document, "key"), _bytes_in(document, "value"))
+            except (ValueError, TypeError) as error:
+                raise LineError(f"line {number}: {error}") from None
+
+
+def transactions_of(puts: Iterable[Put]) -> Iterator[list[Put]]:
+    """As few as servers take: none has a key twice."""
+    together: dict[bytes, Put] = {}
+    size = 0
+    for put in puts:
+        key = to_bytes(put.key)
+        weight = len(put.key) + len(put.value)
+        if together and (key in together or len(together) == OPERATIONS_MAX or size + weight > TRANSACTION_BYTES_MAX):
+            yield list(together.values())
+            together, size = {}, 0
+        together[key] = put
+        size += weight
+    if together:
+        yield list(together.values())
+
+
+def _field(name: str, raw: bytes) -> tuple[str, str]:
+    try:
+        return name, raw.decode()
+    except UnicodeDecodeError:
+        return f"{name}_base64", base64.b64encode(raw).decode()
+
+
+def _bytes_in(document: Any, name: str) -> bytes:
+    if not isinstance(document, dict):
+        raise TypeError('it is no object such as {"key": "a", "value": "b"}')
+    if isinstance(text := document.get(name), str):
+        return text.encode()
+    if isinstance(text := document.get(f"{name}_base64"), str):
+        return base64.b64decode(text, validate=True)
+    raise ValueError(f'it has no text under "{name}" or "{name}_base64"')
+
+
+def _opened(path: str) -> AbstractContextManager[BinaryIO]:
+    try:
+        return cast("AbstractContextManager[BinaryIO]", click.open_file(path, "rb"))
+    except OSError as error:
+        raise click.UsageError(f"{path} cannot be read: {error.strerror}") from None
+
+
+def _size(file: BinaryIO) -> int | None:
+    """Of a file; a pipe has none."""
+    try:
+        return os.fstat(file.fileno()).st_size if file.seekable() else None
+    except OSError:
+        return None

@@ -1,0 +1,323 @@
+"""The calls of etcd's Maintenance service, and compaction. No I/O.
+
+Snapshots as files: all data of a store at one moment, and behind them the SHA-256 of that, as etcdctl saves them.
+
+``client.maintenance``, on asyncio and blocking.
+
+What operators do: compaction, snapshots, alarms, and questions that each server answers for itself.
+"""
+
+import asyncio
+import hashlib
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import BinaryIO, Final, TypeAlias, TypeVar
+
+from google.protobuf.message import DecodeError
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._bridge import Runner
+from kvclient._calls import Call, range_
+from kvclient._connection import Core
+from kvclient._retry import Failure, decide, error_of
+from kvclient._transport import AnswerStream
+from kvclient.errors import Code, FutureRevision, NoLeader
+from kvclient.keys import one
+from kvclient.results import Alarm, EndpointHash
+
+__all__ = [
+    "DIGEST_BYTES",
+    "AsyncMaintenance",
+    "Maintenance",
+    "Progress",
+    "TrailingDigest",
+    "alarms",
+    "compact",
+    "defragment",
+    "disarm",
+    "hash_kv",
+    "move_leader",
+    "save",
+]
+
+ALARM = "/etcdserverpb.Maintenance/Alarm"
+
+
+def compact(revision: int, *, physical: bool) -> Call[int]:
+    """Forget what was before ``revision``; returns the store's."""
+
+    def read(response: rpc.CompactionResponse) -> int:
+        return response.header.revision
+
+    request = rpc.CompactionRequest(revision=revision, physical=physical)
+    return Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, read, is_read=False)
+
+
+def alarms() -> Call[tuple[Alarm, ...]]:
+    """Those that are raised."""
+    return Call(ALARM, rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _alarms, is_read=True)
+
+
+def disarm(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
+    """Take one back; returns it, or nothing if it was not raised."""
+    request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
+    return Call(ALARM, request, rpc.AlarmResponse, _alarms, is_read=False)
+
+
+def hash_kv(endpoint: str, revision: int) -> Call[EndpointHash]:
+    """The hash of all keys and their history up to ``revision``, as this endpoint has them. It needs no leader."""
+
+    def read(response: rpc.HashKVResponse) -> EndpointHash:
+        return EndpointHash(
+            endpoint=endpoint,
+            hash=response.hash,
+            revision=revision,
+            compact_revision=response.compact_revision,
+        )
+
+    request = rpc.HashKVRequest(revision=revision)
+    return Call("/etcdserverpb.Maintenance/HashKV", request, rpc.HashKVResponse, read, is_read=True, needs_leader=False)
+
+
+def defragment() -> Call[None]:
+    """Give space back to the file system."""
+
+    def read(_response: rpc.DefragmentResponse) -> None:
+        return None
+
+    return Call(
+        "/etcdserverpb.Maintenance/Defragment",
+        rpc.DefragmentRequest(),
+        rpc.DefragmentResponse,
+        read,
+        is_read=False,
+        needs_leader=False,
+    )
+
+
+def move_leader(member_id: int) -> Call[None]:
+    """Have another node lead. For the one that leads now."""
+
+    def read(_response: rpc.MoveLeaderResponse) -> None:
+        return None
+
+    request = rpc.MoveLeaderRequest(targetID=member_id)
+    return Call("/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse, read, is_read=False)
+
+
+def _alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
+    return tuple(Alarm(alarm.memberID, rpc.AlarmType.Name(alarm.alarm)) for alarm in response.alarms)
+
+
+METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
+DIGEST_BYTES: Final = hashlib.sha256().digest_size
+
+Progress: TypeAlias = Callable[[int, int], None]
+
+
+class TrailingDigest:
+    """Reads data that end with their own digest, in pieces of any size."""
+
+    def __init__(self) -> None:
+        self._digest = hashlib.sha256()
+        self._last = b""
+
+    def update(self, piece: bytes) -> None:
+        """More of it."""
+        read = self._last + piece
+        self._digest.update(read[:-DIGEST_BYTES])
+        self._last = read[-DIGEST_BYTES:]
+
+    @property
+    def is_right(self) -> bool:
+        """Whether that was all, and as it should be."""
+        return self._digest.digest() == self._last
+
+
+async def save(core: Core, path: str | os.PathLike[str], progress: Progress | None) -> int:
+    """From the first endpoint that can; see ``AsyncMaintenance.snapshot``."""
+    target = Path(path)
+    part = target.with_name(f"{target.name}.part")
+    with await asyncio.to_thread(part.open, "wb") as file:
+        try:
+            size = await _from_any(core, file, progress)
+            await asyncio.to_thread(_sync, file)
+            part.replace(target)
+        except BaseException:
+            part.unlink()
+            raise
+    return size
+
+
+async def _from_any(core: Core, file: BinaryIO, progress: Progress | None) -> int:
+    endpoints = core.shell.endpoints
+    first = core.shell.preferred
+    result: int | Failure = 0
+    for endpoint in (*endpoints[first:], *endpoints[:first]):
+        file.seek(0)
+        file.truncate()
+        result = await _from(core, endpoint, file, progress)
+        if not isinstance(result, Failure):
+            return result
+    assert isinstance(result, Failure), "there is an endpoint"
+    raise error_of(result)
+
+
+async def _from(core: Core, endpoint: str, file: BinaryIO, progress: Progress | None) -> int | Failure:
+    size, digest = 0, TrailingDigest()
+    request = rpc.SnapshotRequest().SerializeToString()
+    with AnswerStream(core.channel(endpoint), endpoint, METHOD, request, keeps_asking=False) as answers:
+        while isinstance(answer := await answers.read(), bytes):
+            try:
+                response = rpc.SnapshotResponse.FromString(answer)
+            except DecodeError as error:
+                return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
+            digest.update(response.blob)
+            await asyncio.to_thread(file.write, response.blob)
+            size += len(response.blob)
+            if progress is not None:
+                progress(size, response.remaining_bytes)
+    if answer is None and not digest.is_right:
+        return Failure(Code.DATA_LOSS, f"the snapshot's last {DIGEST_BYTES} bytes are not its SHA-256", endpoint)
+    return size if answer is None else answer
+
+
+def _sync(file: BinaryIO) -> None:
+    file.flush()
+    os.fsync(file.fileno())
+
+
+LOOK_AGAIN_S: Final = 0.02
+
+T = TypeVar("T")
+
+
+class AsyncMaintenance:
+    """What operators do. Every method raises a ``KvError``."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+    async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
+        """Forget all that was before ``revision``: reads at older ones, and watches from them, are ``Compacted`` then.
+
+        ``physical`` waits until the data are gone too.
+        """
+        await self._core.run_alone(compact(revision, physical=physical), timeout)
+
+    async def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
+        """The alarms that are raised: while there is one, the cluster refuses writes."""
+        return await self._core.run_alone(alarms(), timeout)
+
+    async def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
+        """Take an alarm back, once its cause is gone."""
+        await self._core.run_alone(disarm(alarm), timeout)
+
+    async def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
+        """The hash of all data up to one revision, by default the newest, as each endpoint has them.
+
+        Hashes at the same revision and compact revision are equal, or data are damaged. An endpoint that does not
+        answer has its ``error`` set.
+        """
+        timeout_s = self._core.shell.timeout(timeout)
+        until = asyncio.get_running_loop().time() + timeout_s
+        revision = revision or await self._newest_revision(timeout_s)
+
+        async def ask(endpoint: str) -> EndpointHash:
+            while True:
+                answer = await self._core.ask(hash_kv(endpoint, revision), endpoint, timeout_s)
+                if not isinstance(answer, Failure):
+                    return answer
+                error = error_of(answer)
+                if not isinstance(error, FutureRevision) or asyncio.get_running_loop().time() >= until:
+                    return EndpointHash(endpoint, error)
+                await asyncio.sleep(LOOK_AGAIN_S)  # it is a little behind
+
+        return tuple(await asyncio.gather(*map(ask, self._core.shell.endpoints)))
+
+    async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
+        """Have this node lead. The present leader must be among the endpoints, because it alone can hand over."""
+        timeout_s = self._core.shell.timeout(timeout)
+        leading = [status for status in await self._core.statuses(timeout_s) if status.member_id == status.leader != 0]
+        if not leading:
+            text = "none of the endpoints is the leader's"
+            raise NoLeader(code=Code.UNAVAILABLE, text=text, endpoint=",".join(self._core.shell.endpoints))
+        leader = max(leading, key=lambda status: status.ballot_round)
+        await self._ask(move_leader(member_id), leader.endpoint, timeout_s)
+
+    async def defragment(self, *, timeout: float | None = None) -> None:
+        """Have every endpoint give unused space back to the file system, one after the other. etcd stops meanwhile."""
+        for endpoint in self._core.shell.endpoints:
+            await self._ask(defragment(), endpoint, self._core.shell.timeout(timeout))
+
+    async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
+        """Save a consistent copy of all data in a file, which appears when it is whole; returns its size in bytes.
+
+        ``progress`` is called with the bytes that have come and those that are left. Raises OSError too.
+        """
+        return await save(self._core, path, progress)
+
+    async def _newest_revision(self, timeout_s: float) -> int:
+        call = range_(
+            one(b"\0"),
+            limit=0,
+            revision=0,
+            keys_only=False,
+            count_only=True,
+            serializable=False,
+            descending=False,
+        )
+        return (await self._core.run_alone(call, timeout_s)).revision
+
+    async def _ask(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
+        answer = await self._core.ask(call, endpoint, timeout_s)
+        if isinstance(answer, Failure):
+            raise decide(answer, is_read=call.is_read).error
+        return answer
+
+
+class Maintenance:
+    """What operators do. Every method raises a ``KvError``."""
+
+    def __init__(self, maintenance: AsyncMaintenance, run: Runner) -> None:
+        self._maintenance = maintenance
+        self._run = run
+
+    def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
+        """Forget all that was before ``revision``: reads at older ones, and watches from them, are ``Compacted`` then.
+
+        ``physical`` waits until the data are gone too.
+        """
+        self._run(self._maintenance.compact(revision, physical=physical, timeout=timeout))
+
+    def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
+        """The alarms that are raised: while there is one, the cluster refuses writes."""
+        return self._run(self._maintenance.alarms(timeout=timeout))
+
+    def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
+        """Take an alarm back, once its cause is gone."""
+        self._run(self._maintenance.disarm(alarm, timeout=timeout))
+
+    def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
+        """The hash of all data up to one revision, by default the newest, as each endpoint has them.
+
+        Hashes at the same revision and compact revision are equal, or data are damaged. An endpoint that does not
+        answer has its ``error`` set.
+        """
+        return self._run(self._maintenance.hash_kv(revision, timeout=timeout))
+
+    def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
+        """Have this node lead. The present leader must be among the endpoints, because it alone can hand over."""
+        self._run(self._maintenance.move_leader(member_id, timeout=timeout))
+
+    def defragment(self, *, timeout: float | None = None) -> None:
+        """Have every endpoint give unused space back to the file system, one after the other. etcd stops meanwhile."""
+        self._run(self._maintenance.defragment(timeout=timeout))
+
+    def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
+        """Save a consistent copy of all data in a file, which appears when it is whole; returns its size in bytes.
+
+        ``progress`` is called with the bytes that have come and those that are left. Raises OSError too.
+        """
+        return self._run(self._maintenance.snapshot(path, progress=progress))

@@ -1,0 +1,161 @@
+"""Everything that can be verified of a data directory, read and not changed.
+
+The acceptor log of a running node opens for its owner alone. Its files are copied then; a copy that was taken in the
+middle of a checkpoint proves nothing, so another one is taken.
+"""
+
+import itertools
+import sqlite3
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import psutil
+
+from kvstore.admin.restore import AdminError
+from kvstore.state.errors import StateDamaged, StateFormatError, StateUnusable, unreadable
+from kvstore.state.schema import check_format, read_progress
+from kvstore.state.verification import Verification
+from kvstore.storage.directory import open_to_read
+from kvstore.storage.errors import StorageError
+from kvstore.storage.high_water import read_mark
+from kvstore.storage.meta import Meta, read_meta
+from kvstore.storage.recovery import prove_identity, prove_whole, read_rows, refuse_mixed_files
+from kvstore.storage.schema import UNREADABLE, in_a_line
+
+__all__ = ["Finding", "check_log", "check_state", "copied_log", "reading_log"]
+
+_ATTEMPTS: Final = 10
+_ROWS: Final = 10_000
+_LOG_FILES: Final = ("high-water", "acceptor.db", "acceptor.db-wal")
+"""In this order: the log may be ahead of its witness, never behind it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """What was looked at, whether it is as it should be, and what was found."""
+
+    what: str
+    ok: bool
+    found: str
+
+
+@contextmanager
+def copied_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | StorageError]]:
+    """A copy of the acceptor log of a node, running or not; what it says of itself, or why it cannot be proved whole.
+
+    Raises AdminError where there is none.
+    """
+    if not (data_dir / "acceptor.db").exists():
+        raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
+    with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
+        for attempt in range(1, _ATTEMPTS + 1):
+            copy = Path(scratch) / str(attempt)
+            copy.mkdir()
+            for name in _LOG_FILES:
+                if (data_dir / name).exists():
+                    (copy / name).write_bytes((data_dir / name).read_bytes())
+            found = _proved(copy, data_dir)
+            if isinstance(found, Meta) or not _is_running(data_dir):
+                break
+        yield copy / "acceptor.db", found
+
+
+@contextmanager
+def reading_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta]]:
+    """The same, open for reading, where it is whole. Raises AdminError, StorageError."""
+    with copied_log(data_dir) as (log, found):
+        if not isinstance(found, Meta):
+            raise found
+        with closing(sqlite3.connect(log)) as connection:
+            yield connection, found
+
+
+def check_log(data_dir: Path) -> Finding:
+    """The log against its checksums, its chain and the high-water file (L11)."""
+    try:
+        with reading_log(data_dir) as (connection, meta):
+            count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
+    except (AdminError, StorageError) as error:
+        return Finding(what="acceptor log", ok=False, found=str(error))
+    identity = meta.identity
+    return Finding(
+        what="acceptor log",
+        ok=True,
+        found=f"node {identity.node_id}, {count} records up to {last or meta.anchor.sequence}, "
+        f"slots from {meta.anchor.first_slot}: each checksum, the chain and the high-water file agree",
+    )
+
+
+def check_state(
+    data_dir: Path, *, progress: Callable[[int, int], None] = lambda _verified, _steps: None
+) -> list[Finding]:
+    """The state as a database, the checksums of its rows, and whether its tables agree with each other.
+
+    ``progress`` hears how many steps, of how many, have verified rows.
+    """
+    state = data_dir / "state.db"
+    if not state.exists():
+        return [Finding(what="state", ok=False, found="there is none: the node makes it anew when it starts")]
+    try:
+        with closing(open_to_read(state)) as connection:
+            check_format(connection)
+            verdict = " ".join(str(connection.execute("PRAGMA integrity_check(1)").fetchone()[0]).split())
+            as_database = Finding(what="state as a database", ok=verdict == "ok", found=verdict)
+            if not as_database.ok:
+                return [as_database]
+            verification, steps = Verification(), _steps(connection)
+            for verified in itertools.count(1):
+                is_whole = verification.step(connection, rows_max=_ROWS)
+                progress(verified, max(verified, steps))  # the node may write meanwhile
+                if is_whole:
+                    break
+            end = read_progress(connection)
+    except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
+        cause = error if isinstance(error, StateUnusable) else unreadable(error)
+        # What merely cannot be opened, on a disk that is read-only for instance, may be sound.
+        is_useless = isinstance(cause, StateDamaged | StateFormatError)
+        remedy = "; kv-admin rebuild lets the node get another one's" if is_useless else ""
+        return [Finding(what="state", ok=False, found=f"{cause}{remedy}")]
+    summary = (
+        f"slots below {end.applied_end}, revision {end.revision}, hash {end.state_hash[:16]}: each "
+        "checksum is right, and the tables agree with each other"
+    )
+    return [as_database, Finding(what="state", ok=True, found=summary)]
+
+
+def _steps(connection: sqlite3.Connection) -> int:
+    """In how many steps a state is verified: none has rows of two tables. Counting takes little beside it."""
+    tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+    counts = [connection.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for (name,) in tables]  # noqa: S608 - our own
+    return sum(count // _ROWS + 1 for count in counts)
+
+
+def _proved(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:
+    """What the log in ``copy`` says beside its records, or why it is not the whole one of ``data_dir``."""
+    try:
+        with closing(sqlite3.connect(copy / "acceptor.db", isolation_level=None)) as connection:
+            mark = read_mark(copy / "high-water")
+            meta = read_meta(connection)
+            if meta is None:
+                return AdminError(f"the acceptor log of {data_dir} does not say which node it belongs to")
+            if mark is None:
+                return AdminError(f"{data_dir} has no high-water file: nothing says whether its acceptor log is whole")
+            refuse_mixed_files(data_dir, mark, meta.identity)
+            prove_identity(meta.identity, mark)
+            rows = read_rows(connection, anchor=meta.anchor, path=data_dir / "acceptor.db")
+            prove_whole(rows, anchor=meta.anchor, mark=mark)
+            return meta
+    except StorageError as error:
+        return error
+    except UNREADABLE as error:
+        return AdminError(f"the acceptor log of {data_dir} cannot be read: {in_a_line(error)}")
+
+
+def _is_running(data_dir: Path) -> bool:
+    """Whether a process holds the directory."""
+    pid = (data_dir / "lock").read_text(errors="replace").strip() if (data_dir / "lock").exists() else ""
+    return pid.isdecimal() and 0 < int(pid) < 1 << 31 and psutil.pid_exists(int(pid))

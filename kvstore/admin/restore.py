@@ -1,0 +1,227 @@
+"""What a node's log holds beyond its state, applied to a copy of that state: for the last resort alone.
+
+A state is committed some times a second, the log with each write; so a node that died has voted for more than its state
+shows. While a quorum lives, only that may say what of it was chosen. Where none is left it is the best there is: it has
+every write that was acknowledged with this node's vote, and may have some that nobody was told of.
+
+A data directory for a new cluster, made from a backup.
+
+A backup is what ``Maintenance/Snapshot`` streams: a whole ``state.db``, with or without its SHA-256 behind it, as
+``etcdctl snapshot save`` writes it. Every node of the new cluster begins with the same one. The new cluster
+gets a new id when its nodes first meet; `kvstore.state.restore` explains how its first revision is chosen.
+"""
+
+import hashlib
+import os
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Final
+
+from kvstore.bootstrap import is_marked_damaged
+from kvstore.paxos.types import Application, Configuration
+from kvstore.snapshot.create import copy_state
+from kvstore.state import Store, open_state
+from kvstore.state.apply import decode_batch
+from kvstore.state.errors import StateDamaged, StateUnusable
+from kvstore.state.restore import begin_anew
+from kvstore.state.verification import Verification
+from kvstore.storage.directory import DataDirectory, sync_directory
+from kvstore.storage.records import decode_value, encode_value
+from kvstore.storage.recovery import begin_anew as begin_another_log
+from kvstore.storage.recovery import meta_left_in
+
+__all__ = ["AdminError", "Restored", "forget_log", "forget_state", "replay", "restore", "save_state"]
+
+
+def replay(log: sqlite3.Connection, state: Path) -> int:
+    """Applies the newest record of each slot from the state's end on, up to the first slot without one.
+
+    Returns how many slots that were. Nobody else has ``state`` open.
+    """
+    store = Store(open_state(state))
+    first = store.applied_end
+    found = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
+    store.begin()
+    while (encoded := found.get(store.applied_end)) is not None:
+        value = decode_value(encoded)
+        batch = decode_batch(value.data) if isinstance(value, Application) else None
+        configuration = encode_value(value) if isinstance(value, Configuration) else None
+        store.apply(store.applied_end, batch, configuration=configuration)
+    store.end_turn()
+    is_whole = store.detach()
+    assert is_whole, "somebody else reads a copy that nobody knows of"
+    return store.applied_end - first
+
+
+_SUM_BYTES: Final = 32
+_PAGE_BYTES: Final = 512
+"""What every SQLite file is a multiple of."""
+
+_CHUNK_BYTES: Final = 1 << 20
+_REVISION_MAX: Final = 1 << 62
+"""Highest revision after a bump; leaves half of the int64 range for later writes."""
+
+
+class AdminError(Exception):
+    """It cannot be done. One line: why, and what to do."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restored:
+    revision: int
+    keys: int
+    origin: str
+    """The first 16 hex digits of the backup's SHA-256."""
+
+
+def restore(
+    backup: Path,
+    data_dir: Path,
+    *,
+    bump_revision: int | None = None,
+    mark_compacted: bool = False,
+    progress: Callable[[int], None] = lambda _bytes: None,
+) -> Restored:
+    """Create the data directory of one node of a new cluster, atomically.
+
+    Args:
+        backup: The backup file.
+        data_dir: A missing or empty directory.
+        bump_revision: Amount to add to the revision. None derives the revision from the clock at the first start.
+        mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
+        progress: Called with the size in bytes of each copied chunk.
+
+    Returns:
+        A summary of the backup.
+
+    Raises:
+        AdminError: If the backup is corrupt, the directory is unusable or the bump is too large.
+    """
+    if data_dir.exists() and any(data_dir.iterdir()):
+        raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
+    directory = DataDirectory(data_dir)
+    incoming = directory.state.with_name("state.db.restoring")
+    try:
+        with backup.open("rb") as source, incoming.open("xb") as target:
+            origin = _copy(source, target, backup, progress)
+        connection = open_state(incoming)
+        try:
+            verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
+            if verdict != "ok":
+                raise AdminError(f"{backup} is damaged: {' '.join(str(verdict).split())}")
+            store = Store(connection)
+            (keys,) = connection.execute("SELECT count(*) FROM head WHERE deleted = 0").fetchone()
+            restored = Restored(revision=store.revision, keys=keys, origin=origin)
+            if bump_revision is not None:
+                origin += f" --bump-revision {bump_revision}"
+                if bump_revision > (bump_max := _REVISION_MAX - store.revision):
+                    raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
+                if bump_revision or mark_compacted:
+                    origin += " --mark-compacted"
+                    store.bump_revision(store.revision + bump_revision)
+            else:
+                origin += " with the default revision bump"
+            begin_anew(connection, origin=origin, bump_at_start=bump_revision is None)
+        finally:
+            connection.close()
+        with incoming.open("rb") as file:
+            os.fsync(file.fileno())
+        incoming.rename(directory.state)
+        sync_directory(data_dir)
+    except OSError as error:
+        raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
+    except (sqlite3.Error, StateUnusable) as error:
+        raise AdminError(f"{backup} is no backup of a state: {error}") from error
+    finally:
+        for leftover in data_dir.glob(incoming.name + "*"):
+            leftover.unlink()
+    return restored
+
+
+def save_state(data_dir: Path, backup: Path, *, complete: Callable[[Path], None]) -> None:
+    """A backup from the directory of a node, running or not. Raises AdminError, StorageError.
+
+    ``complete`` may add to the copy, which is a database of its own, before it is saved.
+    """
+    state = data_dir / "state.db"
+    if not state.exists():
+        raise AdminError(f"{data_dir} has no state.db; is it a node's data directory?")
+    if backup.exists():
+        raise AdminError(f"{backup} is there already; name another file")
+    if is_marked_damaged(data_dir):
+        raise AdminError(f"{state} was quarantined as corrupt; use another node's directory or an earlier backup")
+    with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
+        copied = Path(scratch) / state.name
+        copy_state(state, copied)
+        complete(copied)
+        try:
+            _verify_rows(copied)
+        except StateDamaged as error:
+            raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
+        _save(copied, backup)
+
+
+def _verify_rows(state: Path) -> None:
+    with closing(sqlite3.connect(state, isolation_level=None)) as connection:
+        verification = Verification()
+        while not verification.step(connection, rows_max=10_000):
+            pass
+
+
+def _save(state: Path, backup: Path) -> None:
+    digest = hashlib.sha256()
+    with state.open("rb") as copy, backup.open("xb") as target:
+        while chunk := copy.read(_CHUNK_BYTES):
+            digest.update(chunk)
+            target.write(chunk)
+        target.write(digest.digest())
+        target.flush()
+        os.fsync(target.fileno())
+
+
+def _copy(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:
+    """Copies the database without its sum. Returns how the sum begins. Raises AdminError where it is another one."""
+    size = os.fstat(source.fileno()).st_size
+    has_sum = size % _PAGE_BYTES == _SUM_BYTES
+    left = size - _SUM_BYTES if has_sum else size
+    digest = hashlib.sha256()
+    while chunk := source.read(min(_CHUNK_BYTES, left)):
+        digest.update(chunk)
+        target.write(chunk)
+        left -= len(chunk)
+        progress(len(chunk))
+    if has_sum and (said := source.read()) != digest.digest():
+        raise AdminError(f"{backup} is damaged: its SHA-256 is {digest.hexdigest()}, it says {said.hex()}")
+    return digest.hexdigest()[:16]
+
+
+def forget_log(data_dir: Path) -> None:
+    """A stopped node forgets what it promised and voted for: it has no vote until all others have told it (L11).
+
+    Raises AdminError, StorageError.
+    """
+    meta = meta_left_in(data_dir / "acceptor.db")
+    if meta is not None and meta.formation is not None and len(meta.formation.births) == 1:
+        raise AdminError(f"{data_dir} is that of a single node: nobody could tell it anything; nothing was changed")
+    if not begin_another_log(data_dir):
+        raise AdminError(
+            f"{data_dir} does not say for certain which node it belongs to; nothing was changed; see kv-admin check"
+        )
+
+
+def forget_state(data_dir: Path) -> None:
+    """Deletes the state of a stopped node: it gets another one's at its next start. Raises AdminError, StorageError."""
+    if not (data_dir / "acceptor.db").exists():
+        raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
+    directory = DataDirectory(data_dir)
+    directory.lock()
+    try:
+        for file in (directory.state, *data_dir.glob("state.db-*")):
+            file.unlink(missing_ok=True)
+        sync_directory(data_dir)
+    finally:
+        directory.unlock()

@@ -1,0 +1,408 @@
+"""What a front knows about one call besides its message.
+
+``asyncio.timeout`` for thousands of calls at once: one timer and a look at all of them, instead of a timer for each.
+
+A call is cut off at most ``LOOK_EVERY_S`` late. What it costs is an entry in a dictionary; a timer of its own costs
+more than all else that the API does for a put.
+
+Whether nobody has led for so long that waiting for a leader is no use: one watch for all streams of a node.
+
+An election takes a moment, and whoever waits it out is spared an error. After ``VACANT_AFTER_S`` the chance is that
+this node is on the wrong side of a partition, or most of the cluster is down: then what certainly was not proposed is
+its client's again, to be tried elsewhere or given up.
+
+What all services share: whom they admit, how long they wait, how they sign.
+
+Every wait ends: after the client's own timeout or the server's, whichever is shorter. The server's is etcd's, five
+seconds and two election timeouts. It is extended while this node is applying a long command.
+"""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import Final, Protocol, TypeVar
+
+from google.protobuf.message import Message
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import ResponseHeader
+
+from kvstore.api.backend import ReplicaPort
+from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
+from kvstore.state.errors import Code
+from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
+
+__all__ = [
+    "LOOK_EVERY_S",
+    "REQUEST_TIMEOUT_S",
+    "VACANT_AFTER_S",
+    "Context",
+    "Service",
+    "TimeLimits",
+    "Vacancy",
+    "yield_to_requests",
+]
+
+_LEADER_KEY = "hasleader"
+_LEADER_VALUE = "true"
+_CLUSTER_ID_KEY = "kvstore-cluster-id"
+_FAIL_FAST = ("kvstore-fail-fast", "true")
+
+
+@dataclass(slots=True)
+class Context:
+    """``timeout_s``: how long the client will still wait. ``metadata``: its pairs, keys in lower case.
+
+    ``stopping`` is done once this server stops. Streams that would go on after their requests have ended look at it.
+    ``has_room`` is asked before an answer is made that may be large: False while the client leaves too much unread.
+    """
+
+    timeout_s: float = math.inf
+    metadata: Iterable[tuple[str, str | bytes]] = ()
+    stopping: "asyncio.Future[None] | None" = None
+    has_room: Callable[[], bool] = lambda: True
+
+    @property
+    def cluster_id(self) -> int:
+        """The cluster that the client restricts this call to, or 0 for any.
+
+        Raises:
+            ApiError: If the metadata value is not hexadecimal.
+        """
+        for key, value in self.metadata:
+            if key == _CLUSTER_ID_KEY:
+                try:
+                    return int(value, 16)
+                except ValueError:
+                    text = f"kvstore: metadata {key} must be hexadecimal, got {value[:32]!r}"
+                    raise ApiError(Code.INVALID_ARGUMENT, text) from None
+        return 0
+
+    @property
+    def requires_leader(self) -> bool:
+        """Whether the client wants an error if no leader gets elected. As in etcd, the first value counts."""
+        for key, value in self.metadata:
+            if key == _LEADER_KEY:
+                return value == _LEADER_VALUE
+        return False
+
+    @property
+    def fails_fast(self) -> bool:
+        """Whether a client that requires a leader would rather try another node than wait for an election."""
+        return _FAIL_FAST in self.metadata
+
+
+LOOK_EVERY_S: Final = 0.02
+_BUSY_GRACE_S: Final = 2.0
+"""Time for the calls that queued behind a long apply to complete after it."""
+
+T = TypeVar("T")
+
+
+class TimeLimits:
+    """Belongs to the event loop that it is first used in."""
+
+    def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
+        self._is_busy = is_busy
+        self._busy_until = 0.0
+        self._ends: dict[asyncio.Task[object], tuple[float, float]] = {}
+        self._looking = False
+
+    async def wait(self, waiting: Awaitable[T], timeout_s: float, *, busy_s: float = 0.0) -> T:
+        """Raises TimeoutError when the time is up, or what ``waiting`` raised on being cancelled then.
+
+        While ``is_busy`` returns True, and shortly afterwards, the limit is extended to ``busy_s``.
+        """
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task(loop)
+        assert task is not None, "a call is handled in a task"
+        assert task not in self._ends, "one limit at a time"
+        cancelling = task.cancelling()
+        now = loop.time()
+        self._ends[task] = now + timeout_s, now + busy_s
+        if not self._looking:
+            self._looking = True
+            loop.call_later(LOOK_EVERY_S, self._look, loop)
+        try:
+            return await waiting
+        except BaseException as ended:
+            # As asyncio.timeout does: this cancellation was ours, unless there is another one.
+            if task not in self._ends and task.uncancel() <= cancelling and isinstance(ended, asyncio.CancelledError):
+                raise TimeoutError from None
+            raise
+        finally:
+            self._ends.pop(task, None)
+
+    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Cancels those whose time is up; they notice it by not being listed any more."""
+        now = loop.time()
+        if self._is_busy():
+            self._busy_until = now + _BUSY_GRACE_S
+        extended = now < self._busy_until
+        for task in [task for task, ends in self._ends.items() if (max(ends) if extended else ends[0]) <= now]:
+            del self._ends[task]
+            task.cancel()
+        if self._ends:
+            loop.call_later(LOOK_EVERY_S, self._look, loop)
+        else:
+            self._looking = False
+
+
+VACANT_AFTER_S: Final = 0.5
+
+
+class Vacancy:
+    """Belongs to the event loop that it is made in, and watches as long as ``port`` lives."""
+
+    def __init__(self, port: ReplicaPort, *, waits_for_election: bool = False) -> None:
+        """With `waits_for_election`, the delay is the node's election grace period instead of `VACANT_AFTER_S`."""
+        self._waits_for_election = waits_for_election
+        self._port = port
+        self._timer: asyncio.TimerHandle | None = None
+        self._vacant = asyncio.Event()
+        self._told: dict[object, Callable[[], None]] = {}
+        port.watch_leadership(self._changed)
+        self._changed()
+
+    @property
+    def is_long(self) -> bool:
+        return self._vacant.is_set()
+
+    async def wait(self) -> None:
+        """Returns once it is long, at once if it is."""
+        await self._vacant.wait()
+
+    def tell(self, became_long: Callable[[], None]) -> Callable[[], None]:
+        """``became_long`` is called each time, until the returned function is."""
+        watcher = object()
+        self._told[watcher] = became_long
+
+        def stop() -> None:
+            self._told.pop(watcher, None)
+
+        return stop
+
+    def _changed(self) -> None:
+        status = self._port.status()
+        if status.leader is not None:
+            self._vacant.clear()
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+        elif self._timer is None and not self._vacant.is_set():
+            delay_s = status.election_grace_s if self._waits_for_election else VACANT_AFTER_S
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._became_long)
+
+    def _became_long(self) -> None:
+        self._timer = None
+        self._vacant.set()
+        for became_long in list(self._told.values()):
+            became_long()
+
+
+REQUEST_TIMEOUT_S: Final = 7.0
+_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
+_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
+_UNPACED_UNITS: Final = 64
+"""A read this cheap costs about as much as handling any request, and does not use up the shared budget."""
+_YIELD_PASSES: Final = 16
+_YIELD_MAX_S: Final = 0.05
+_SWEPT_ROWS: Final = 1000
+_ANSWER_SHARE: Final = 0.95
+"""Of the client's time: the rest is for the way back."""
+
+
+class _Response(Protocol):
+    @property
+    def header(self) -> ResponseHeader: ...
+
+
+ResponseT = TypeVar("ResponseT", bound=_Response)
+
+
+class _ReadMemoryFull(Exception):
+    """Unfinished reads hold too much memory for this one to continue."""
+
+
+async def yield_to_requests() -> None:
+    """Let the event loop run several passes between two slices of long work.
+
+    A request needs about a dozen passes to get from its socket to its response. With one pass per slice, a lease
+    renewal would wait for a dozen slices on every node that it visits.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + _YIELD_MAX_S
+    for _ in range(_YIELD_PASSES):
+        await asyncio.sleep(0)
+        if loop.time() >= deadline:
+            return
+
+
+class Service:
+    """Base of what clients see."""
+
+    def __init__(self, port: ReplicaPort, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
+        self._port = port
+        self._request_timeout_s = request_timeout_s
+        self._time_limits = TimeLimits(is_busy=lambda: port.store.is_applying)
+        self._work_done = 0
+        self._shared_read_units = 0
+        self._has_large_read = False
+        self._large_read_queue = asyncio.Lock()
+        self._work_queue = asyncio.Lock()
+        self._vacancy: Vacancy | None = None
+
+    async def _admit(self, context: Context) -> None:
+        """Before anything else, so that a client which asked for it learns of a missing leader whatever it sent."""
+        if context.requires_leader and self._port.status().leader is None:
+            await self._wait_for_election(context)
+        if expected := context.cluster_id:
+            self._check_cluster_id(expected)
+
+    def _check_cluster_id(self, expected: int) -> None:
+        actual = self._port.header_fields().cluster_id
+        if expected != actual:
+            raise ClusterIdMismatch(expected=expected, actual=actual)
+
+    async def _wait_for_election(self, context: Context) -> None:
+        """Wait for a leader during the election grace period, leaving the client half its time to try another node.
+
+        Raises:
+            NoLeader: If there is still none.
+        """
+        wait_s = min(self._port.status().election_grace_s, context.timeout_s / 2)
+        if context.fails_fast or wait_s <= 0:
+            raise NoLeader
+        changed = asyncio.Event()
+        stop_watching = self._port.watch_leadership(changed.set)
+        try:
+            async with asyncio.timeout(wait_s):
+                while self._port.status().leader is None:
+                    changed.clear()
+                    await changed.wait()
+        except TimeoutError:
+            raise NoLeader from None
+        finally:
+            stop_watching()
+
+    async def _write(self, entry: Entry, context: Context) -> Message:
+        return await self._in_time(self._port.write(entry), context)
+
+    async def _linearizable(self, context: Context) -> None:
+        await self._in_time(self._port.linearizable(), context)
+
+    async def _in_time(self, waiting: Awaitable[T], context: Context) -> T:
+        """Raises TimedOut a little before the client gives up, so that it still hears why."""
+        client_s = context.timeout_s * _ANSWER_SHARE
+        try:
+            return await self._time_limits.wait(waiting, min(client_s, self._request_timeout_s), busy_s=client_s)
+        except TimeoutError:
+            raise TimedOut from None
+
+    async def _while_led(self, waiting: Awaitable[T], context: Context) -> T:
+        """For streams, which wait without a limit: NoLeader once nobody has led for long, if the client wants that."""
+        if not context.requires_leader:
+            return await waiting
+        task = asyncio.ensure_future(waiting)
+        was_led = True
+
+        def give_up() -> None:
+            nonlocal was_led
+            was_led = False
+            task.cancel()
+
+        stop_telling = self._when_leaderless(give_up)
+        try:
+            return await task
+        except asyncio.CancelledError:
+            if was_led:
+                raise
+            raise NoLeader from None
+        finally:
+            stop_telling()
+
+    def _when_leaderless(self, tell: Callable[[], None]) -> Callable[[], None]:
+        """``tell`` is called whenever nobody has led for long, until the returned function is."""
+        if self._vacancy is None:
+            self._vacancy = Vacancy(self._port, waits_for_election=True)
+        return self._vacancy.tell(tell)
+
+    async def _read(self, start: Callable[[], Work[T]]) -> T:
+        """Run a read whose response may be large, with a bound on the memory of all such reads (Bounded resources).
+
+        Unfinished reads share an allowance. The first one to outgrow it carries on. Any other discards its partial
+        response and queues to start again, so at most two large responses are being built at a time.
+        """
+        with suppress(_ReadMemoryFull):
+            return await self._run(self._within_allowance(start()))
+        async with self._large_read_queue:
+            return await self._run(start())
+
+    def _within_allowance(self, work: Work[T]) -> Work[T]:
+        """Pass `work` through. The units that it has spent are an upper bound on the memory that it holds."""
+        units = 0
+        try:
+            while True:
+                cost = next(work)
+                units += cost
+                self._shared_read_units += cost
+                if units > _SMALL_READ_UNITS and self._shared_read_units > _SHARED_READ_UNITS:
+                    break
+                yield cost
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            self._shared_read_units -= units
+        self._work_done += cost
+        if self._has_large_read:
+            raise _ReadMemoryFull
+        self._has_large_read = True
+        try:
+            return (yield from work)
+        finally:
+            self._has_large_read = False
+
+    async def _run(self, work: Work[T]) -> T:
+        """Run a resumable read and return its result.
+
+        All reads of this service share one budget per event loop iteration and take turns once it is spent, so the
+        length of an iteration does not depend on how many run at once.
+        """
+        total = 0
+        with closing(work):
+            try:
+                while True:
+                    if self._work_done >= WORK_PER_ITERATION:
+                        async with self._work_queue:
+                            if self._work_done >= WORK_PER_ITERATION:
+                                await yield_to_requests()
+                                self._work_done = 0
+                    cost = next(work)
+                    total += cost
+                    if total > _UNPACED_UNITS:
+                        self._work_done += cost
+            except StopIteration as done:
+                result: T = done.value
+                return result
+
+    async def _between_slots(self) -> None:
+        """Wait until no slot is partly applied."""
+        while self._port.store.is_applying:  # noqa: ASYNC110  the gap between two long slots may last one iteration
+            await asyncio.sleep(0)
+
+    async def _sweep(self) -> None:
+        """Returns when nothing is left of what was compacted."""
+
+        def steps() -> Work[None]:
+            while self._port.store.sweep(rows_max=_SWEPT_ROWS):
+                yield _SWEPT_ROWS
+
+        await self._run(steps())
+
+    def _signed(self, response: ResponseT) -> ResponseT:
+        """Fills the top-level header; its revision is there already. Nested ones have nothing but a revision."""
+        header = response.header
+        header.cluster_id, header.member_id, header.raft_term = self._port.header_fields()
+        return response

@@ -1,0 +1,158 @@
+"""The registry: which handler answers which path, so that any front can put the services on a wire.
+
+What is not here does not exist; a front answers it with UNIMPLEMENTED. Paths bear etcd's names, the messages are of a
+package of our own.
+"""
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from google.protobuf.message import Message
+from kvproto.etcd import election_pb2 as election
+from kvproto.etcd import lock_pb2 as lock
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.session_pb2 import ClientBatch, ServerBatch
+
+from kvstore.api.backend import ReplicaPort
+from kvstore.api.base import Context
+from kvstore.api.cluster import Cluster
+from kvstore.api.concurrency import Elections, Locks, WaitingLines
+from kvstore.api.kv import Bunch, Kv, Together, is_plain_get
+from kvstore.api.lease import Leases
+from kvstore.api.maintenance import Maintenance
+from kvstore.api.session import Sessions
+from kvstore.api.watch import PROGRESS_INTERVAL_S, Watches
+from kvstore.state.validation import is_plain_put
+
+__all__ = ["Handler", "Method", "StreamHandler", "all_methods", "etcd_methods"]
+
+StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes]]
+"""Takes the messages that come in; gives those that go out until the call ends, or raises ApiError.
+
+What goes out to many may come as bytes: one message of the method's response class, encoded already.
+"""
+
+Handler = Callable[[Any, Context], Coroutine[Any, Any, Message]]
+"""Takes a message of the method's request class; answers with one of its response class or raises ApiError."""
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """``path`` is ``/package.Service/Name``. A stream has a ``stream_handler`` and no other.
+
+    What a ``bunch`` takes may be answered together, where several such requests are there at once.
+    """
+
+    path: str
+    handler: Handler | None
+    request_class: type[Message]
+    response_class: type[Message]
+    stream_handler: StreamHandler | None = None
+    bunch: Bunch | None = None
+
+    @property
+    def service(self) -> str:
+        return self.path.split("/")[1]
+
+    @property
+    def name(self) -> str:
+        return self.path.split("/")[2]
+
+
+def etcd_methods(port: ReplicaPort, *, watch_progress_s: float = PROGRESS_INTERVAL_S) -> dict[str, Method]:
+    """What is spoken of the etcd v3 API, by path."""
+    kv = Kv(port)
+    together = Together(port)
+    gets, puts = Bunch(is_plain_get, together.get), Bunch(is_plain_put, together.put)
+    maintenance = Maintenance(port)
+    cluster = Cluster(port)
+    watches = Watches(port, progress_interval_s=watch_progress_s)
+    leases = Leases(port)
+    lines = WaitingLines(port, kv, leases, watches)
+    locks = Locks(kv, lines)
+    elections = Elections(kv, lines, watches)
+    methods = (
+        Method("/etcdserverpb.KV/Range", kv.range, rpc.RangeRequest, rpc.RangeResponse, bunch=gets),
+        Method("/etcdserverpb.KV/Put", kv.put, rpc.PutRequest, rpc.PutResponse, bunch=puts),
+        Method("/etcdserverpb.KV/DeleteRange", kv.delete_range, rpc.DeleteRangeRequest, rpc.DeleteRangeResponse),
+        Method("/etcdserverpb.KV/Txn", kv.txn, rpc.TxnRequest, rpc.TxnResponse),
+        Method("/etcdserverpb.KV/Compact", kv.compact, rpc.CompactionRequest, rpc.CompactionResponse),
+        _stream("/etcdserverpb.Watch/Watch", watches.watch, rpc.WatchRequest, rpc.WatchResponse),
+        Method("/etcdserverpb.Lease/LeaseGrant", leases.grant, rpc.LeaseGrantRequest, rpc.LeaseGrantResponse),
+        Method("/etcdserverpb.Lease/LeaseRevoke", leases.revoke, rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse),
+        _stream(
+            "/etcdserverpb.Lease/LeaseKeepAlive",
+            leases.keep_alive,
+            rpc.LeaseKeepAliveRequest,
+            rpc.LeaseKeepAliveResponse,
+        ),
+        Method(
+            "/etcdserverpb.Lease/LeaseTimeToLive",
+            leases.time_to_live,
+            rpc.LeaseTimeToLiveRequest,
+            rpc.LeaseTimeToLiveResponse,
+        ),
+        Method("/etcdserverpb.Lease/LeaseLeases", leases.leases, rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse),
+        Method("/v3lockpb.Lock/Lock", locks.lock, lock.LockRequest, lock.LockResponse),
+        Method("/v3lockpb.Lock/Unlock", locks.unlock, lock.UnlockRequest, lock.UnlockResponse),
+        Method(
+            "/v3electionpb.Election/Campaign", elections.campaign, election.CampaignRequest, election.CampaignResponse
+        ),
+        Method(
+            "/v3electionpb.Election/Proclaim", elections.proclaim, election.ProclaimRequest, election.ProclaimResponse
+        ),
+        Method("/v3electionpb.Election/Leader", elections.leader, election.LeaderRequest, election.LeaderResponse),
+        _stream("/v3electionpb.Election/Observe", elections.observe, election.LeaderRequest, election.LeaderResponse),
+        Method("/v3electionpb.Election/Resign", elections.resign, election.ResignRequest, election.ResignResponse),
+        Method("/etcdserverpb.Maintenance/Status", maintenance.status, rpc.StatusRequest, rpc.StatusResponse),
+        Method("/etcdserverpb.Maintenance/Alarm", maintenance.alarm, rpc.AlarmRequest, rpc.AlarmResponse),
+        Method(
+            "/etcdserverpb.Maintenance/Defragment",
+            maintenance.defragment,
+            rpc.DefragmentRequest,
+            rpc.DefragmentResponse,
+        ),
+        Method("/etcdserverpb.Maintenance/Hash", maintenance.hash, rpc.HashRequest, rpc.HashResponse),
+        Method("/etcdserverpb.Maintenance/HashKV", maintenance.hash_kv, rpc.HashKVRequest, rpc.HashKVResponse),
+        Method(
+            "/etcdserverpb.Maintenance/MoveLeader",
+            maintenance.move_leader,
+            rpc.MoveLeaderRequest,
+            rpc.MoveLeaderResponse,
+        ),
+        _stream("/etcdserverpb.Maintenance/Snapshot", maintenance.snapshot, rpc.SnapshotRequest, rpc.SnapshotResponse),
+        Method("/etcdserverpb.Cluster/MemberList", cluster.member_list, rpc.MemberListRequest, rpc.MemberListResponse),
+        Method("/etcdserverpb.Cluster/MemberAdd", cluster.member_add, rpc.MemberAddRequest, rpc.MemberAddResponse),
+        Method(
+            "/etcdserverpb.Cluster/MemberRemove",
+            cluster.member_remove,
+            rpc.MemberRemoveRequest,
+            rpc.MemberRemoveResponse,
+        ),
+        Method(
+            "/etcdserverpb.Cluster/MemberUpdate",
+            cluster.member_update,
+            rpc.MemberUpdateRequest,
+            rpc.MemberUpdateResponse,
+        ),
+        Method(
+            "/etcdserverpb.Cluster/MemberPromote",
+            cluster.member_promote,
+            rpc.MemberPromoteRequest,
+            rpc.MemberPromoteResponse,
+        ),
+    )
+    return {method.path: method for method in methods}
+
+
+def all_methods(port: ReplicaPort, *, watch_progress_s: float) -> dict[str, Method]:
+    """The etcd API and the session stream, by path."""
+    sessions = Sessions(port)
+    stream = _stream("/kvstore.session.v1.Session/Stream", sessions.stream, ClientBatch, ServerBatch)
+    methods = etcd_methods(port, watch_progress_s=watch_progress_s)
+    return methods | {stream.path: stream}
+
+
+def _stream(path: str, handler: StreamHandler, request_class: type[Message], response_class: type[Message]) -> Method:
+    return Method(path, None, request_class, response_class, stream_handler=handler)

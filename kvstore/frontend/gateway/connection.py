@@ -1,0 +1,392 @@
+"""Where each method is in the JSON API: etcd's own paths, under ``/v3`` and its older names.
+
+One client that speaks HTTP/1.1: a request at a time, answered in JSON.
+
+h11 reads and writes the protocol, strictly: what two readers could take for two different requests is refused, and the
+connection closed. A request has to come whole and soon, and the next is answered once the client has read. Streams take
+the JSON values of the body as their requests, and answer in chunks, each one JSON object with its line's end.
+"""
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import aclosing
+from functools import lru_cache
+from http import HTTPStatus
+from typing import Final, cast
+
+import h11
+from google.protobuf.message import Message
+
+from kvstore.api import ApiError, Context, Method
+from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher
+from kvstore.frontend.gateway.json_codec import Converter, http_status, text_of_refusal, text_of_stream_refusal
+from kvstore.frontend.gateway.probes import Page, Pages
+from kvstore.net.http2 import Held
+from kvstore.state.errors import Code
+
+__all__ = ["BODY_BYTES_MAX", "HEAD_BYTES_MAX", "IDLE_S", "PREFIXES", "REQUEST_S", "HttpClient", "json_routes"]
+
+PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
+
+_PATHS: Final[Mapping[str, tuple[str, ...]]] = {
+    "etcdserverpb.KV/Range": ("/kv/range",),
+    "etcdserverpb.KV/Put": ("/kv/put",),
+    "etcdserverpb.KV/DeleteRange": ("/kv/deleterange",),
+    "etcdserverpb.KV/Txn": ("/kv/txn",),
+    "etcdserverpb.KV/Compact": ("/kv/compaction",),
+    "etcdserverpb.Watch/Watch": ("/watch",),
+    "etcdserverpb.Lease/LeaseGrant": ("/lease/grant",),
+    "etcdserverpb.Lease/LeaseRevoke": ("/lease/revoke", "/kv/lease/revoke"),
+    "etcdserverpb.Lease/LeaseKeepAlive": ("/lease/keepalive",),
+    "etcdserverpb.Lease/LeaseTimeToLive": ("/lease/timetolive", "/kv/lease/timetolive"),
+    "etcdserverpb.Lease/LeaseLeases": ("/lease/leases", "/kv/lease/leases"),
+    "etcdserverpb.Cluster/MemberAdd": ("/cluster/member/add",),
+    "etcdserverpb.Cluster/MemberRemove": ("/cluster/member/remove",),
+    "etcdserverpb.Cluster/MemberUpdate": ("/cluster/member/update",),
+    "etcdserverpb.Cluster/MemberList": ("/cluster/member/list",),
+    "etcdserverpb.Cluster/MemberPromote": ("/cluster/member/promote",),
+    "etcdserverpb.Maintenance/Alarm": ("/maintenance/alarm",),
+    "etcdserverpb.Maintenance/Status": ("/maintenance/status",),
+    "etcdserverpb.Maintenance/Defragment": ("/maintenance/defragment",),
+    "etcdserverpb.Maintenance/HashKV": ("/maintenance/hash", "/maintenance/hashkv"),
+    "etcdserverpb.Maintenance/Snapshot": ("/maintenance/snapshot",),
+    "etcdserverpb.Maintenance/MoveLeader": ("/maintenance/transfer-leadership",),
+    "v3lockpb.Lock/Lock": ("/lock/lock",),
+    "v3lockpb.Lock/Unlock": ("/lock/unlock",),
+    "v3electionpb.Election/Campaign": ("/election/campaign",),
+    "v3electionpb.Election/Proclaim": ("/election/proclaim",),
+    "v3electionpb.Election/Leader": ("/election/leader",),
+    "v3electionpb.Election/Observe": ("/election/observe",),
+    "v3electionpb.Election/Resign": ("/election/resign",),
+}
+
+
+def json_routes(methods: Mapping[str, Method]) -> dict[str, Method]:
+    """The methods that are served, by each of their paths."""
+    return {
+        prefix + path: methods[f"/{name}"]
+        for name, paths in _PATHS.items()
+        if f"/{name}" in methods
+        for path in paths
+        for prefix in PREFIXES
+    }
+
+
+logger = logging.getLogger(__name__)
+
+BODY_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX
+"""The largest message, and what base64 and names add to it."""
+
+HEAD_BYTES_MAX: Final = 64 << 10
+_RECEIVED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
+"""Of a request, and of those that came before their turn."""
+
+REQUEST_S: Final = 30.0
+IDLE_S: Final = 300.0
+
+_JSON: Final = "application/json"
+_TEXT: Final = "text/plain; charset=utf-8"
+_NOT_FOUND: Final = Page(404, _TEXT, b"Not Found\n")
+_POST_ONLY: Final = Page(405, _TEXT, b"Method Not Allowed\n")
+_HEAD_TOO_LARGE: Final = Page(431, _TEXT, b"Request Header Fields Too Large\n")
+_TOO_LARGE: Final = Page(413, _TEXT, b"etcdserver: request is too large\n")
+_INTERNAL_ERROR: Final = Page(500, _TEXT, b"Internal Server Error; see the server's log\n")
+_AMBIGUOUS: Final = Page(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
+
+
+class HttpClient(asyncio.Protocol):
+    """``gone`` is called when the connection has ended."""
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        routes: Mapping[str, Method],
+        pages: Pages,
+        converter: Converter,
+        gone: Callable[[], None],
+    ) -> None:
+        self._dispatcher = dispatcher
+        self._admission = Admission(dispatcher)
+        self._routes = routes
+        self._pages = pages
+        self._converter = converter
+        self._tell_gone = gone
+        self._loop = asyncio.get_running_loop()
+        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
+        self._transport: asyncio.Transport | None = None
+        self._request: h11.Request | None = None
+        self._body = bytearray()
+        self._held = Held(dispatcher.held)
+        self._answering: asyncio.Task[None] | None = None
+        self._streams = False
+        self._timer = self._loop.call_later(REQUEST_S, self._give_up)
+        self._is_between_requests = False
+        self._last_request_at = 0.0
+        self._can_write = asyncio.Event()
+        self._can_write.set()
+        self._gone: asyncio.Future[None] = self._loop.create_future()
+
+    # The end
+
+    def end_streams(self) -> None:
+        """Those of JSON have their requests from the start; their handlers know that the server stops."""
+
+    def close(self) -> None:
+        """After the answer that is on its way."""
+        if self._answering is None and self._transport is not None:
+            self._transport.close()
+
+    async def closed(self, *, timeout_s: float) -> None:
+        """Returns when nothing is left of it; cuts it off when the time is up."""
+        await asyncio.wait((self._gone,), timeout=timeout_s)
+        if self._transport is not None:
+            self._transport.abort()
+        await asyncio.wait((self._gone, *((self._answering,) if self._answering else ())))
+
+    def cut_off(self) -> None:
+        """At once, with all that waits for it."""
+        assert self._transport is not None
+        self._transport.abort()
+
+    evict = cut_off
+
+    def idle_since(self) -> float | None:
+        """Return the loop time of the last request, or None while one is being answered."""
+        assert self._transport is not None
+        return None if self._answering or self._transport.get_write_buffer_size() else self._last_request_at
+
+    # The socket
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's are none by descent
+
+    def data_received(self, data: bytes) -> None:
+        if not self._held.change(len(data)) or self._held.bytes > _RECEIVED_BYTES_MAX:
+            self._give_up()
+            return
+        self._count()
+        assert self._transport is not None
+        if self._transport.is_closing():
+            return
+        if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
+            self._is_between_requests = False
+            self._last_request_at = self._loop.time()
+            self._wait_at_most(REQUEST_S)
+        self._http.receive_data(data)
+        self._read()
+
+    def eof_received(self) -> bool:
+        """Who closes its side may still wait for an answer; a stream would go on for nobody."""
+        self._http.receive_data(b"")
+        self._read()
+        return self._answering is not None and not self._streams
+
+    def pause_writing(self) -> None:
+        self._can_write.clear()
+        self._count()
+
+    def resume_writing(self) -> None:
+        self._can_write.set()
+        self._count()
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._timer.cancel()
+        self._held.change(-self._held.bytes)
+        self._dispatcher.unread.count(self, 0)
+        if self._answering is not None:
+            self._answering.cancel()
+        self._gone.set_result(None)
+        self._tell_gone()
+
+    def _count(self) -> None:
+        """What it has not ended, or not read."""
+        assert self._transport is not None
+        unread_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
+        self._dispatcher.unread.count(self, self._held.bytes + unread_bytes)
+
+    def _give_up(self) -> None:
+        """A request that does not come whole, or none at all, or too much at once."""
+        self.cut_off()
+
+    def _wait_at_most(self, seconds: float) -> None:
+        self._timer.cancel()
+        self._timer = self._loop.call_later(seconds, self._give_up)
+
+    # Requests
+
+    def _read(self) -> None:
+        """Until there is a whole request, or nothing more to read."""
+        while self._answering is None:
+            try:
+                event = self._http.next_event()
+            except h11.RemoteProtocolError as error:
+                self._refuse(Page(error.error_status_hint, _TEXT, f"{error!s:.200}\n".encode()))
+                return
+            match event:
+                case h11.Request():
+                    self._request = event
+                    # h11 bounds a head only while its end has not come.
+                    if (
+                        len(event.target) + sum(len(name) + len(value) for name, value in event.headers)
+                        > HEAD_BYTES_MAX
+                    ):
+                        self._refuse(_HEAD_TOO_LARGE)
+                        return
+                    names = {name for name, _ in event.headers}
+                    if {b"content-length", b"transfer-encoding"} <= names:
+                        self._refuse(_AMBIGUOUS)
+                        return
+                case h11.Data():
+                    self._body += event.data
+                    if len(self._body) > BODY_BYTES_MAX:
+                        self._refuse(_TOO_LARGE)
+                        return
+                case h11.EndOfMessage():
+                    self._timer.cancel()
+                    assert self._request is not None, "it began"
+                    answering = self._answer(self._request, bytes(self._body))
+                    self._answering = self._loop.create_task(answering)
+                    self._body.clear()
+                case h11.ConnectionClosed():
+                    self._end()
+                    return
+                case _:  # more has to come, or the answer comes first
+                    if self._http.they_are_waiting_for_100_continue:
+                        self._send(h11.InformationalResponse(status_code=100, headers=[]))
+                    return
+
+    def _refuse(self, page: Page) -> None:
+        """What cannot be understood, or is too much: the rest of it will not be read."""
+        if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            self._send_page(page)
+        self._end()
+
+    def _end(self) -> None:
+        self._timer.cancel()
+        assert self._transport is not None
+        self._transport.close()
+
+    async def _answer(self, request: h11.Request, body: bytes) -> None:
+        target, _, query = request.target.decode("latin-1").partition("?")
+        route = self._routes.get(target)
+        method = None if route is None else self._dispatcher.methods[route.path]
+        try:
+            if request.method in (b"GET", b"HEAD"):
+                page = await self._page(target, query)
+                self._send_page(page or (_NOT_FOUND if method is None else _POST_ONLY))
+            elif method is None:
+                self._send_page(_NOT_FOUND)
+            elif request.method != b"POST":
+                self._send_page(_POST_ONLY)
+            elif method.handler is not None:
+                self._send_page(
+                    await self._answer_one(method, body, _context(request, self._dispatcher, self._converter))
+                )
+            else:
+                await self._answer_stream(method, body, _context(request, self._dispatcher, self._converter))
+            await self._can_write.wait()
+        except Exception:
+            logger.exception("HTTP request failed", extra={"path": target[:200]})
+            self._refuse(_INTERNAL_ERROR)
+            return
+        finally:
+            self._answering, self._streams = None, False
+        self._go_on()
+
+    def _go_on(self) -> None:
+        """To the next request, which may be here already."""
+        if self._dispatcher.stopping.done() or self._http.our_state is not h11.DONE:
+            self._end()
+            return
+        self._http.start_next_cycle()
+        self._held.change(len(self._http.trailing_data[0]) - self._held.bytes)
+        self._count()
+        self._request = None
+        self._last_request_at = self._loop.time()
+        self._is_between_requests = not self._held.bytes
+        self._wait_at_most(IDLE_S if self._is_between_requests else REQUEST_S)
+        self._read()
+
+    async def _page(self, path: str, query: str) -> Page | None:
+        try:
+            return await self._pages.get(path, query)
+        except Exception as error:
+            refusal = self._dispatcher.api_error(error, path)
+            return Page(http_status(refusal), _JSON, text_of_refusal(refusal))
+
+    async def _answer_one(self, method: Method, body: bytes, context: Context) -> Page:
+        try:
+            requests = await self._converter.requests_in(body, method)
+            if len(requests) != 1:
+                raise ApiError(Code.INVALID_ARGUMENT, f"{len(requests)} values in the body, where one is expected")
+            response = await self._admission.answer(method, requests[0], len(body), context)
+            return Page(200, _JSON, await self._converter.text_of(response))
+        except Exception as error:
+            refusal = self._dispatcher.refusal_of(error, method)
+            return Page(http_status(refusal), _JSON, text_of_refusal(refusal))
+
+    async def _answer_stream(self, method: Method, body: bytes, context: Context) -> None:
+        self._streams, begun = True, False
+        try:
+            handle = self._admission.stream_handler(method)
+            requests = _each(await self._converter.requests_in(body, method))
+            with self._admission.stream(method):
+                async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # generators all
+                    async for answer in responses:
+                        response = method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
+                        if not begun:
+                            begun = True
+                            self._send(_head(200, _JSON))
+                        text = await self._converter.text_of(response)
+                        self._send(h11.Data(data=b'{"result":%b}\n' % text))
+                        await self._can_write.wait()
+        except Exception as error:
+            refusal = self._dispatcher.refusal_of(error, method)
+            if not begun:
+                begun = True
+                self._send(_head(http_status(refusal), _JSON))
+            self._send(h11.Data(data=text_of_stream_refusal(refusal) + b"\n"))
+        if not begun:
+            self._send(_head(200, _JSON))
+        self._send(h11.EndOfMessage())
+
+    # Answers
+
+    def _send_page(self, page: Page) -> None:
+        head = _head(page.status, page.content_type, len(page.body))
+        if self._request is not None and self._request.method == b"HEAD":
+            self._send(head, h11.EndOfMessage())
+        else:
+            self._send(head, h11.Data(data=page.body), h11.EndOfMessage())
+
+    def _send(self, *events: h11.Event) -> None:
+        """In one piece."""
+        assert self._transport is not None
+        data = b"".join(self._http.send(event) or b"" for event in events)
+        if not self._transport.is_closing():  # uvloop raises otherwise
+            self._transport.write(data)
+
+
+@lru_cache(maxsize=256)
+def _head(status: int, content_type: str, length: int | None = None) -> h11.Response:
+    """Of an answer. Without a length, what follows goes in chunks."""
+    headers = [("Content-Type", content_type), ("X-Content-Type-Options", "nosniff")]
+    if length is not None:
+        headers.append(("Content-Length", str(length)))
+    return h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
+
+
+async def _each(requests: Iterable[Message]) -> AsyncIterator[Message]:
+    for request in requests:
+        yield request
+
+
+def _context(request: h11.Request, dispatcher: Dispatcher, converter: Converter) -> Context:
+    """Metadata come as etcd's gateway takes them: ``Grpc-Metadata-…``, and ``Authorization``."""
+    metadata = []
+    for name, value in request.headers:
+        key = name.decode("ascii").removeprefix("grpc-metadata-")
+        if key == "authorization" or key != name.decode("ascii"):
+            metadata.append((key, value.decode("latin-1")))
+    return Context(metadata=metadata, stopping=dispatcher.stopping, has_room=converter.has_room)

@@ -1,0 +1,84 @@
+"""The standard health service: whether this node can serve, to whoever asks or watches.
+
+The messages are grpcio-health-checking's; the servicer is ours, because the library's asyncio one can only be changed
+from a coroutine, and where two watch one service and one of them leaves, the other never hears of a change again.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from typing import Any, Final
+
+from grpc_health.v1 import health_pb2
+
+from kvstore.api import ApiError, Context, Method, TooManyRequests
+from kvstore.state.errors import Code
+
+__all__ = ["WATCHERS_MAX", "Health"]
+
+WATCHERS_MAX: Final = 1024
+
+_Status = health_pb2.HealthCheckResponse
+
+
+class Health:
+    """All services share one state, which is NOT_SERVING at first. Belongs to one event loop."""
+
+    def __init__(self, services: Collection[str]) -> None:
+        self._services = frozenset(services) | {""}  # "" is the server as a whole
+        self._serving = False
+        self._closed = False
+        self._watchers = 0
+        self._changed = asyncio.Event()
+
+    def set_serving(self, serving: bool) -> None:
+        if serving != self._serving:
+            self._serving = serving
+            self._tell()
+
+    def close(self) -> None:
+        """NOT_SERVING from now on, and the end of all watches: a server that stops need not wait for them."""
+        self._serving, self._closed = False, True
+        self._tell()
+
+    def methods(self) -> tuple[Method, Method]:
+        request, response = health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse
+        return (
+            Method("/grpc.health.v1.Health/Check", self._check, request, response),
+            Method("/grpc.health.v1.Health/Watch", None, request, response, stream_handler=self._watch),
+        )
+
+    async def _check(self, request: Any, _context: Context) -> Any:
+        if request.service not in self._services:
+            raise ApiError(Code.NOT_FOUND, f"unknown service {request.service!r}")
+        return self._response(request.service)
+
+    async def _watch(self, requests: AsyncIterator[Any], _context: Context) -> AsyncIterator[Any]:
+        request = await anext(requests, None)
+        if request is None:
+            return
+        if self._watchers >= WATCHERS_MAX:
+            raise TooManyRequests
+        self._watchers += 1
+        try:
+            seen = None
+            while True:
+                # Taken first: a change while the answer is sent is not missed, and no watch ends before it is told.
+                changed, closed = self._changed, self._closed
+                response = self._response(request.service)
+                if response != seen:
+                    yield response
+                    seen = response
+                if closed:
+                    return
+                await changed.wait()
+        finally:
+            self._watchers -= 1
+
+    def _response(self, service: str) -> Any:
+        if service not in self._services:
+            return _Status(status=_Status.SERVICE_UNKNOWN)
+        return _Status(status=_Status.SERVING if self._serving and not self._closed else _Status.NOT_SERVING)
+
+    def _tell(self) -> None:
+        changed, self._changed = self._changed, asyncio.Event()
+        changed.set()

@@ -1,0 +1,195 @@
+"""How what waits on this node goes on its way: where it leads, into the log, and reads to a quorum; else to the leader.
+
+Whoever leads is asked only while a link to it is up, and after a refusal only when a pause has passed. What stays
+unanswered for too long goes again.
+"""
+
+from collections.abc import Callable
+from math import inf
+
+from kvproto.command_pb2 import Entry
+
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.effects import Effects
+from kvstore.paxos.types import NodeId, Slot
+from kvstore.replica.applier import Applier
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.leases import Leases
+from kvstore.replica.linearizable_reads import Reads, RemoteReader
+from kvstore.replica.maintenance import Housekeeping
+from kvstore.replica.messages import Forward, ForwardRefused, ReadIndex, ReadIndexReply
+from kvstore.replica.writes import Forwarded, Proposals, Writes
+
+__all__ = ["Departures"]
+
+
+class Departures:
+    """Sends off writes, reads and questions about leases. ``send`` takes a message for another node."""
+
+    def __init__(
+        self,
+        config: ReplicaConfig,
+        paxos: Paxos,
+        *,
+        writes: Writes,
+        proposals: Proposals,
+        applier: Applier,
+        reads: Reads,
+        leases: Leases,
+        housekeeping: Housekeeping,
+        send: Callable[[NodeId, Forward | ForwardRefused | ReadIndex | ReadIndexReply], None],
+    ) -> None:
+        self._config = config
+        self._paxos = paxos
+        self._writes = writes
+        self._proposals = proposals
+        self._applier = applier
+        self._reads = reads
+        self._leases = leases
+        self._housekeeping = housekeeping
+        self._send = send
+        self._reachable: dict[NodeId, None] = {}
+        self._paused_until = -inf
+        """Until when whoever leads is not asked; −inf: it may be."""
+
+    # Inputs
+
+    def receive(
+        self, sender: NodeId, message: Forward | ForwardRefused | ReadIndex | ReadIndexReply, now: float
+    ) -> None:
+        match message:
+            case Forward():
+                if not self._writes.receive(Forwarded.of(sender, message.number, message.batch)):
+                    self._send(sender, ForwardRefused(message.number))
+            case ForwardRefused():
+                self._writes.refused(message.number)
+                self.refused(now)
+            case ReadIndex():
+                self._reads.add_remote(RemoteReader(sender, message.request))
+            case ReadIndexReply():
+                self._reads.answered(message.request, confirmed=message.confirmed, index=message.index)
+                if not message.confirmed:
+                    self.refused(now)
+
+    def refused(self, now: float) -> None:
+        """The node that was asked does not lead, or has too much to do: nobody is asked for ``retry_s``."""
+        self._paused_until = now + self._config.retry_s
+
+    def leadership_changed(self, now: float) -> None:
+        """The pause after a refusal ends: what waits goes to the new leader with the next turn."""
+        self._paused_until = now
+
+    def link_up(self, node_id: NodeId) -> None:
+        """``node_id`` can be reached from now on."""
+        self._reachable[node_id] = None
+        if node_id == self._paxos.leader:
+            self._writes.resend(())  # what was on its way when the link broke may be lost
+
+    def link_lost(self, node_id: NodeId) -> None:
+        """``node_id`` cannot be reached any more."""
+        self._reachable.pop(node_id, None)
+
+    # On the way
+
+    def start(self, now: float) -> None:
+        """Sends off all that may leave now.
+
+        Questions about leases come before the reads, since a leader begins a read to answer them.
+        """
+        self._end_pause(now)
+        self._reads.expire(now, self._patience_s)
+        self._leases.retry(now, self._patience_s)
+        if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
+            self._writes.resend_overdue(now)
+        if self._leases.any_waiting:
+            leader = self._config.node_id if self._paxos.leads and self._leases.leads else self._open_leader()
+            if leader is not None:
+                self._leases.start(leader, now)
+        if self._reads.any_waiting:
+            self._start_reads(now)
+        if not self._paxos.leadership_changed:  # else the next turn does: first, what is decided gets its answers
+            self._start_writes(now)
+
+    def send_off(self, now: float) -> None:
+        """All writes that wait leave as soon as they can. Nobody will be answered here any more."""
+        self._end_pause(now)
+        self._writes.resend_overdue(now)
+        if self._paxos.leads:
+            while self._paxos.window_free and (proposal := self._writes.take_batch()) is not None:
+                self._proposals.propose(proposal, now)
+        elif (leader := self._open_leader()) is not None:
+            self._forward(leader, now)
+
+    def settle_reads(self, effects: Effects) -> None:
+        """The core says of some reads that this node leads, or does not: followers that asked are told."""
+        for ready in effects.reads_ready:
+            for reader in self._reads.confirmed(ready.read_id, ready.index):
+                self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=True, index=ready.index))
+        for failed in effects.reads_failed:
+            for reader in self._reads.failed(failed.read_id):
+                self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=False, index=Slot(0)))
+
+    def next_deadline(self) -> float:
+        """When ``start`` has something to do, if nothing comes in before; −inf: now."""
+        if self._proposals.next_is_due:
+            return -inf
+        lost_at = min(self._reads.next_retry(self._patience_s), self._leases.next_retry(self._patience_s))
+        deadline = min(lost_at, self._writes.next_resend())
+        lease_due = self._leases.next_due()
+        if lease_due < deadline and self._paxos.window_free:
+            deadline = lease_due
+        if self._paused_until > -inf:
+            anything_waits = self._writes.waiting_count or self._reads.any_waiting or self._leases.any_waiting
+            return min(deadline, self._paused_until) if anything_waits else deadline
+        return -inf if self._forward_is_due and self._open_leader() is not None else deadline
+
+    def _start_reads(self, now: float) -> None:
+        if self._paxos.leads:
+            self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())
+            return
+        for reader in self._reads.take_remote():
+            self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=False, index=Slot(0)))
+        if self._reads.any_local_waiting and (leader := self._open_leader()) is not None:
+            self._send(leader, ReadIndex(self._reads.ask(now)))
+
+    def _start_writes(self, now: float) -> None:
+        if self._paxos.leads:
+            for entry in self._housekeeping.take_due(now):
+                self._writes.propose(entry)
+            lease_due = self._leases.next_due() <= now and self._paxos.window_free
+            if lease_due and (expired := self._leases.take_due(now)) is not None:
+                self._proposals.propose(self._writes.batch_of(Entry(expire_leases=expired)), now)
+            if not self._applier.is_behind:  # backpressure: decide no faster than slots are applied
+                self._proposals.propose_waiting(now)
+            return
+        for forwarded in self._writes.take_received():
+            self._send(forwarded.sender, ForwardRefused(forwarded.number))
+        if self._forward_is_due and (leader := self._open_leader()) is not None:
+            self._forward(leader, now)
+
+    def _forward(self, leader: NodeId, now: float) -> None:
+        for number, batch in self._writes.take_forwards(now):
+            self._send(leader, Forward(number, batch))
+
+    @property
+    def _forward_is_due(self) -> bool:
+        """A follower forwards by the rule by which a leader proposes (``proposals``)."""
+        waiting = self._writes.waiting_count
+        return waiting > 0 and waiting >= min(self._writes.sent_count, self._config.batch_entries_max)
+
+    def _end_pause(self, now: float) -> None:
+        if now >= self._paused_until:
+            self._paused_until = -inf
+
+    def _open_leader(self) -> NodeId | None:
+        """The leader, if it is another node and may be asked now."""
+        leader = self._paxos.leader
+        return leader if leader in self._reachable and self._paused_until == -inf else None
+
+    @property
+    def _patience_s(self) -> float:
+        """After how long a question to the leader counts as lost: on its way is also the leader's own to a quorum.
+
+        As measured now, not when it was asked: what was slow may have become fast, and then nobody waits on.
+        """
+        return max(self._config.retry_s, 3 * self._paxos.answer_s)

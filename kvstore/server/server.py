@@ -1,0 +1,492 @@
+"""How a process ends that must not go on: it says why and is gone. No handler runs, nothing is flushed.
+
+One node, put together: the disk, the peers, the replica, the API, in the order in which they may come to life.
+
+1. The ports are free, the log is this node's and whole (L11): until here nothing is touched and nobody has heard of us.
+2. The peers' port answers who we are; the cluster forms, or has formed before. Only now is there somebody to vote with.
+3. The replica recovers from log and state. After an unclean shutdown the state is verified; clients get UNAVAILABLE.
+4. The node loop runs, the links dial, clients are served.
+
+It ends in the reverse order: leadership is handed over, requests in flight end, then links and disks are closed. Where
+the loop ends by an exception instead, nothing is ended gently: what this process believes may be wrong.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import sqlite3
+import sys
+from collections.abc import Callable, Coroutine, Iterator
+from functools import partial
+from random import Random
+from typing import Any, Final, NoReturn
+
+from kvproto.command_pb2 import Entry, PublishMember
+
+from kvstore.api import ApiError, all_methods
+from kvstore.bootstrap import SnapshotNeeded, mark_put_back, open_log, open_store, recover_replica
+from kvstore.frontend import Front
+from kvstore.membership.bootstrap import Formation, FormationRefused, Formed
+from kvstore.net.ports import is_free
+from kvstore.paxos.effects import Status
+from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.replica import Replica
+from kvstore.server.config import ConfigError, ServerConfig
+from kvstore.server.disk_space import DiskSpace
+from kvstore.server.integrity import note_clean_stop, scrub, take_clean_stop, verify_state
+from kvstore.server.metrics import metrics_of
+from kvstore.server.node import Node, monotonic_clock
+from kvstore.server.quarantine import withdraw_when_quarantined
+from kvstore.snapshot.cache import SnapshotShelf
+from kvstore.snapshot.create import StateCopies
+from kvstore.snapshot.fetch import SnapshotFetcher
+from kvstore.state import Store
+from kvstore.state.errors import StateDamaged, StateUnusable
+from kvstore.state.restore import finish_restore, origin_of
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.directory import DataDirectory
+from kvstore.storage.errors import LogPutBack, StorageError
+from kvstore.storage.interface import Formation as StoredFormation
+from kvstore.transport.handshake import Handshake, Lane, PeerMemory
+from kvstore.transport.hello import form
+from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
+from kvstore.transport.transport import Mesh, Permits, permits_all
+
+__all__ = ["EXIT_FAILED", "FormationFailed", "Server", "begin_anew", "die", "publish", "serve"]
+
+logger = logging.getLogger(__name__)
+
+EXIT_FAILED: Final = 1
+_OF_THE_DISK: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+
+
+def die(error: BaseException) -> NoReturn:
+    """A replica that has found itself wrong, or its disk."""
+    if isinstance(error, StorageError):
+        logger.critical("%s", error)
+    elif isinstance(error, StateUnusable) and getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF in _OF_THE_DISK:
+        logger.critical("%s; the node stops; what it acknowledged is in its log", error)
+    else:
+        logger.critical("the replica stops, because it must not go on wrong", exc_info=error)
+    logging.shutdown()
+    os._exit(EXIT_FAILED)
+
+
+def begin_anew(error: StateDamaged | LogPutBack) -> NoReturn:
+    """The same process, told the same, with an empty memory. Its next start makes anew what was wrong."""
+    logger.critical("%s; the node begins anew, and gets another one", error)
+    logging.shutdown()
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - what runs is what ran
+
+
+_ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha
+_HANDOVER_S: Final = 2.0
+_REQUESTS_END_S: Final = 1.5
+_LINKS_END_S: Final = 0.5
+_PUBLISH_RETRY_S: Final = 0.5
+
+
+class FormationFailed(Exception):
+    """This node can never be part of the cluster that it was told of. The message says why, and what to do."""
+
+
+async def serve(config: ServerConfig) -> None:
+    """Runs a node until SIGTERM or SIGINT. Raises ConfigError, StorageError, StateUnusable at start, FormationFailed.
+
+    Whatever else goes wrong ends the process at once, with status 1.
+    """
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stop.set)
+    server = Server(config)
+    stopping = loop.create_task(stop.wait())
+    starting = loop.create_task(server.start())
+    try:
+        await asyncio.wait((starting, server.failure, stopping), return_when=asyncio.FIRST_COMPLETED)
+        if starting.done():
+            starting.result()
+            await asyncio.wait((server.failure, stopping), return_when=asyncio.FIRST_COMPLETED)
+        if server.failure.done():
+            if isinstance(failure := server.failure.result(), FormationFailed):
+                raise failure
+            if isinstance(failure, StateDamaged | LogPutBack):
+                begin_anew(failure)
+            die(failure)
+        logger.info("stopping")
+    finally:
+        for task in (starting, stopping):
+            task.cancel()
+        await asyncio.gather(starting, stopping, return_exceptions=True)
+        await server.stop()
+
+
+class Server:
+    """``start`` returns when clients are served; ``failure`` completes when the node has found itself wrong.
+
+    ``permits`` cuts it off from peers (see ``Mesh``).
+    """
+
+    def __init__(self, config: ServerConfig, *, permits: Permits = permits_all) -> None:
+        self._config = config
+        self._permits = permits
+        self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  jitter, no secret
+        self._undo = contextlib.AsyncExitStack()
+        self._node: Node | None = None
+        self._snapshots: SnapshotShelf | None = None
+        self._running: asyncio.Task[None] | None = None
+        self._crashing = False
+        self._is_verified = False
+        self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+
+    async def start(self) -> None:
+        """Raises what ``serve`` raises; ``stop`` must be called in any case."""
+        config = self._config
+        clients = [("--listen-client", address) for address in (config.listen_client, *config.listen_client_too)]
+        for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
+            if not is_free(str(address)):
+                raise ConfigError(f"{flag}: cannot listen on {address}: is it in use? nothing was touched")
+        peers = {node_id: str(address) for node_id, address in config.peers.items()}
+        space = DiskSpace(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
+        await space.wait()
+        log = open_log(config.data_dir, node_id=config.node_id, peers=peers, lease_ms=config.lease_ms)
+        self._undo.callback(self._close, log)
+        self._is_verified = take_clean_stop(log.directory.state)
+        connection, store = open_store(log, has_others=len(peers) > 1)
+        self._undo.callback(store.close)
+        self._undo.callback(self._save, store)
+
+        formation = Formation(
+            node_id=config.node_id,
+            birth_id=log.identity.birth_id,
+            peers=peers,
+            settings=_settings(config, origin=origin_of(connection)),
+            formed=None if log.formation is None else Formed(log.formation.cluster_id, log.formation.births),
+        )
+        mesh = self._mesh(log, formation)
+        self._undo.push_async_callback(lambda: mesh.close(self._grace_s(_LINKS_END_S)))
+        with _listening("--listen-peer"):
+            await mesh.listen()
+        formed = await self._form(formation, log, store)
+        finish_restore(connection, store, formed_at_ms=formed.formed_at_ms)
+        replica = await self._recover(log, store, peers)
+
+        copies = StateCopies(log.directory.state)
+        node = self._node = Node(
+            replica,
+            log,
+            mesh,
+            copies,
+            clock=monotonic_clock,
+            free_space=space.release,
+            election_timeout_s=config.election_timeout_ms / 1000,
+        )
+        snapshots = self._snapshots = SnapshotShelf(node)
+        self._undo.push_async_callback(snapshots.close)
+        fetcher = SnapshotFetcher(
+            log.directory.state, store, fetch=mesh.fetch_snapshot, between_turns=node.replace_state
+        )
+        self._keep_running(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
+        front = Front(
+            all_methods(node, watch_progress_s=config.watch_progress_s),
+            metrics=metrics_of(node, log, store),
+            on_corruption=node.quarantine,
+        )
+        self._keep_running(self._restart_when_quarantined(node, front, snapshots), name="quarantine")
+        node.watch_leadership(lambda: front.set_serving(replica.status().leader is not None))
+        with _listening("--listen-client"):
+            for _, address in clients:
+                front.listen(str(address))
+        self._undo.push_async_callback(self._end_node)
+        self._undo.push_async_callback(lambda: front.stop(grace_s=self._grace_s(_REQUESTS_END_S)))
+        front.suspend("this node is starting and verifying its data")
+        await front.start(self._spawn)
+        if not self._is_verified:
+            await self._verify(log, node)
+        self._running = self._spawn(node.run(), name="node")
+        mesh.join(cluster_id=formed.cluster_id, births=formed.births, addresses=peers)
+        if not self._is_verified:
+            return  # quarantined: the node has joined only to raise the CORRUPT alarm
+        front.resume()
+        self._start_maintenance(node, log, store, space)
+        logger.info("ready to serve client requests on %s", config.listen_client)
+
+    async def stop(self) -> None:
+        """A leader hands over, requests in flight end, everything is closed. Again: nothing."""
+        if self._running is not None and not self.failure.done():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_HANDOVER_S):
+                    await self._required_node().hand_over()
+        await self._undo.aclose()
+
+    async def crash(self) -> None:
+        """Ends as SIGKILL would end it, for tests in whose process other nodes live on.
+
+        Nobody hands over; what waits is neither sent nor answered nor written. Ports and files are free afterwards.
+        """
+        self._crashing = True
+        if self._running is not None:
+            self._running.cancel()
+        await self._undo.aclose()
+
+    def status(self) -> Status | None:
+        """What the replica says of itself; None before it has recovered."""
+        return None if self._node is None else self._node.replica.status()
+
+    # Parts
+
+    def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpace) -> None:
+        config = self._config
+        self._keep_running(publish(self._member(), node), name="publish")
+        is_within_quota = config.quota_bytes is None or store.size_in_use_bytes() <= config.quota_bytes
+        self._keep_running(
+            space.watch(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
+        )
+        self._keep_running(scrub(log), name="scrub")
+
+    def _keep_running(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
+        """Run `work` in a supervised task that is cancelled when the server stops."""
+        self._undo.push_async_callback(_cancelled, self._spawn(work, name=name))
+
+    def _spawn(self, work: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
+        """Start a supervised task: corruption that it raises quarantines the node, any other exception stops it."""
+        task = asyncio.get_running_loop().create_task(work, name=name)
+        task.add_done_callback(self._task_ended)
+        return task
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if task.cancelling() and isinstance(error, ApiError):
+            return  # a cancelled write reports its outcome in place of the cancellation
+        if isinstance(error, StateDamaged) and task is not self._running:
+            self._required_node().quarantine(error)
+        else:
+            logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
+            self._fail(error)
+
+    def _supply_snapshot(self, snapshot_id: bytes) -> contextlib.AbstractAsyncContextManager[SnapshotSource]:
+        assert self._snapshots is not None, "peers are accepted only once the node runs"
+        return self._snapshots.take(snapshot_id)
+
+    def _introduce(self, log: SqliteAcceptorLog, peer: NodeId, lane: Lane) -> Handshake:
+        identity = log.identity
+        assert identity.cluster_id is not None, "nobody dials before the cluster has formed"
+        return Handshake(
+            cluster_id=identity.cluster_id,
+            node_id=identity.node_id,
+            birth_id=identity.birth_id,
+            incarnation=identity.incarnation,
+            configuration_epoch=0 if self._node is None else self._node.replica.status().configuration_epoch,
+            log_sequence=log.sequence,
+            to_node_id=peer,
+            lane=lane,
+        )
+
+    def _mesh(self, log: SqliteAcceptorLog, formation: Formation) -> Mesh:
+        memory = PeerMemory(
+            stored_sequence=log.peer_sequence,
+            store_sequence=lambda node_id, sequence: log.remember_peer(node_id, log_sequence=sequence),
+        )
+        return Mesh(
+            node_id=self._config.node_id,
+            incarnation=log.identity.incarnation,
+            listen=str(self._config.listen_peer),
+            rng=self._rng,
+            memory=memory,
+            introduce=partial(self._introduce, log),
+            answer_hello=formation.answer,
+            on_messages=lambda sender, messages: self._required_node().receive(sender, messages),
+            on_up=lambda peer: self._required_node().link_up(peer),
+            on_lost=lambda peer: self._required_node().link_lost(peer),
+            on_forgotten=self._forgotten,
+            on_outdated=self._outdated,
+            on_wrong_cluster=lambda reason: self._fail(FormationFailed(reason)),
+            supply_snapshot=self._supply_snapshot,
+            permits=self._permits,
+            spawn=self._spawn,
+        )
+
+    async def _fetch_early(
+        self, log: SqliteAcceptorLog, peers: dict[NodeId, str], source: NodeId, into: SnapshotDestination
+    ) -> None:
+        """Before there are links. Raises SnapshotBroken."""
+        await fetch_snapshot(peers[source], self._introduce(log, source, Lane.BULK), into)
+
+    async def _form(self, formation: Formation, log: SqliteAcceptorLog, store: Store) -> StoredFormation:
+        if log.formation is None:
+            outcome = await form(formation, rng=self._rng)
+            if isinstance(outcome, FormationRefused):
+                raise FormationFailed(outcome.reason)
+            if store.members():  # a restore removes them
+                raise FormationFailed(
+                    f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
+                    "kv-admin recover on this directory and kv-admin restore on the result"
+                )
+            log.form(
+                cluster_id=outcome.cluster_id,
+                births=outcome.births,
+                peers=formation.peers,
+                alpha=_ALPHA,
+                lease_ms=self._config.lease_ms,
+            )
+            formation.stored(outcome)
+            logger.info("formed cluster %s of nodes %s", outcome.cluster_id.hex(), ", ".join(map(str, outcome.births)))
+        assert log.formation is not None
+        return log.formation
+
+    async def _recover(self, log: SqliteAcceptorLog, store: Store, peers: dict[NodeId, str]) -> Replica:
+        """Recover the replica, first fetching a snapshot if the state was lost, however long that takes."""
+        config = self._config
+        timing = PaxosConfig(
+            node_id=config.node_id,
+            heartbeat_s=config.heartbeat_ms / 1000,
+            election_timeout_s=config.election_timeout_ms / 1000,
+        )
+        settings = ReplicaConfig(
+            node_id=config.node_id,
+            incarnation=log.identity.incarnation,
+            retry_s=3 * timing.heartbeat_s,
+            resend_s=timing.election_timeout_s,
+            log_slots_max=config.log_retention_slots,
+            log_bytes_max=config.log_retention_mib << 20,
+            history=config.history,
+            quota_bytes=config.quota_bytes,
+        )
+        recover = partial(recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng)
+        try:
+            replica = recover(now=monotonic_clock())
+        except SnapshotNeeded as gap:
+            logger.warning("waiting for a snapshot from a peer", extra={"reason": gap})
+            fetch = partial(self._fetch_early, log, peers)
+            fetcher = SnapshotFetcher(log.directory.state, store, fetch=fetch, between_turns=_at_once)
+            await fetcher.rebuild([peer for peer in peers if peer != config.node_id], needed=gap.first_slot)
+            replica = recover(now=monotonic_clock())
+        logger.info(
+            "recovered",
+            extra={
+                "incarnation": log.identity.incarnation,
+                "promised": str(replica.promised),
+                "log_end": log.extent[1],
+                "applied_end": store.applied_end,
+            },
+        )
+        return replica
+
+    async def _verify(self, log: SqliteAcceptorLog, node: Node) -> None:
+        """Verify the whole state database, and quarantine the node if it is corrupt.
+
+        A corrupt page can hide rows without any read failing, so nothing less than a full pass is enough. The node
+        joins its peers only afterwards: as leader it would expire leases that its clients cannot renew.
+        """
+        logger.info("verifying state.db after an unclean shutdown")
+        try:
+            await verify_state(log.directory.state)
+        except StateDamaged as error:
+            node.quarantine(error)
+        else:
+            self._is_verified = True
+            logger.info("verified state.db")
+
+    def _member(self) -> PublishMember:
+        config = self._config
+        return PublishMember(
+            node_id=config.node_id,
+            name=config.name or f"node{config.node_id}",
+            client_urls=config.advertise_client.split(","),
+            peer_urls=[f"http://{config.advertise_peer}"],
+        )
+
+    # Ends
+
+    async def _restart_when_quarantined(self, node: Node, front: Front, snapshots: SnapshotShelf) -> None:
+        self._fail(await withdraw_when_quarantined(self._config, node, front, snapshots))
+
+    def _outdated(self, why: str) -> None:
+        """Not now: two processes of one node would take turns for ever."""
+        mark_put_back(self._config.data_dir, why)
+
+    def _forgotten(self, why: str) -> None:
+        self._fail(LogPutBack(why))
+        mark_put_back(self._config.data_dir, why)
+
+    def _fail(self, error: BaseException) -> None:
+        if not self.failure.done():
+            self.failure.set_result(error)
+
+    def _required_node(self) -> Node:
+        assert self._node is not None, "nobody is heard before the cluster has formed"
+        return self._node
+
+    async def _end_node(self) -> None:
+        if self._running is not None:
+            self._required_node().stop()
+            await asyncio.wait([self._running])
+
+    def _grace_s(self, grace_s: float) -> float:
+        return 0.0 if self._crashing else grace_s
+
+    @property
+    def _is_stopping_cleanly(self) -> bool:
+        is_quarantined = self._node is not None and self._node.corruption is not None
+        return not (self._crashing or self.failure.done() or is_quarantined)
+
+    def _save(self, store: Store) -> None:
+        if self._is_stopping_cleanly:
+            store.commit()
+
+    def _close(self, log: SqliteAcceptorLog) -> None:
+        if self._crashing:
+            log.abandon()
+            return
+        if self._is_verified and self._is_stopping_cleanly:
+            note_clean_stop(log.directory.state)
+        stats = log.stats()
+        log.close()
+        logger.info("stopped: %d commits since the start, %d records in the log", stats.commits, stats.records)
+
+
+async def publish(me: PublishMember, node: Node) -> None:
+    """Puts this node's name and addresses into the log, unless the state has them already."""
+    while True:
+        try:
+            await node.linearizable()
+            if me in node.store.members():
+                return
+            await node.replicate(Entry(publish_member=me))
+        except ApiError as error:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise  # the write said what became of it in place of the cancellation
+            logger.debug("could not publish this member yet: %s", error)
+            await asyncio.sleep(_PUBLISH_RETRY_S)
+
+
+def _settings(config: ServerConfig, *, origin: str) -> str:
+    """What all nodes must have been told alike, for people to read."""
+    reads = f"reads by a lease of {config.lease_ms} ms" if config.lease_ms else ""
+    token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
+    backup = f"the backup {origin}" if origin else ""
+    return " and ".join(filter(None, (reads, token, backup)))
+
+
+@contextlib.contextmanager
+def _listening(flag: str) -> Iterator[None]:
+    """Somebody else may take a port after it was found free."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{flag}: {error}") from error
+
+
+async def _cancelled(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+async def _at_once(exchange: Callable[[], bool]) -> bool:
+    """Install a snapshot immediately: the node loop does not run yet."""
+    return exchange()

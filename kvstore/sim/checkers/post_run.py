@@ -1,0 +1,110 @@
+"""What is judged when a run is over: whether what clients were told fits what was decided, all of it.
+
+The decided logs are replayed by the checkers' model, which shares nothing with the store.
+"""
+
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+
+from kvstore.paxos.types import Slot, Value
+from kvstore.sim.checkers.consensus import ConsensusJudge
+from kvstore.sim.checkers.invariants import Ledger
+from kvstore.sim.checkers.leases import LockBooks
+from kvstore.sim.checkers.state import StateJudge
+from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, Opaque
+from kvstore.sim.linearizability.history import History
+from kvstore.sim.linearizability.linear_checker import check
+from kvstore.sim.linearizability.model import KeyValue, Model, Range, Response
+from kvstore.sim.workloads.actions import commands_of
+from kvstore.sim.workloads.clients import SerializableRead
+from kvstore.sim.workloads.watchers import Seen, Watcher
+
+__all__ = ["Hindsight"]
+
+
+class Hindsight:
+    """Knows what the judges were told until now."""
+
+    def __init__(self, ledger: Ledger, consensus: ConsensusJudge, states: StateJudge) -> None:
+        self._ledger = ledger
+        self._states = states
+        self._logs = self._logged(consensus)
+
+    def check_history(self, history: History) -> None:
+        """Whether it is linearizable."""
+        verdict = check(history, self._logs)
+        self._ledger.checked["linearizable"] += len(history.operations)
+        if not verdict.ok:
+            self._ledger.broken("linearizable", str(verdict))
+
+    def check_serializable(self, reads: Sequence[SerializableRead]) -> None:
+        """Whether each tells the whole truth at its revision."""
+        wanted = {read.response.revision: None for read in reads}
+        found: dict[tuple[int, Range], Response] = {}
+        actions = dict.fromkeys(read.action for read in reads)
+        for model, _ in self._replayed():
+            if model.revision in wanted:
+                for action in actions:
+                    found[model.revision, action] = model.apply(action).response
+        for read in reads:
+            self._ledger.checked["linearizable"] += 1
+            expected = found.get((read.response.revision, read.action))
+            if expected is None or not read.response.matches(expected):
+                self._ledger.broken("linearizable", f"a serializable read got {read}; at that revision: {expected}")
+
+    def check_watchers(self, watchers: Iterable[Watcher]) -> None:
+        """Whether they have seen what happened, and each event once."""
+        happened = []
+        for model, changes in self._replayed():
+            for key, before in changes:
+                after = model.get(key)
+                values = (one and one.value for one in (after, before))
+                happened.append(Seen(model.revision, key, *values))
+        for watcher in watchers:
+            watcher.check(happened)
+
+    def check_lock(self, lock: LockBooks) -> None:
+        """Whether it was given to whom it belonged."""
+        for model, _ in self._replayed():
+            lock.check(model)
+        if not self._states.leases.living:
+            lock.check_end(model)
+
+    def _logged(self, consensus: ConsensusJudge) -> dict[Hashable, list[LoggedSlot]]:
+        """What each replica ever decided, slot by slot."""
+        logged: dict[Slot, list[tuple[Value, LoggedSlot]]] = {}
+        applied_end = max(map(self._states.applied_end, consensus.logs))
+        logs: dict[Hashable, list[LoggedSlot]] = {}
+        for node_id, decided in consensus.logs.items():
+            logs[node_id] = log = []
+            for slot in sorted(decided):
+                if slot >= applied_end and slot not in self._states.results:
+                    continue  # decided in the last moment, and applied by nobody yet
+                same_slot = logged.setdefault(slot, [])
+                found = next((one for value, one in same_slot if value == decided[slot]), None)
+                if found is None:
+                    found = (slot, self._commands_of(slot, decided[slot]))
+                    same_slot.append((decided[slot], found))
+                log.append(found)
+        return logs
+
+    def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
+        return commands_of(
+            value,
+            self._states.results.get(slot, []),
+            is_repeated=lambda index, entry: self._states.is_repeated(slot, index, entry),
+            is_internal=self._states.is_internal,
+        )
+
+    def _replayed(self) -> Iterator[tuple[Model, tuple[tuple[bytes, KeyValue | None], ...]]]:
+        """The model at its beginning and after each command, and what that changed."""
+        model = Model()
+        yield model, ()
+        slots = {slot: commands for log in self._logs.values() for slot, commands in log}
+        answered: dict[tuple[int, int], None] = {}
+        for slot in sorted(slots):
+            for command in slots[slot]:
+                identity = (command.session, command.sequence)
+                if command.refused or isinstance(command.action, Opaque) or (command.session and identity in answered):
+                    continue
+                answered[identity] = None
+                yield model, model.apply(command.action).changes

@@ -1,0 +1,320 @@
+"""Events in words: one line each, the same for the same run, on every machine."""
+
+from collections.abc import Sequence
+from typing import assert_never
+
+from google.protobuf.message import DecodeError
+from kvproto.command_pb2 import CommandBatch, Entry
+from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
+from kvproto.etcd.rpc_pb2 import (
+    LeaseGrantRequest,
+    LeaseGrantResponse,
+    LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
+    LeaseRevokeRequest,
+    LeaseRevokeResponse,
+)
+
+from kvstore.paxos.durability import AcceptRecord, HealedRecord, LearnRecord, PromiseRecord, Record
+from kvstore.paxos.messages import (
+    Accept,
+    Accepted,
+    AcceptedEntry,
+    CatchUp,
+    DecidedEntry,
+    Heartbeat,
+    HeartbeatReply,
+    Nack,
+    Prepare,
+    Promise,
+    SnapshotOffer,
+    Suspect,
+    SuspectReply,
+    Transfer,
+)
+from kvstore.paxos.messages import Decided as DecidedMessage
+from kvstore.paxos.types import Application, Configuration, Noop, Value
+from kvstore.replica.messages import (
+    Forward,
+    ForwardRefused,
+    LeaseTimes,
+    LeaseTimesReply,
+    ReadIndex,
+    ReadIndexReply,
+    StateDigest,
+)
+from kvstore.sim.engine.events import (
+    AboutLease,
+    AnyMessage,
+    ClientCalled,
+    ClientReturned,
+    CommitLost,
+    CommitPersisted,
+    CommitStarted,
+    Decided,
+    Event,
+    FaultBegan,
+    FaultEnded,
+    LeadershipChanged,
+    LinkLost,
+    LinkUp,
+    LogBegunAnew,
+    MessageDelivered,
+    MessageDropped,
+    MessageDuplicated,
+    MessageSent,
+    PhaseBegan,
+    ProcessCrashed,
+    ProcessPaused,
+    ProcessResumed,
+    ProcessStarted,
+    SlotsApplied,
+    SnapshotInstalled,
+    TimerFired,
+)
+from kvstore.sim.linearizability.history import Failed, Unknown
+from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response
+
+__all__ = ["describe_action", "describe_message", "describe_value", "narrate"]
+
+
+def narrate(event: Event) -> str:
+    """The event as one line that begins with its time."""
+    return f"{event.at:11.6f} {_what(event)}"
+
+
+def _what(event: Event) -> str:
+    match event:
+        case MessageSent():
+            causes = f" after {' '.join(f'#{cause}' for cause in event.causes)}" if event.causes else ""
+            return f"{event.sender} → {event.to} #{event.number} {describe_message(event.message)}{causes}"
+        case MessageDelivered():
+            return f"{event.to} ← {event.sender} #{event.number} {describe_message(event.message)}"
+        case MessageDropped():
+            return f"{event.sender} ↛ {event.to} #{event.number} {describe_message(event.message)}: {event.cause.value}"
+        case MessageDuplicated():
+            return f"{event.sender} ⇉ {event.to} #{event.copy} is a copy of #{event.number}"
+        case CommitStarted():
+            return f"{event.node} writes {_write(event.write.records)} (write {event.write.write_id})"
+        case CommitPersisted():
+            unreported = "" if event.reported else ", which nobody hears of"
+            return f"{event.node} has write {event.write.write_id} on disk{unreported}"
+        case CommitLost():
+            behind = ", which an earlier one did not reach the disk before" if event.is_whole else ""
+            return f"{event.node} loses write {event.write.write_id}{behind}: {_write(event.write.records)}"
+        case LogBegunAnew():
+            return f"{event.node} begins another log: {event.why}"
+        case TimerFired():
+            return f"{event.node} timer"
+        case Decided():
+            return f"{event.node} decides slot {event.slot}: {describe_value(event.value)}"
+        case SlotsApplied():
+            return f"{event.node} has applied slots [{event.start}, {event.end}), state {event.state_hash.hex()[:12]}"
+        case SnapshotInstalled():
+            return f"{event.node} goes on from slot {event.end} with the state of node {event.source}"
+        case LeadershipChanged():
+            whom = "nobody" if event.leader is None else f"node {event.leader}"
+            return f"{event.node} is {event.role.value} in ballot {event.ballot}, leader is {whom}"
+        case ProcessStarted():
+            return (
+                f"{event.node} starts, incarnation {event.incarnation}: promised {event.promised}, "
+                f"decided below {event.decided_end}"
+            )
+        case ProcessCrashed():
+            return f"{event.node} crashes ({event.why}); its state is at {event.applied_end}"
+        case ProcessPaused():
+            return f"{event.node} is paused"
+        case ProcessResumed():
+            return f"{event.node} goes on"
+        case LinkUp():
+            return f"{event.node} is connected to {event.peer}"
+        case LinkLost():
+            return f"{event.node} hears that its connection to {event.peer} broke"
+        case FaultBegan():
+            return f"fault {event.number} {event.kind}: {event.text}"
+        case FaultEnded():
+            return f"fault {event.number} {event.kind} is over"
+        case ClientCalled():
+            what = "open a session" if event.action is None else describe_action(event.action)
+            session = f" ({event.session}, {event.sequence})" if event.session else ""
+            return f"{event.client} → {event.node} call {event.call}{session} {what} {event.consistency.value}"
+        case ClientReturned():
+            return f"{event.client} ← {event.node} call {event.call} {_outcome(event.outcome)}"
+        case PhaseBegan():
+            return f"phase of {event.phase}"
+        case _:
+            assert_never(event)
+
+
+def describe_message(message: AnyMessage) -> str:
+    """A message with its ballot and slots."""
+    match message:
+        case Suspect(suspicion):
+            return f"Suspect {suspicion}"
+        case SuspectReply():
+            hears = "hears a leader" if message.hears_leader else "hears no leader"
+            return f"SuspectReply {message.suspicion}: {hears}, promised {message.promised}"
+        case Prepare(ballot, from_slot):
+            return f"Prepare {ballot} from slot {from_slot}"
+        case Promise():
+            more = "" if message.next_slot is None else f", more from {message.next_slot}"
+            return (
+                f"Promise {message.ballot} from slot {message.from_slot}: {_entries(message.accepted)}{more}, "
+                f"decided below {message.decided_end}"
+            )
+        case Accept():
+            return (
+                f"Accept {message.ballot} slot {message.slot} {describe_value(message.value)}, "
+                f"decided below {message.decided_end}"
+            )
+        case Accepted(ballot, start, end):
+            return f"Accepted {ballot} slots [{start}, {end})"
+        case Nack(promised):
+            return f"Nack, promised {promised}"
+        case Heartbeat():
+            return f"Heartbeat {message.ballot} round {message.read_round}, decided below {message.decided_end}"
+        case HeartbeatReply():
+            reply = f"HeartbeatReply {message.ballot} round {message.read_round}, decided below {message.decided_end}"
+            return reply + (f", lease of {message.lease_s * 1000:g} ms" if message.lease_s else "")
+        case CatchUp(from_slot):
+            return f"CatchUp from slot {from_slot}"
+        case DecidedMessage(entries, decided_end):
+            return f"Decided {_entries(entries)}, decided below {decided_end}"
+        case SnapshotOffer(first_slot, decided_end):
+            return f"SnapshotOffer from slot {first_slot}, decided below {decided_end}"
+        case Transfer(ballot):
+            return f"Transfer {ballot}"
+        case Forward(number, batch):
+            return f"Forward {number}: {', '.join(map(_entry, batch.entries))}"
+        case ForwardRefused(number):
+            return f"ForwardRefused {number}"
+        case ReadIndex(request):
+            return f"ReadIndex {request}"
+        case StateDigest(end=end, digest=digest):
+            return f"StateDigest at slot {end}: {digest.hex()[:12]}"
+        case ReadIndexReply(request, confirmed, index):
+            return f"ReadIndexReply {request}: " + (f"read at {index}" if confirmed else "not confirmed")
+        case LeaseTimes(request, renew, lease_ids):
+            return f"LeaseTimes {request}: {'renew' if renew else 'look at'} {' '.join(map(str, lease_ids))}"
+        case LeaseTimesReply(request, left_s):
+            times = ", ".join(f"{lease_id} has {left} s" for lease_id, left in left_s.items())
+            return f"LeaseTimesReply {request}: {times or 'refused'}"
+        case _:
+            assert_never(message)
+
+
+def describe_value(value: Value) -> str:
+    match value:
+        case Noop():
+            return "no-op"
+        case Configuration():
+            return f"configuration {value.epoch} of voters {' '.join(map(str, value.voters))}"
+        case Application(data):
+            try:
+                batch = CommandBatch.FromString(data)
+            except DecodeError:  # bare cores are tested with arbitrary bytes
+                return repr(data)
+            origin = batch.origin
+            entries = ", ".join(map(_entry, batch.entries))
+            return f"batch {origin.node_id}.{origin.incarnation}.{origin.number} [{entries}]"
+        case _:
+            assert_never(value)
+
+
+def describe_action(action: Action | AboutLease) -> str:
+    match action:
+        case Put(key, value, lease):
+            return f"put {key!r} {value!r}" + _with_lease(lease)
+        case Range(key, range_end):
+            return f"range {key!r}" + (f" to {range_end!r}" if range_end else "")
+        case Delete(key, range_end):
+            return f"delete {key!r}" + (f" to {range_end!r}" if range_end else "")
+        case CompareAndSwap():
+            return f"cas {action.key!r} {action.compare} {action.expected!r} to {action.value!r}"
+        case LeaseGrantRequest():
+            return f"grant lease {action.ID} for {action.TTL} s"
+        case LeaseKeepAliveRequest():
+            return f"renew lease {action.ID}"
+        case LeaseRevokeRequest():
+            return f"revoke lease {action.ID}"
+        case LockRequest():
+            return f"lock {action.name!r} with lease {action.lease}"
+        case UnlockRequest():
+            return f"unlock {action.key!r}"
+        case _:
+            assert_never(action)
+
+
+def _entries(entries: Sequence[AcceptedEntry | DecidedEntry]) -> str:
+    if not entries:
+        return "nothing"
+    return ", ".join(f"slot {e.slot} {e.ballot} {describe_value(e.value)}" for e in entries)
+
+
+def _entry(entry: Entry) -> str:
+    session = f"({entry.session}, {entry.sequence}) " if entry.session else ""
+    kind = entry.WhichOneof("command")
+    match kind:
+        case "put":
+            return f"{session}put {entry.put.key!r} {entry.put.value!r}" + _with_lease(entry.put.lease)
+        case "delete_range":
+            return f"{session}delete {entry.delete_range.key!r}"
+        case "txn":
+            return f"{session}cas {entry.txn.compare[0].key!r}" if entry.txn.compare else f"{session}txn"
+        case "lease_grant":
+            return f"{session}{describe_action(entry.lease_grant)}"
+        case "lease_revoke":
+            return f"{session}{describe_action(entry.lease_revoke)}"
+        case "expire_leases":
+            return f"end leases {' '.join(map(str, entry.expire_leases.ids)) or 'of nobody'}"
+        case _:
+            return f"{session}{kind}"
+
+
+def _with_lease(lease: int) -> str:
+    return f" with lease {lease}" if lease else ""
+
+
+def _write(records: tuple[Record, ...]) -> str:
+    return ", ".join(map(_record, records))
+
+
+def _record(record: Record) -> str:
+    match record:
+        case PromiseRecord(ballot):
+            return f"promise {ballot}"
+        case AcceptRecord(slot, ballot):
+            return f"accept slot {slot} {ballot}"
+        case LearnRecord(slot, ballot):
+            return f"learn slot {slot} {ballot}"
+        case HealedRecord(ballot):
+            return f"healed {ballot}"
+        case _:
+            assert_never(record)
+
+
+def _outcome(outcome: object) -> str:
+    match outcome:
+        case Response():
+            parts = [f"revision {outcome.revision}"]
+            if outcome.succeeded is not None:
+                parts.append("succeeded" if outcome.succeeded else "did not compare")
+            if outcome.count is not None:
+                parts.append(f"{outcome.count} entries")
+            return ", ".join(parts)
+        case Failed(reason):
+            return f"failed: {reason}"
+        case Unknown(reason):
+            return f"unknown: {reason}"
+        case LeaseGrantResponse():
+            return f"lease {outcome.ID} is granted for {outcome.TTL} s"
+        case LeaseKeepAliveResponse():
+            return f"lease {outcome.ID} " + (f"has {outcome.TTL} s" if outcome.TTL else "is gone")
+        case LeaseRevokeResponse():
+            return "the lease is revoked"
+        case LockResponse():
+            return f"has the lock by {outcome.key!r} at revision {outcome.header.revision}"
+        case UnlockResponse():
+            return f"let go at revision {outcome.header.revision}"
+        case _:
+            return str(outcome)

@@ -1,0 +1,233 @@
+"""One entry of a batch: was it answered before, what does it do, what is its answer.
+
+A refusal changes nothing but the session that keeps it. An entry of an unknown kind comes from a newer version and
+stops this replica, which could only diverge.
+"""
+
+from google.protobuf.message import DecodeError, Message
+from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, Origin, PutRun
+from kvproto.etcd.rpc_pb2 import (
+    AlarmRequest,
+    AlarmResponse,
+    CompactionRequest,
+    CompactionResponse,
+    DeleteRangeRequest,
+    DeleteRangeResponse,
+    LeaseGrantRequest,
+    LeaseGrantResponse,
+    LeaseRevokeRequest,
+    LeaseRevokeResponse,
+    PutRequest,
+    PutResponse,
+    TxnRequest,
+    TxnResponse,
+)
+
+from kvstore.state.budget import Budget
+from kvstore.state.cluster import Alarms, Members
+from kvstore.state.errors import LeaseNotFound, Refused, ResponseDropped, UnknownCommand
+from kvstore.state.results import Answer, LeasesExpired, PutsAnswered, Refusal, Reply, Result
+from kvstore.state.revisions import Revisions
+from kvstore.state.sessions import Sessions, weight
+from kvstore.state.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
+from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn
+from kvstore.state.work import BYTES_PER_UNIT, Work
+
+__all__ = ["Commands", "decode_batch"]
+
+
+def decode_batch(data: bytes) -> CommandBatch:
+    """Decode the value of a slot.
+
+    Earlier releases logged unknown fields, which could nest so deeply that an entry parses only outside its batch. The
+    leader may have acknowledged such an entry, so it has to be applied.
+
+    Raises:
+        DecodeError: If `data` is not a batch.
+    """
+    try:
+        return CommandBatch.FromString(data)
+    except DecodeError:
+        parts = PutRun.FromString(data)  # has the field numbers of a batch, but leaves their contents unparsed
+    entries = [Entry.FromString(encoded) for encoded in parts.keys]
+    for entry in entries:
+        entry.DiscardUnknownFields()
+    return CommandBatch(entries=entries, origin=Origin.FromString(b"".join(parts.values)))
+
+
+class Commands:
+    """Dispatches entries to the parts of the state that they change."""
+
+    def __init__(
+        self,
+        revisions: Revisions,
+        members: Members,
+        alarms: Alarms,
+        sessions: Sessions,
+        limits: Limits,
+        *,
+        budget: Budget,
+    ) -> None:
+        self._revisions = revisions
+        self._members = members
+        self._alarms = alarms
+        self._sessions = sessions
+        self._limits = limits
+        self._budget = budget
+
+    def apply(self, slot: int, entry: Entry) -> Work[Result]:
+        """Applies one decided entry."""
+        if entry.HasField("put_run"):
+            return self._put_run(slot, entry)
+        return self._apply(slot, entry, entry.session, entry.sequence, entry.unanswered_from)
+
+    def _apply(self, slot: int, entry: Entry, session: int, sequence: int, unanswered_from: int) -> Work[Answer]:
+        if not session:
+            return (yield from self._once(slot, entry))
+        try:
+            answer = self._sessions.recall(session, sequence, slot, unanswered_from)
+        except Refused as refused:
+            return Refusal.of(refused)  # not kept: it is no answer, it says that there is none
+        if answer is None:
+            answer = yield from self._once(slot, entry)
+            self._sessions.remember(session, sequence, answer)
+            if not self._budget.enforced:
+                try:
+                    self._budget.admit_unmeasured(weight(answer))
+                except ResponseDropped as dropped:
+                    return Refusal.of(dropped)
+        else:
+            yield weight(answer) // BYTES_PER_UNIT
+        return answer
+
+    def _put_run(self, slot: int, entry: Entry) -> Work[PutsAnswered]:
+        """All at once where every put is new and certainly succeeds; else one by one, which comes to the same."""
+        keys, values = list(entry.put_run.keys), list(entry.put_run.values)
+        assert len(keys) == len(values) > 0, f"slot {slot} has a run of {len(keys)} keys and {len(values)} values"
+        session, sequence, unanswered_from = entry.session, entry.sequence, entry.unanswered_from
+        certain = all(keys) and not self._alarms
+        if certain and self._sessions.are_new(session, sequence, len(keys), slot, unanswered_from):
+            revisions = self._revisions.put_run(keys, values)
+            self._sessions.remember_puts(session, sequence, revisions)
+            yield len(keys) // 2
+            return PutsAnswered(revisions)
+        answers = []
+        for place, (key, value) in enumerate(zip(keys, values, strict=True)):
+            one = Entry(put=PutRequest(key=key, value=value))
+            answer = yield from self._apply(slot, one, session, sequence + place, 0 if place else unanswered_from)
+            answers.append(answer)
+        return PutsAnswered(
+            [answer.header.revision if isinstance(answer, Message) else 0 for answer in answers],
+            {place: answer for place, answer in enumerate(answers) if isinstance(answer, Refusal)},
+        )
+
+    def _once(self, slot: int, entry: Entry) -> Work[Answer]:
+        try:
+            return (yield from self._dispatch(slot, entry))
+        except Refused as refused:
+            return Refusal.of(refused)
+
+    def _dispatch(self, slot: int, entry: Entry) -> Work[Reply]:
+        if self._alarms:
+            self._alarms.check(entry)
+        match entry.WhichOneof("command"):
+            case "put":
+                return (yield from self._put(entry.put))
+            case "delete_range":
+                return (yield from self._delete_range(entry.delete_range))
+            case "txn":
+                return (yield from self._txn(entry.txn))
+            case "lease_grant":
+                return self._lease_grant(slot, entry.lease_grant)
+            case "lease_revoke":
+                return (yield from self._lease_revoke(entry.lease_revoke))
+            case "expire_leases":
+                return (yield from self._expire_leases(entry.expire_leases))
+            case "compaction":
+                return self._compact(entry.compaction)
+            case "alarm":
+                return self._alarm(entry.alarm)
+            case "publish_member":
+                return self._members.publish(entry.publish_member)
+            case "open_session":
+                return self._sessions.open(slot, entry.open_session.token_hash)
+            case "expire_sessions":
+                return self._sessions.expire(entry.expire_sessions.unused_since_slot)
+            case unknown:
+                raise UnknownCommand(f"slot {slot} has an entry of a kind that this version does not know: {unknown}")
+
+    def _put(self, request: PutRequest) -> Work[PutResponse]:
+        check_put(request)
+        check_put_lease(self._revisions, request)
+        check_put_key(self._revisions, request)
+        if request.prev_kv or request.ignore_value:
+            self._budget.begin_command()
+            self._budget.charge_put(request)
+        response = PutResponse()
+        yield execute_put(self._revisions, request, response, self._budget)
+        self._revisions.end_write()
+        return response
+
+    def _delete_range(self, request: DeleteRangeRequest) -> Work[DeleteRangeResponse]:
+        check_delete_range(request)
+        self._budget.begin_command()
+        yield from self._budget.charge_delete(request)
+        response = DeleteRangeResponse()
+        yield from execute_delete_range(self._revisions, request, response, self._budget)
+        self._revisions.end_write()
+        self._budget.check_response()
+        return response
+
+    def _txn(self, request: TxnRequest) -> Work[TxnResponse]:
+        check_txn(request, self._limits, limit_total=self._budget.enforced)
+        self._budget.begin_command()
+        response = yield from execute_txn(self._revisions, request, self._budget)
+        self._revisions.end_write()
+        self._budget.check_response()
+        return response
+
+    def _lease_grant(self, slot: int, request: LeaseGrantRequest) -> LeaseGrantResponse:
+        lease = self._revisions.leases.grant(slot, request.ID, request.TTL)
+        response = LeaseGrantResponse(ID=lease.id, TTL=lease.ttl_s)
+        response.header.revision = self._revisions.revision
+        return response
+
+    def _lease_revoke(self, request: LeaseRevokeRequest) -> Work[LeaseRevokeResponse]:
+        if not (yield from self._end_lease(request.ID)):
+            raise LeaseNotFound
+        response = LeaseRevokeResponse()
+        response.header.revision = self._revisions.revision
+        return response
+
+    def _expire_leases(self, command: ExpireLeases) -> Work[LeasesExpired]:
+        leases = self._revisions.leases
+        expired = [one for one in command.ids if leases.may_expire(one, applied_end=command.applied_end)]
+        ended = []
+        for lease_id in expired:
+            if (yield from self._end_lease(lease_id)):
+                ended.append(lease_id)
+            yield 2
+        return LeasesExpired(tuple(ended))
+
+    def _end_lease(self, lease_id: int) -> Work[bool]:
+        """Deletes the lease and its keys, these in one revision. False where there is none."""
+        revisions, leases = self._revisions, self._revisions.leases
+        if leases.get(lease_id) is None:
+            return False
+        for key, head, cost in revisions.heads_of_lease(lease_id):
+            revisions.delete(key, head)
+            yield cost
+        leases.end(lease_id)
+        revisions.end_write()
+        return True
+
+    def _compact(self, request: CompactionRequest) -> CompactionResponse:
+        self._revisions.compact(request.revision)
+        response = CompactionResponse()
+        response.header.revision = self._revisions.revision
+        return response
+
+    def _alarm(self, request: AlarmRequest) -> AlarmResponse:
+        response = AlarmResponse(alarms=self._alarms.apply(request))
+        response.header.revision = self._revisions.revision
+        return response

@@ -1,0 +1,348 @@
+"""Limits on how much one command, and one slot, may read and return (invariant: Total apply).
+
+A command is measured before it writes anything, so a rejection needs no rollback. The measurement reads lengths
+instead of values, stops at the first limit, and gives an upper bound on what the command then costs.
+
+Every replica must reach the same verdict (invariant: Determinism). Only logical quantities are therefore counted: live
+keys, the lengths of keys and values, and history since the compacted revision. Rows that wait for the sweep, caches
+and encoded sizes never count. Any change to a limit or to the way of counting needs a new `LIMITS_VERSION`, and
+batches that carry an older one must keep their outcome.
+
+Batches of version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If a
+response of theirs is too large, the writes are applied and only the response is dropped.
+"""
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from typing import Final
+
+from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+
+from kvstore.state.errors import LimitExceeded, ResponseDropped
+from kvstore.state.history import Sweep
+from kvstore.state.ranges import page_edge, select_sizes
+from kvstore.state.revisions import Pin, Revisions
+from kvstore.state.validation import (
+    ITEM_BYTES,
+    READ_BYTES_MAX,
+    READ_KEYS_MAX,
+    RESPONSE_BYTES_MAX,
+    SMALL_BYTES,
+    Interval,
+    interval,
+)
+from kvstore.state.work import BYTES_PER_UNIT, Work
+
+__all__ = ["Budget"]
+
+# Work is counted in steps. One step passes over an index entry, as counting a key or skipping a deleted one does.
+_KEY_STEPS: Final = 20
+_SCAN_STEPS: Final = 4 * _KEY_STEPS
+_HISTORY_STEPS: Final = 8
+_STEPS_MAX: Final = READ_KEYS_MAX * _KEY_STEPS
+_SMALL_STEPS: Final = 256 * _KEY_STEPS
+
+_SLOT_COMMANDS: Final = 4
+"""A slot may cost as much as this many commands at their limits. After that it accepts only small commands."""
+
+_SKIPPED_VALUE_DIVISOR: Final = 256
+"""SQLite follows the pages of a value to reach the columns behind it, so even an unread value has a cost."""
+
+_PAGE_KEYS: Final = 4096
+
+_UNSWEPT_MAX: Final = 500_000
+"""Compacted tombstones that a slot passes over before it starts to sweep them."""
+
+_UNCOMPACTED: Final = "count(*), total(length(key)) FROM head WHERE (row >= :history OR deleted = 0)"
+_UNSWEPT: Final = "count(*) FROM head WHERE row < :history AND deleted"
+_CHANGED: Final = "count(*) FROM head WHERE row > :bound"
+
+_REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
+
+
+class Budget:
+    """Account for the commands of one slot, one command at a time.
+
+    Methods that scan are generators, which pause after each page. All `charge_` methods raise `LimitExceeded`.
+
+    Args:
+        revisions: The key space.
+        sweep: Removes compacted rows. None for a read-only transaction, during which the sweep runs as usual.
+
+    Attributes:
+        enforced: False while a batch that predates the limits is applied.
+    """
+
+    def __init__(self, revisions: Revisions, sweep: Sweep | None = None) -> None:
+        self._sweep = sweep
+        self._revisions = revisions
+        self._history = (0, 0)  # a compacted revision and its first row
+        self._unreported_steps = 0
+        self.begin_slot(enforced=True)
+
+    def begin_slot(self, *, enforced: bool) -> None:
+        """Reset all counters."""
+        self.enforced = enforced
+        self._compacted = self._revisions.compacted_revision  # a compaction within the slot counts from the next one
+        self._unswept = 0
+        self._slot_steps = self._slot_read_bytes = self._slot_response_bytes = self._replayed_bytes = 0
+        self._steps = self._read_bytes = self._response_bytes = self._built_bytes = 0
+
+    def begin_command(self) -> None:
+        """Add the previous command's cost to the slot and start counting from zero."""
+        self._slot_steps += min(self._steps, _STEPS_MAX)
+        self._slot_read_bytes += min(self._read_bytes, READ_BYTES_MAX)
+        self._slot_response_bytes += self._built_bytes
+        self._steps = self._read_bytes = self._response_bytes = self._built_bytes = 0
+
+    # Before a command runs
+
+    def charge_put(self, request: PutRequest) -> int:
+        """Charge for the previous value if the put needs it, and return the length of the value it will store."""
+        if self.enforced and (request.prev_kv or request.ignore_value):
+            previous = self._charge_key(request.key, with_value=True, returned=request.prev_kv)
+            if request.ignore_value:
+                return previous
+        return len(request.value)
+
+    def charge_delete(self, request: DeleteRangeRequest) -> Work[None]:
+        """Charge for the pairs that a delete returns. Deleting itself is free, however many keys it removes."""
+        if self.enforced and request.prev_kv:
+            yield from self._charge_range(RangeRequest(key=request.key, range_end=request.range_end))
+
+    def charge_compares(self, request: TxnRequest) -> Work[None]:
+        """Charge for the compares of one transaction, without those of its nested transactions."""
+        if not self.enforced:
+            return
+        for compare in request.compare:
+            with_value = compare.target == Compare.VALUE
+            if compare.range_end:
+                scan = RangeRequest(key=compare.key, range_end=compare.range_end, keys_only=not with_value)
+                yield from self._charge_scan(scan)
+            elif with_value:
+                self._charge_key(compare.key, with_value=True, returned=False)
+                yield self._take_cost()
+
+    def charge_operations(self, operations: Iterable[RequestOp]) -> Work[None]:
+        """Charge for the operations that a transaction will run, given in order with nested ones included."""
+        if not self.enforced:
+            return
+        puts: list[tuple[bytes, int]] = []  # key and value length, sorted
+        deletes: list[Interval] = []
+        after_write = False
+        for operation in operations:
+            self._response_bytes += ITEM_BYTES
+            match operation.WhichOneof("request"):
+                case "request_put":
+                    put = (operation.request_put.key, self.charge_put(operation.request_put))
+                    puts.insert(bisect_left(puts, put), put)
+                    after_write = True
+                case "request_delete_range":
+                    delete = operation.request_delete_range
+                    yield from self.charge_delete(delete)
+                    if delete.range_end:
+                        deletes.append(interval(delete.key, delete.range_end))
+                    after_write = True
+                case "request_range":
+                    yield from self._charge_range(operation.request_range, after_write=after_write)
+                    if puts:
+                        self._charge_own_puts(operation.request_range, puts)
+            yield self._take_cost()
+        if len(deletes) > 1:
+            yield from self._charge_overlaps(deletes)
+        self._charge()
+
+    # While a command runs
+
+    @property
+    def response_room_bytes(self) -> int:
+        """How much the response may still grow. Only a command that was not measured can make this negative."""
+        return RESPONSE_BYTES_MAX - self._built_bytes
+
+    def add_to_response(self, size_bytes: int) -> None:
+        """Record that the response has grown."""
+        self._built_bytes += size_bytes
+
+    def check_response(self) -> None:
+        """Raise `ResponseDropped` if the command, which has been applied, left its response incomplete."""
+        if self._built_bytes > RESPONSE_BYTES_MAX:
+            raise ResponseDropped
+
+    def check_pinned_response(self) -> None:
+        """Raise `LimitExceeded` if the response of a read-only transaction is incomplete.
+
+        Such a transaction is measured on the newest state, which can hold less than the revision that it reads.
+        """
+        if self.response_room_bytes < 0:
+            self._charge(response_bytes=self._built_bytes)
+
+    def admit_unmeasured(self, size_bytes: int) -> None:
+        """Count a response that is replayed from a session or belongs to a batch that predates the limits.
+
+        Raises:
+            ResponseDropped: If the slot holds too many such responses. The state is the same either way.
+        """
+        self._replayed_bytes += size_bytes
+        if size_bytes > SMALL_BYTES and self._replayed_bytes > _SLOT_COMMANDS * RESPONSE_BYTES_MAX:
+            raise ResponseDropped
+
+    # Measuring
+
+    def _charge_key(self, key: bytes, *, with_value: bool, returned: bool) -> int:
+        """Charge for reading one current key, and return the length of the value that was read."""
+        head = self._revisions.live_head(key)
+        if head is None:
+            return 0
+        length = len(self._revisions.value(head.row)) if with_value else 0
+        self._charge(_KEY_STEPS, read_bytes=length, response_bytes=len(key) + length + ITEM_BYTES if returned else 0)
+        return length
+
+    def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Work[None]:
+        if not request.range_end and request.revision <= 0:
+            self._charge_key(request.key, with_value=_reads_values(request), returned=not request.count_only)
+            return
+        # Earlier writes of the transaction can change which keys come first. Then assume the largest ones.
+        in_key_order = request.sort_target == RangeRequest.KEY and not after_write
+        sizes = yield from self._charge_scan(request, matches_max=request.limit if in_key_order else 0)
+        if request.limit > 0:
+            sizes = sorted(sizes, reverse=True)[: request.limit]
+        self._charge(response_bytes=sum(sizes))
+
+    def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Work[list[int]]:
+        """Charge for reading a range, and return the response size of each key that passes its filters.
+
+        With a positive `matches_max`, keys beyond that many matches are only charged as counted.
+        """
+        revisions = self._revisions
+        is_past = 0 < request.revision < revisions.revision
+        bound = revisions.rows_end_at(request.revision) - 1 if is_past else None
+        keys = interval(request.key, request.range_end)
+        entries, changed = yield from self._charge_index(keys, bound)
+        if request.revision > 0:
+            self._charge(entries * _HISTORY_STEPS)  # even counting has to look up each key's row
+        if changed:
+            # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `revisions`).
+            (first,) = revisions.connection.execute("SELECT min(id) FROM revisions WHERE id > ?", (bound,)).fetchone()
+            newer = revisions.rows_end - first
+            self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_STEPS)
+        sizes: list[int] = []
+        if request.count_only or not entries:
+            return sizes
+        reads_values, keys_only = _reads_values(request), request.keys_only
+        for rows in select_sizes(revisions, request, bound):
+            for key_length, value_length, matches in rows:
+                read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
+                self._charge(_KEY_STEPS - 1, read_bytes=read_bytes)
+                if matches:
+                    if 0 < matches_max == len(sizes):
+                        return sizes  # the range reads one more match to learn whether there are more
+                    sizes.append(key_length + ITEM_BYTES + (0 if keys_only else value_length))
+            yield self._take_cost()
+        return sizes
+
+    def _charge_index(self, keys: Interval, bound: int | None = None) -> Work[tuple[int, int]]:
+        """Charge for one pass over the index. Return the number of entries, and of those changed after row `bound`."""
+        self._charge(_SCAN_STEPS)
+        revisions = self._revisions
+        if self._history[0] != self._compacted:
+            self._history = (self._compacted, revisions.rows_end_at(self._compacted - 1))
+        # Page boundaries depend on the sweep, so only the totals are charged, cut off just beyond the limit.
+        entries_max = (_SMALL_STEPS if self._slot_is_full else _STEPS_MAX + _SCAN_STEPS) - self._steps + 1
+        entries = changed = key_bytes = 0
+        start: bytes | None = keys.start
+        while start is not None and entries < entries_max:
+            revisions.flush()
+            edge = page_edge(revisions, start, keys.end, _PAGE_KEYS)
+            page, start = Interval(start, edge or keys.end), edge
+            count, size = self._select(_UNCOMPACTED, page)
+            entries += count
+            key_bytes += size
+            if bound is not None:
+                changed += self._select(_CHANGED, page, bound)[0]
+            yield 1 + (_PAGE_KEYS if edge else count) // _KEY_STEPS + size // BYTES_PER_UNIT
+            if self._sweep is not None and self._sweep.is_due:
+                yield self._help_sweep(self._sweep, page)
+        self._charge(min(entries, entries_max))
+        self._charge(read_bytes=key_bytes)
+        return entries, changed
+
+    def _select(self, query: str, keys: Interval, bound: int = 0) -> list[int]:
+        sql = f"SELECT {query} AND key >= :start{'' if keys.end is None else ' AND key < :end'}"
+        parameters = {"start": keys.start, "end": keys.end, "bound": bound, "history": self._history[1]}
+        return [int(column) for column in self._revisions.connection.execute(sql, parameters).fetchone()]
+
+    def _help_sweep(self, sweep: Sweep, page: Interval) -> int:
+        """Sweep in proportion to the compacted tombstones in `page`, and return the work units spent.
+
+        Other replicas may have swept them already, so they cannot be charged. Without this, a command could pass over
+        them thousands of times for free.
+        """
+        (unswept,) = self._select(_UNSWEPT, page)
+        self._unswept += unswept
+        if not unswept or self._unswept <= _UNSWEPT_MAX:
+            return unswept // _KEY_STEPS
+        _pin = Pin(self._revisions, self._compacted)  # later rows are still charged, and may be hashed with this slot
+        rows = unswept // 2 + 1
+        sweep.step(rows)
+        return rows
+
+    def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:
+        """Charge for the keys in a range that the same transaction has put before."""
+        keys = interval(request.key, request.range_end)
+        end = len(puts) if keys.end is None else bisect_left(puts, (keys.end,))
+        reads_values = _reads_values(request)
+        for key, value_length in puts[bisect_left(puts, (keys.start,)) : end]:
+            size = len(key) + (value_length if reads_values else 0)
+            self._charge(_KEY_STEPS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_BYTES)
+
+    def _charge_overlaps(self, deletes: list[Interval]) -> Work[None]:
+        """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
+        covered: bytes | None = b""
+        for start, end in sorted(deletes, key=lambda keys: keys.start):
+            nearer, farther = (end, covered) if covered is None or (end and end < covered) else (covered, end)
+            if nearer is None or start < nearer:
+                yield from self._charge_index(Interval(start, nearer))
+            covered = farther
+
+    @property
+    def _slot_is_full(self) -> bool:
+        return (
+            self._slot_steps >= _SLOT_COMMANDS * _STEPS_MAX
+            or self._slot_read_bytes >= _SLOT_COMMANDS * READ_BYTES_MAX
+            or self._slot_response_bytes >= _SLOT_COMMANDS * RESPONSE_BYTES_MAX
+        )
+
+    def _take_cost(self) -> int:
+        """Return the work units spent on measuring since the last call."""
+        cost, self._unreported_steps = divmod(self._unreported_steps, 2 * _KEY_STEPS)
+        return cost
+
+    def _charge(self, steps: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
+        self._unreported_steps += steps + _KEY_STEPS * (read_bytes // BYTES_PER_UNIT)
+        self._steps += steps
+        self._read_bytes += read_bytes
+        self._response_bytes += response_bytes
+        if self._steps <= _SMALL_STEPS and self._read_bytes <= SMALL_BYTES and self._response_bytes <= SMALL_BYTES:
+            return
+        if self._response_bytes > RESPONSE_BYTES_MAX:
+            raise LimitExceeded(
+                f"the response would exceed the limit of {RESPONSE_BYTES_MAX >> 20} MiB", f"omit prev_kv, {_REMEDY}"
+            )
+        if self._read_bytes > READ_BYTES_MAX:
+            raise LimitExceeded(f"it would read more than the limit of {READ_BYTES_MAX >> 20} MiB", _REMEDY)
+        if self._steps > _STEPS_MAX + _SCAN_STEPS:
+            raise LimitExceeded(
+                f"it would read more than the limit of {READ_KEYS_MAX} keys",
+                f"omit prev_kv, compact old revisions, {_REMEDY}",
+            )
+        if self._slot_is_full:
+            raise LimitExceeded(
+                f"concurrent requests reached their shared limit of {_SLOT_COMMANDS * READ_KEYS_MAX} keys or "
+                f"{_SLOT_COMMANDS * READ_BYTES_MAX >> 20} MiB read, or "
+                f"{_SLOT_COMMANDS * RESPONSE_BYTES_MAX >> 20} MiB returned",
+                "send it again, with fewer large requests at a time",
+            )
+
+
+def _reads_values(request: RangeRequest) -> bool:
+    return not request.count_only and (not request.keys_only or request.sort_target == RangeRequest.VALUE)

@@ -1,0 +1,398 @@
+"""Range: every option of etcd's one read.
+
+``count`` is the number of keys in the range at the revision, whatever ``limit`` and the revision filters leave out;
+``more`` says that ``limit`` did. Results are ordered by what was asked for and then by key: a total order (L8), where
+etcd leaves ties open. With a limit, etcd cuts before it sorts if a sort target comes without a sort order; here the
+sort comes first in every case.
+
+The statements are built from a closed set of fragments and cached by shape; values only ever travel as parameters.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from functools import lru_cache
+from operator import attrgetter
+from typing import NamedTuple
+
+from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
+
+from kvstore.state.checksums import CHECKSUM, check_row
+from kvstore.state.errors import LimitExceeded
+from kvstore.state.revisions import Revisions
+from kvstore.state.validation import ITEM_BYTES, RANGE_BYTES_MAX, interval
+from kvstore.state.work import BYTES_PER_UNIT, Work
+
+__all__ = ["RangeScan", "execute_range", "page_edge", "select_sizes"]
+
+# SQLite's integers end at 2^63 - 1, and one more row than the limit is asked for.
+_LIMIT_MAX = 2**62
+
+_PAGE_ROWS = 1000
+_PAGE_BYTES = 1 << 20
+_PAGE_COUNTED = 20_000
+_PAGE_EXAMINED = 4000
+_STEP_COST = 16
+_INDEX_ENTRIES_PER_UNIT = 16
+_SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
+
+# The key's newest row at the bound, found by walking back from its head (see `revisions`). Ids only fall along the
+# walk, and a key without a row at the bound ends at 0, which is no row's id.
+_WALK = (
+    "(WITH RECURSIVE walk (id) AS (SELECT h.row UNION ALL"
+    " SELECT CASE WHEN w.milestone > :bound THEN w.milestone ELSE w.previous END"
+    " FROM walk JOIN revisions w ON w.id = walk.id WHERE walk.id > :bound)"
+    " SELECT id FROM walk WHERE id <= :bound)"
+)
+
+_SORT_FIELDS: dict[int, str] = {
+    RangeRequest.VERSION: "version",
+    RangeRequest.CREATE: "create_revision",
+    RangeRequest.MOD: "mod_revision",
+    RangeRequest.VALUE: "value",
+}
+
+_FILTERS = {
+    "min_mod_revision": "r.revision >= :min_mod_revision",
+    "max_mod_revision": "r.revision <= :max_mod_revision",
+    "min_create_revision": "r.create_revision >= :min_create_revision",
+    "max_create_revision": "r.create_revision <= :max_create_revision",
+}
+
+
+class RangeScan:
+    """One request, read a page at a time, all of it at one revision however the state moves on between pages.
+
+    Whoever owns the store may so let others work in between: no page takes long. Raises ``FutureRevision`` or
+    ``Compacted`` at the beginning; the request passed ``validate``. If `limited`, a step raises `LimitExceeded` once
+    the scan holds more than `RANGE_BYTES_MAX`.
+    """
+
+    def __init__(
+        self, revisions: Revisions, request: RangeRequest, *, at: int | None = None, limited: bool = True
+    ) -> None:
+        current = at or revisions.visible_revision
+        revisions.check_readable(request.revision, current=current)
+        self.response = RangeResponse()
+        self.response.header.revision = current
+        self._revisions = revisions
+        self._request = request
+        self.revision = request.revision if 0 < request.revision < current else current
+        self._rows_end = revisions.rows_end_at(self.revision)
+        self._filters = tuple(name for name in _FILTERS if getattr(request, name))
+        self._is_point = not (request.range_end or self._is_past or self._filters)
+        if not self._is_point:
+            revisions.readers.add(self)
+        keys = interval(request.key, request.range_end)
+        self._start, self._end = keys.start, keys.end
+        self._by_key = request.sort_target == RangeRequest.KEY
+        self._descending = request.sort_order == RangeRequest.DESCEND
+        self._left = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
+        self._limited = limited
+        self.response_bytes = 0
+        self.cost = 0
+        """The work units that the last step took."""
+        self._window: tuple[bytes | None] | None = None  # the edge of the keys being examined, once it is known
+        self._rows: list[_Row] = []
+        self._rows_bytes = 0
+        self._is_sorted = False
+        self._rows_wanted = not request.count_only
+        self._count_from: bytes | None = None if self._rows_wanted else self._start
+
+    def step(self) -> bool:
+        """Reads a page. True once the response is whole."""
+        if self._is_point:
+            self.response_bytes = _point(self._revisions, self._request, self.response)
+            self.cost = 1 + self.response_bytes // BYTES_PER_UNIT
+            return True
+        self.cost = _STEP_COST
+        self._revisions.flush()
+        if self._is_sorted:
+            self._add_sorted_page()
+        elif self._rows_wanted:
+            self._read_page()
+        elif self._count_from is not None:
+            self._count_page(self._count_from)
+        if self._limited and self.held_bytes > RANGE_BYTES_MAX:
+            raise LimitExceeded(
+                f"the range would exceed the limit of {RANGE_BYTES_MAX >> 20} MiB",
+                "set a limit and read it in pages, or use keys_only or count_only",
+            )
+        return not self._rows_wanted and self._count_from is None
+
+    @property
+    def held_bytes(self) -> int:
+        """The logical size of the response so far and of the rows that wait to be sorted."""
+        return self.response_bytes + self._rows_bytes
+
+    def _read_page(self) -> None:
+        backwards = self._by_key and self._descending
+        if self._window is None:
+            self._window = (page_edge(self._revisions, self._start, self._end, _PAGE_EXAMINED, backwards=backwards),)
+        (edge,) = self._window
+        start, end = (edge or self._start, self._end) if backwards else (self._start, edge or self._end)
+        page, window_ended = self._page(start, end)
+        self.cost += len(page) // 2 + _held_bytes(page) // BYTES_PER_UNIT
+        whole = window_ended and edge is None
+        if self._by_key:
+            self._add(page)
+            if whole or self.response.more:
+                self._finish_rows()
+        else:
+            self._collect(page, whole=whole)
+        if window_ended:
+            self._window = None
+        if backwards:
+            self._end = start if window_ended else page[-1].key
+        elif not window_ended:
+            self._start = page[-1].key + b"\0"
+        elif edge is not None:
+            self._start = edge
+
+    def _page(self, start: bytes, end: bytes | None) -> tuple[list["_Row"], bool]:
+        """The next rows in the order of their keys, and whether they are the last."""
+        parameters = self._parameters(start, end)
+        wanted = min(_PAGE_ROWS, self._left + 1) if self._by_key else _PAGE_ROWS
+        parameters["limit"] = wanted
+        shape = _Shape(
+            bounded=end is not None,
+            past=self._is_past,
+            with_values=not self._request.keys_only or self._request.sort_target == RangeRequest.VALUE,
+            filters=self._filters,
+            descending=self._by_key and self._descending,
+        )
+        page: list[_Row] = []
+        size = 0
+        with closing(self._revisions.connection.execute(_rows_sql(shape), parameters)) as cursor:
+            for columns in cursor:
+                row = _Row._make(columns)
+                if shape.with_values:
+                    check_row(
+                        row.id,
+                        row.mod_revision,
+                        row.key,
+                        row.value,
+                        row.create_revision,
+                        row.version,
+                        row.lease,
+                        row.checksum,
+                    )
+                page.append(row)
+                size += len(row.key) + len(row.value)
+                if size >= _PAGE_BYTES:
+                    return page, False
+        return page, len(page) < wanted
+
+    def _add(self, rows: Sequence["_Row"]) -> None:
+        """As many as the limit allows; ``more`` says that there were others."""
+        if len(rows) > self._left:
+            self.response.more = True
+            rows = rows[: self._left]
+        self._left -= len(rows)
+        keys_only = self._request.keys_only
+        add = self.response.kvs.add
+        for row in rows:
+            self.response_bytes += len(row.key) + ITEM_BYTES + (0 if keys_only else len(row.value))
+            add(
+                key=row.key,
+                create_revision=row.create_revision,
+                mod_revision=row.mod_revision,
+                version=row.version,
+                value=b"" if keys_only else row.value,
+                lease=row.lease,
+            )
+
+    def _collect(self, page: list["_Row"], *, whole: bool) -> None:
+        """Keep the rows that can still be within the limit. They arrive in key order, which the stable sort keeps."""
+        rows = self._rows
+        rows += page
+        self._rows_bytes += _held_bytes(page)
+        if whole or len(rows) > 2 * self._left or self._rows_bytes > RANGE_BYTES_MAX:
+            rows.sort(key=attrgetter(_SORT_FIELDS[self._request.sort_target]), reverse=self._descending)
+            self._rows_bytes -= _held_bytes(rows[self._left + 1 :])
+            del rows[self._left + 1 :]
+        if whole:
+            self._add_sorted_page()
+
+    def _add_sorted_page(self) -> None:
+        page = self._rows[:_PAGE_ROWS]
+        del self._rows[:_PAGE_ROWS]
+        self.cost += len(page) // 2
+        self._rows_bytes -= _held_bytes(page)
+        self._add(page)
+        self._is_sorted = bool(self._rows)
+        if not self._rows:
+            self._finish_rows()
+
+    def _finish_rows(self) -> None:
+        self._rows_wanted = False
+        if self.response.more or self._filters:
+            self._count_from = interval(self._request.key, self._request.range_end).start
+        else:
+            self.response.count = len(self.response.kvs)
+
+    def _count_page(self, start: bytes) -> None:
+        end = interval(self._request.key, self._request.range_end).end
+        self._count_from = page_edge(self._revisions, start, end, _PAGE_EXAMINED if self._is_past else _PAGE_COUNTED)
+        end = self._count_from or end
+        sql = _count_sql(end is not None, self._is_past)
+        (count,) = self._revisions.connection.execute(sql, self._parameters(start, end)).fetchone()
+        self.response.count += count
+        self.cost += count // (2 if self._is_past else _INDEX_ENTRIES_PER_UNIT)
+
+    @property
+    def _is_past(self) -> bool:
+        """Whether the state has moved on since this revision: its rows must be looked for."""
+        return self._revisions.rows_end > self._rows_end
+
+    def _parameters(self, start: bytes, end: bytes | None) -> dict[str, int | bytes]:
+        parameters: dict[str, int | bytes] = {name: getattr(self._request, name) for name in self._filters}
+        parameters["start"] = start
+        if end is not None:
+            parameters["end"] = end
+        if self._is_past:
+            parameters["bound"] = self._rows_end - 1
+        return parameters
+
+
+def execute_range(revisions: Revisions, request: RangeRequest, *, at: int | None = None) -> Work[RangeResponse]:
+    """Answer a validated range request.
+
+    Args:
+        revisions: The key space.
+        request: What to read.
+        at: The revision that counts as current. None includes the writes of the command that is being applied.
+
+    Raises:
+        FutureRevision: If the requested revision does not exist yet.
+        Compacted: If the requested revision has been compacted.
+    """
+    scan = RangeScan(revisions, request, at=at)
+    while not scan.step():
+        yield scan.cost
+    yield scan.cost
+    return scan.response
+
+
+def page_edge(
+    revisions: Revisions, start: bytes, end: bytes | None, entries: int, *, backwards: bool = False
+) -> bytes | None:
+    """Return the key that lies `entries` index entries into an interval, or None if it has fewer.
+
+    Stopping there keeps a step short even if all the keys are deleted or filtered out.
+    """
+    parameters = {"start": start, "end": end, "entries": entries}
+    found = revisions.connection.execute(_edge_sql(end is not None, backwards), parameters).fetchone()
+    return None if found is None else bytes(found[0])
+
+
+def select_sizes(
+    revisions: Revisions, request: RangeRequest, bound: int | None
+) -> Iterator[list[tuple[int, int, bool]]]:
+    """Select the key length, the value length and whether the filters match for each key, without loading values.
+
+    Rows come in pages, between which the caller may pause.
+
+    Args:
+        revisions: The history, already flushed.
+        request: The range. Keys come in the direction of its sort order.
+        bound: The last row of the revision to read, or None for the current revision.
+    """
+    keys = interval(request.key, request.range_end)
+    filters = {name: value for name in _FILTERS if (value := getattr(request, name))}
+    matches = " AND ".join(_FILTERS[name] for name in filters) or "1"
+    descending = request.sort_order == RangeRequest.DESCEND
+    rows_max = 4  # pages start small because a range with a limit needs only its first rows
+    while True:
+        source = _source(keys.end is not None, bound is not None)
+        sql = f"SELECT h.key, length(r.value), {matches} {source} ORDER BY h.key {'DESC' if descending else 'ASC'}"
+        page, size = [], 0
+        with closing(revisions.connection.execute(sql, {**filters, **keys._asdict(), "bound": bound})) as cursor:
+            for key, value_length, is_match in cursor:
+                page.append((len(key), value_length, is_match))
+                size += len(key)
+                if len(page) == rows_max or size >= _PAGE_BYTES:
+                    break
+        yield page
+        if len(page) < rows_max and size < _PAGE_BYTES:
+            return
+        keys = keys._replace(end=key) if descending else keys._replace(start=key + b"\0")
+        rows_max = min(8 * rows_max, _PAGE_ROWS)
+
+
+def _point(revisions: Revisions, request: RangeRequest, response: RangeResponse) -> int:
+    """Read one current key, the commonest read, and return the logical size of the response."""
+    key = request.key
+    head = revisions.live_head(key)
+    if head is None:
+        return 0
+    response.count = 1
+    if request.count_only:
+        return 0
+    value = b"" if request.keys_only else revisions.value(head.row)
+    response.kvs.add(
+        key=key,
+        create_revision=head.create_revision,
+        mod_revision=head.revision,
+        version=head.version,
+        value=value,
+        lease=head.lease,
+    )
+    return len(key) + len(value) + ITEM_BYTES
+
+
+def _held_bytes(rows: Sequence["_Row"]) -> int:
+    return sum(len(row.key) + len(row.value) + _SORTED_ROW_BYTES for row in rows)
+
+
+class _Row(NamedTuple):
+    key: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    value: bytes
+    lease: int
+    id: int
+    checksum: int
+
+
+class _Shape(NamedTuple):
+    """All that tells two statements apart."""
+
+    bounded: bool
+    past: bool
+    with_values: bool
+    filters: tuple[str, ...]
+    descending: bool
+
+
+def _source(bounded: bool, past: bool) -> str:
+    row = _WALK if past else "h.row"
+    exists = "r.version > 0" if past else "h.deleted = 0"
+    end = " AND h.key < :end" if bounded else ""
+    return f"FROM head h JOIN revisions r ON r.id = {row} WHERE h.key >= :start{end} AND {exists}"
+
+
+@lru_cache(maxsize=8)
+def _count_sql(bounded: bool, past: bool) -> str:
+    source = _source(bounded, past)
+    if not past:
+        source = source.replace("FROM head h JOIN revisions r ON r.id = h.row", "FROM head h")  # knows which keys exist
+    return f"SELECT count(*) {source}"
+
+
+@lru_cache(maxsize=4)
+def _edge_sql(bounded: bool, backwards: bool) -> str:
+    end = " AND key < :end" if bounded else ""
+    direction = "DESC" if backwards else "ASC"
+    return f"SELECT key FROM head WHERE key >= :start{end} ORDER BY key {direction} LIMIT 1 OFFSET :entries"  # noqa: S608
+
+
+@lru_cache(maxsize=512)
+def _rows_sql(shape: _Shape) -> str:
+    value = "r.value" if shape.with_values else "x''"
+    conditions = "".join(f" AND {_FILTERS[name]}" for name in shape.filters)
+    direction = "DESC" if shape.descending else "ASC"
+    return (
+        f"SELECT h.key, r.create_revision, r.revision, r.version, {value}, r.lease, r.id, {CHECKSUM}"
+        f" {_source(shape.bounded, shape.past)}{conditions} ORDER BY h.key {direction} LIMIT :limit"
+    )

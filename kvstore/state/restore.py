@@ -1,0 +1,72 @@
+"""What a state is for a new cluster: all keys and leases, and nothing of the nodes it came from.
+
+Slots go on where the old cluster's ended, so every node of the new one must begin with the same backup: ``origin``
+names it, and nodes compare it before they form.
+
+Clients may have seen revisions that the backup lacks, so by default the new cluster skips ahead and marks its history
+compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead, the first revision is
+the time of the cluster's formation in microseconds since 1970: no cluster makes a million revisions per second, so all
+earlier clusters are behind it. Nodes are restored separately and only agree on that time when they first meet, which is
+why the default bump happens at the first start, in `finish_restore`.
+"""
+
+import sqlite3
+
+from kvstore.state.checksums import META
+from kvstore.state.schema import forget_installed, read_progress, write_progress
+from kvstore.state.sessions import TOKEN_HASH_PREFIX
+from kvstore.state.store import Store
+
+__all__ = ["begin_anew", "finish_restore", "origin_of"]
+
+_ORIGIN = "restored_from"
+_BUMP_PENDING = "revision_bump_pending"
+_FALLBACK_BUMP = 1_000_000_000
+"""Used if the clock is behind the backup's revision. This is the increment that etcd's recovery guide suggests."""
+_OF_THE_CLUSTER = ("members", "configurations", "sessions", "answers", "alarms")
+
+
+def begin_anew(connection: sqlite3.Connection, *, origin: str, bump_at_start: bool) -> None:
+    """Turn a copy of a backup into the initial state of a new cluster, in one transaction.
+
+    Args:
+        connection: The copy, already validated by a `Store`.
+        origin: Description of the backup and the restore options, which must be equal on all nodes.
+        bump_at_start: Whether `finish_restore` is to bump the revision.
+    """
+    connection.execute("BEGIN IMMEDIATE")
+    for table in _OF_THE_CLUSTER:
+        connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
+    connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{TOKEN_HASH_PREFIX}*", _BUMP_PENDING))
+    progress = read_progress(connection)
+    # A log that starts at slot 0 is taken to hold the whole state, but the bump is in no log.
+    applied_end = max(progress.applied_end, 1)
+    write_progress(connection, progress._replace(applied_end=applied_end, leader_round=0, leader_node=0))
+    if bump_at_start:
+        META.write(connection, [(_BUMP_PENDING, str(applied_end))])
+    forget_installed(connection)  # the new cluster's logs begin behind all of it
+    META.write(connection, [(_ORIGIN, origin)])
+    connection.execute("COMMIT")
+
+
+def finish_restore(connection: sqlite3.Connection, store: Store, *, formed_at_ms: int) -> None:
+    """Bump the revision if a restore left that to the first start; otherwise do nothing.
+
+    The change is atomic and depends only on the arguments, so a node that crashes repeats it with the same result.
+
+    Args:
+        connection: The connection of `store`.
+        store: The state, before the node applies or serves anything.
+        formed_at_ms: Unix time at which the cluster was formed, equal on all nodes.
+    """
+    if not list(META.read(connection, "WHERE name = ? AND value = ?", _BUMP_PENDING, str(store.applied_end))):
+        return
+    formed_at_us = formed_at_ms * 1000
+    connection.execute("BEGIN IMMEDIATE")
+    connection.execute("DELETE FROM meta WHERE name = ?", (_BUMP_PENDING,))
+    store.bump_revision(formed_at_us if formed_at_us > store.revision else store.revision + _FALLBACK_BUMP)
+
+
+def origin_of(connection: sqlite3.Connection) -> str:
+    """The backup that the cluster began with; empty where it began with nothing."""
+    return next((str(value) for _, value in META.read(connection, "WHERE name = ?", _ORIGIN)), "")

@@ -1,0 +1,455 @@
+"""The revisions of all keys: appended in the order of their application, found by key through ``head``.
+
+**Why two tables.** An index on (key, revision) would cost a random B-tree write per put. Appending does not, and
+``head`` has one small row per key, overwritten in place. What is gained is measured in ``docs/performance.md``.
+
+**Old revisions.** A row names the key's row before it, so a key's state at an old revision is found by walking back
+from its head. To keep that walk short, a row also names the key's last *milestone*, a row whose ordinal is a multiple
+of 64: n changes cost n/64 + 64 steps. Row ids ascend with revisions, so "at revision R" becomes "the key's newest row
+with id ≤ bound", and the bound is found by bisection.
+
+**Until the next commit** rows wait in memory. They reach SQLite in bulk, sooner where a statement must see them.
+``_heads`` caches the newest row of recently used keys; it always has those of the waiting rows, so a lookup of one key
+never has to flush.
+
+A write transaction is what happens between two calls of ``end_write``: its rows share the revision after the current
+one, which becomes the current one only if there are any.
+"""
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakSet
+from zlib import crc32
+
+from kvproto.etcd.rpc_pb2 import KeyValue
+
+from kvstore.state.checksums import ROW, check_row, row_checksum, seal
+from kvstore.state.errors import Compacted, FutureRevision, StateDamaged
+from kvstore.state.leases import Leases
+from kvstore.state.state_hash import StateHash
+from kvstore.state.validation import Interval
+from kvstore.state.work import BYTES_PER_UNIT, Work
+
+__all__ = ["Head", "Pin", "Reader", "Revisions"]
+
+MILESTONE_EVERY = 64
+
+_PENDING_MAX = 4096
+_PENDING_BYTES_MAX = 4 << 20
+_PAGE = 512
+_PAGE_BYTES = 1 << 20
+_CACHE_BYTES_MAX = 32 * 1024 * 1024
+_VALUES_BYTES_MAX = 8 * 1024 * 1024
+_CACHE_ENTRY_BYTES = 400  # a Head, its integers, the key's object and a dict slot, roughly
+
+_INSERT = (
+    "INSERT INTO revisions"
+    " (id, revision, key, value, create_revision, version, lease, previous, milestone, ordinal, checksum)"
+    " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+)
+_SET_HEAD = "INSERT OR REPLACE INTO head (key, row, deleted) VALUES (?, ?, ?)"
+_HEAD_COLUMNS = "r.id, r.revision, r.create_revision, r.version, r.lease, r.milestone, r.ordinal"
+_HEAD = f"SELECT {_HEAD_COLUMNS} FROM head h JOIN revisions r ON r.id = h.row WHERE h.key = ?"  # noqa: S608 - constants
+_SIZE = "length(r.key) + length(r.value)"
+_HEADS_AFTER = (
+    f"SELECT h.key, {_HEAD_COLUMNS}, {_SIZE} FROM head h JOIN revisions r ON r.id = h.row"  # noqa: S608 - constants
+    " WHERE h.key >= ? ORDER BY h.key"
+)
+_HEADS_BETWEEN = _HEADS_AFTER.replace("h.key >= ?", "h.key >= ? AND h.key < ?")
+_HEADS_OF_LEASE = (
+    f"SELECT l.key, {_HEAD_COLUMNS}, l.checksum, ifnull({_SIZE}, 0) FROM lease_keys l"  # noqa: S608 - constants
+    " LEFT JOIN head h ON h.key = l.key LEFT JOIN revisions r ON r.id = h.row"
+    " WHERE l.lease = ? AND l.key >= ? ORDER BY l.key"
+)
+_OLDER_HEAD = (
+    f"SELECT {_HEAD_COLUMNS} FROM revisions n JOIN revisions r"  # noqa: S608 - constants
+    " ON r.id = CASE WHEN n.milestone >= ? THEN n.milestone ELSE n.previous END WHERE n.id = ?"
+)
+_ROWS = f"SELECT {ROW}, {_SIZE} FROM revisions r WHERE id >= ? AND id < ? ORDER BY id"  # noqa: S608 - constants
+_PREVIOUS_LEASES = (
+    f"SELECT r.id, r.key, r.previous, p.lease, {_SIZE} + ifnull(length(p.value), 0) FROM revisions r"  # noqa: S608
+    " LEFT JOIN revisions p ON p.id = r.previous WHERE r.id >= ? AND r.id < ? ORDER BY r.id"
+)
+_ROW = f"SELECT {ROW} FROM revisions WHERE id = ?"  # noqa: S608 - constants
+_REVISION_FROM = "SELECT id, revision FROM revisions WHERE id >= ? ORDER BY id LIMIT 1"
+
+
+class Head(NamedTuple):
+    """A key's newest row, without its value. ``version`` 0: the key is deleted."""
+
+    row: int
+    revision: int
+    create_revision: int
+    version: int
+    lease: int
+    milestone: int
+    ordinal: int
+
+
+_make_head = partial(tuple.__new__, Head)
+"""Of all its fields, in a tuple. Half the price of the class."""
+
+
+_ABSENT: Final = (b"", 0, 0, 0, 0)
+
+
+class Reader(Protocol):
+    """Reads at ``revision`` across turns: what can be read there must stay while it does."""
+
+    revision: int
+
+
+class Pin:
+    """Keeps `revision` readable, even if it is compacted, for as long as this object is referenced."""
+
+    def __init__(self, revisions: "Revisions", revision: int) -> None:
+        self.revision = revision
+        revisions.readers.add(self)
+
+
+class Revisions:
+    """``revision`` is that of the last finished write transaction, ``rows_end`` the id that the next row gets."""
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        state_hash: StateHash,
+        leases: Leases,
+        *,
+        revision: int,
+        compacted_revision: int,
+        rows_end: int,
+    ) -> None:
+        self.connection = connection
+        self.revision = revision
+        self.compacted_revision = compacted_revision
+        self.rows_end = rows_end
+        self.leases = leases
+        self.readers: WeakSet[Reader] = WeakSet()
+        self._hash = state_hash
+        self._write_start = rows_end  # the first row of the write transaction in progress
+        self._stored_end = rows_end  # rows below are in SQLite
+        # Keys and values as SQLite's module likes them: with `bytes` it looks for an adapter each time, in vain, which
+        # takes as long as to insert the row.
+        self._pending: list[tuple[int, int, bytearray, bytearray, int, int, int, int, int, int, int]] = []
+        self._pending_bytes = 0
+        self._changed: dict[bytes, tuple[int, bool]] = {}  # the newest row of each key among them, and if it is deleted
+        self._heads: dict[bytes, Head] = {}
+        self._heads_bytes = 0
+        self._values: dict[int, bytes] = {}  # what was read of late, by row: a row never changes
+        self._values_bytes = 0
+
+    @property
+    def visible_revision(self) -> int:
+        """What a read sees now: the write transaction in progress counts once it has written."""
+        return self.revision + (self.rows_end > self._write_start)
+
+    def check_readable(self, revision: int, *, current: int) -> None:
+        """Refuses a revision beyond ``current`` or before the compacted one; ≤ 0 means now."""
+        if revision > current:
+            raise FutureRevision(required=revision, current=current)
+        if 0 < revision < self.compacted_revision:
+            raise Compacted(required=revision, first_revision=self.compacted_revision)
+
+    def compact(self, revision: int) -> None:
+        """From now on nothing older than ``revision`` can be read. Raises ``Compacted``, ``FutureRevision``."""
+        if revision <= self.compacted_revision:
+            raise Compacted(required=revision, first_revision=self.compacted_revision)
+        if revision > self.revision:
+            raise FutureRevision(required=revision, current=self.revision)
+        self.compacted_revision = revision
+        self._hash.fact("compacted", revision)
+
+    def bump(self, revision: int) -> None:
+        """Advance to `revision` and mark all earlier history compacted.
+
+        Watches and verification rely on every readable revision having a row. The new revision gets a tombstone of
+        the empty key, which no request can address and the next compaction removes.
+        """
+        assert revision >= self.revision, f"revision {self.revision} cannot go back to {revision}"
+        if revision > self.revision:
+            self.revision = revision - 1
+            self._append(b"", b"", 0, 0, 0, self.head(b""))
+            self.end_write()
+        self.compacted_revision = revision
+
+    def oldest_read(self) -> int:
+        """The oldest revision that one of the readers is at; the current one if there is none."""
+        return min((reader.revision for reader in self.readers), default=self.revision)
+
+    # Reading one key
+
+    def head(self, key: bytes) -> Head | None:
+        """The key's newest row; None if it never existed (or was deleted and compacted)."""
+        head = self._heads.get(key)
+        if head is None:
+            row = self.connection.execute(_HEAD, (key,)).fetchone()
+            if row is None:
+                return None
+            head = Head._make(row)
+            if self._heads_bytes > _CACHE_BYTES_MAX and not self._pending:  # otherwise the next flush empties it
+                self._heads.clear()
+                self._heads_bytes = 0
+            self._cache(key, head)
+        return head
+
+    def live_head(self, key: bytes) -> Head | None:
+        head = self.head(key)
+        return head if head is not None and head.version else None
+
+    def head_before(self, head: Head | None, rows_end: int) -> Head | None:
+        """Walk back from a key's `head` to its newest row with an id below `rows_end`; return None if it has none."""
+        while head is not None and head.row >= rows_end:
+            self.flush()
+            older = self.connection.execute(_OLDER_HEAD, (rows_end, head.row)).fetchone()
+            head = None if older is None else _make_head(older)
+        return head
+
+    def value(self, row: int) -> bytes:
+        """The value in the row with this id. Raises ``StateDamaged``."""
+        if row >= self._stored_end:
+            return bytes(self._pending[row - self._stored_end][3])
+        value = self._values.get(row)
+        if value is None:
+            found = self.connection.execute(_ROW, (row,)).fetchone()
+            if found is None:
+                raise StateDamaged(f"row {row} is gone")
+            check_row(*found)
+            value = found[3]
+            self._values_bytes += len(value) + _CACHE_ENTRY_BYTES
+            if self._values_bytes > _VALUES_BYTES_MAX:
+                self._values.clear()
+                self._values_bytes = len(value) + _CACHE_ENTRY_BYTES
+            self._values[row] = value
+        return value
+
+    def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
+        """Value, create revision, mod revision, version and lease; version 0: there is no such key."""
+        head = self._heads.get(key) or self.head(key)
+        if head is not None and head.row >= self._write_start:  # written by a command that is still being applied
+            head = self.head_before(head, self._write_start)
+        if head is None or not head.version:
+            return _ABSENT
+        row, revision, create_revision, version, lease, _, _ = head
+        return self.value(row), create_revision, revision, version, lease
+
+    def key_value(self, key: bytes, head: Head) -> KeyValue:
+        return KeyValue(
+            key=key,
+            create_revision=head.create_revision,
+            mod_revision=head.revision,
+            version=head.version,
+            value=self.value(head.row),
+            lease=head.lease,
+        )
+
+    # Reading many
+
+    def heads(self, keys: Interval) -> Iterator[tuple[bytes, Head, int]]:
+        """Yield (key, head, work units) in key order. The caller may pause, or delete keys that it has received.
+
+        Deleted keys are included: skipping a long run of tombstones is work too, and has to be counted.
+        """
+        start, more = keys.start, True
+        while more:
+            query = (_HEADS_AFTER, start) if keys.end is None else (_HEADS_BETWEEN, start, keys.end)
+            page, more = self._page(*query)
+            # The first key bears the cost of reading the page, because the caller may stop after it.
+            cost = 1 + len(page) // 8 + sum([row[-1] for row in page]) // BYTES_PER_UNIT
+            for row in page:
+                yield row[0], _make_head(row[1:-1]), cost
+                cost = 1
+            if more:
+                start = page[-1][0] + b"\0"
+
+    def heads_of_lease(self, lease_id: int) -> Iterator[tuple[bytes, Head, int]]:
+        """Yield the keys attached to a lease, in the same form as `heads`.
+
+        Raises:
+            StateDamaged: If the lease's key list is corrupt.
+        """
+        start, more = b"", True
+        while more:
+            page, more = self._page(_HEADS_OF_LEASE, lease_id, start)
+            for row in page:
+                key, head = row[0], _make_head(row[1:-2])
+                if row[-2] != seal((lease_id, key)) or head.lease != lease_id:
+                    raise StateDamaged(f"the row of lease_keys for lease {lease_id} and key {key!r} is corrupt")
+                yield key, head, 1 + row[-1] // BYTES_PER_UNIT
+            if more:
+                start = page[-1][0] + b"\0"
+
+    def lease_keys(self, lease_id: int) -> Work[list[bytes]]:
+        """Return the sorted keys attached to a lease as of the revision at which the work starts.
+
+        The lease_keys table has no history, so keys that change during the scan are taken from their previous rows.
+        """
+        _pin, rows_end = Pin(self, self.revision), self._write_start
+        keys: dict[bytes, None] = {}
+        for key, head, cost in self.heads_of_lease(lease_id):
+            if head.row < rows_end:
+                keys[key] = None
+            yield cost
+        for page in self._pages_by_id(_PREVIOUS_LEASES, range(rows_end, self.rows_end)):
+            for _, key, previous, previous_lease, size in page:
+                if previous < rows_end and previous_lease == lease_id:
+                    keys[key] = None
+                yield 1 + size // BYTES_PER_UNIT
+        return sorted(keys)
+
+    def rows(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
+        """Yield pages of (id, revision, key, value, create revision, version, lease).
+
+        Raises:
+            StateDamaged: If a row does not match its checksum.
+        """
+        for page in self._pages_by_id(_ROWS, ids):
+            for row in page:
+                check_row(*row[:-1])
+            yield [row[:-2] for row in page]
+
+    def _pages_by_id(self, sql: str, ids: range) -> Iterator[list[Any]]:
+        start, more = ids.start, True
+        while more:
+            page, more = self._page(sql, start, ids.stop)
+            yield page
+            if more:
+                start = page[-1][0] + 1
+
+    def _page(self, sql: str, *parameters: object) -> tuple[list[Any], bool]:
+        """Return the first rows of a query whose last column is a size in bytes, and whether more may follow."""
+        self.flush()
+        page, size = [], 0
+        with closing(self.connection.execute(sql, parameters)) as cursor:
+            for row in cursor:
+                page.append(row)
+                size += row[-1]
+                if size >= _PAGE_BYTES or len(page) == _PAGE:
+                    return page, True
+        return page, False
+
+    def rows_end_at(self, revision: int) -> int:
+        """The end of the rows whose revision is ≤ ``revision``."""
+        if revision >= self.visible_revision:
+            return self.rows_end
+        if revision == self.revision:
+            return self._write_start
+        self.flush()
+        low, high = 1, self.rows_end  # the answer lies in [low, high]
+        while low < high:
+            middle = (low + high) // 2
+            found = self.connection.execute(_REVISION_FROM, (middle,)).fetchone()
+            if found is None or found[1] > revision:
+                high = middle
+            else:
+                low = found[0] + 1
+        return low
+
+    # Writing
+
+    def put(self, key: bytes, value: bytes, lease: int, head: Head | None) -> None:
+        """Appends a put. ``head`` is what ``head(key)`` just returned."""
+        if head is not None and head.version:
+            self._append(key, value, head.create_revision, head.version + 1, lease, head)
+        else:
+            self._append(key, value, self.revision + 1, 1, lease, head)
+
+    def put_run(self, keys: Sequence[bytes], values: Sequence[bytes]) -> range:
+        """Plain puts, each a write transaction of its own. Returns their revisions.
+
+        It does what ``put`` and ``end_write`` do for each, in one loop: this is where a busy store spends its time.
+        """
+        assert self._write_start == self.rows_end, "a write transaction is in progress"
+        heads, changed, waits = self._heads, self._changed, self._pending.append
+        first_row, first_revision = self.rows_end, self.revision + 1
+        row, revision = first_row, first_revision
+        create_revisions, versions = [], []
+        for key, value in zip(keys, values, strict=True):
+            head = heads.get(key) or self.head(key)
+            if head is None:
+                create_revision, version, previous, milestone, ordinal = revision, 1, 0, 0, 1
+                self._heads_bytes += len(key) + _CACHE_ENTRY_BYTES
+            else:
+                previous, _, create_revision, version, lease, milestone, ordinal = head
+                if version:
+                    version += 1
+                else:
+                    create_revision, version = revision, 1
+                if ordinal % MILESTONE_EVERY == 0:
+                    milestone = previous
+                ordinal += 1
+                if lease:
+                    self.leases.moved(key, old=lease, new=0)
+            wide = revision ^ create_revision
+            checksum = crc32(value, crc32(key, row ^ version ^ wide ^ (wide >> 32)))  # row_checksum, inline
+            checksum += previous + milestone + ordinal
+            k, v = bytearray(key), bytearray(value)
+            waits((row, revision, k, v, create_revision, version, 0, previous, milestone, ordinal, checksum))
+            create_revisions.append(create_revision)
+            versions.append(version)
+            changed[key] = row, False
+            heads[key] = _make_head((row, revision, create_revision, version, 0, milestone, ordinal))
+            row += 1
+            revision += 1
+        self._hash.puts(first_row, first_revision, keys, values, create_revisions, versions)
+        self.rows_end = self._write_start = first_row + len(keys)
+        self.revision += len(keys)
+        if len(self._pending) >= _PENDING_MAX:
+            self.flush()
+        return range(first_revision, self.revision + 1)
+
+    def delete(self, key: bytes, head: Head) -> None:
+        """Appends a tombstone. The key exists, and ``head`` is its newest row."""
+        assert head.version > 0, f"a deleted key cannot be deleted: {key!r}"
+        self._append(key, b"", 0, 0, 0, head)
+
+    def end_write(self) -> None:
+        """Ends the write transaction; it takes a revision only if it wrote."""
+        self.revision = self.visible_revision
+        self._write_start = self.rows_end
+
+    def flush(self) -> None:
+        """Moves waiting rows into SQLite."""
+        if not self._pending:
+            return
+        self.connection.executemany(_INSERT, self._pending)
+        heads = [(bytearray(key), row, deleted) for key, (row, deleted) in sorted(self._changed.items())]
+        self.connection.executemany(_SET_HEAD, heads)
+        self.leases.flush()
+        self._pending.clear()
+        self._pending_bytes = 0
+        self._changed.clear()
+        self._stored_end = self.rows_end
+        if self._heads_bytes > _CACHE_BYTES_MAX:
+            self._heads.clear()
+            self._heads_bytes = 0
+
+    def _append(  # noqa: PLR0917 - the hot path: keywords cost
+        self, key: bytes, value: bytes, create_revision: int, version: int, lease: int, head: Head | None
+    ) -> None:
+        row, revision = self.rows_end, self.revision + 1
+        if head is None:
+            previous, milestone, ordinal, old_lease = 0, 0, 1, 0
+        else:
+            previous, ordinal, old_lease = head.row, head.ordinal + 1, head.lease
+            milestone = previous if head.ordinal % MILESTONE_EVERY == 0 else head.milestone
+        checksum = row_checksum(row, revision, key, value, create_revision, version, lease)
+        stored = (row, revision, bytearray(key), bytearray(value), create_revision, version, lease)
+        self._pending.append((*stored, previous, milestone, ordinal, checksum + previous + milestone + ordinal))
+        self._changed[key] = row, version == 0
+        self._hash.row(row, revision, key, value, create_revision, version, lease)
+        if lease != old_lease:
+            self.leases.moved(key, old=old_lease, new=lease)
+        self.rows_end = row + 1
+        self._cache(key, _make_head((row, revision, create_revision, version, lease, milestone, ordinal)))
+        self._pending_bytes += len(key) + len(value)
+        if len(self._pending) >= _PENDING_MAX or self._pending_bytes >= _PENDING_BYTES_MAX:
+            self.flush()
+
+    def _cache(self, key: bytes, head: Head) -> None:
+        if key not in self._heads:
+            self._heads_bytes += len(key) + _CACHE_ENTRY_BYTES
+        self._heads[key] = head

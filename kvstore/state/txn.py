@@ -1,0 +1,293 @@
+"""Transactions: compare, then one of two lists of operations, which may be transactions again.
+
+As in etcd, everything that can be refused is found before anything is written: first all compares on the chosen path,
+those of nested transactions included, are evaluated against the state before the transaction, then the operations on
+that path are checked. So a refused transaction leaves nothing behind, without savepoints. Reads among the operations do
+see the writes before them; all writes share one revision.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from operator import eq, gt, lt, ne
+from typing import Any
+
+from kvproto.etcd.rpc_pb2 import (
+    Compare,
+    DeleteRangeRequest,
+    DeleteRangeResponse,
+    KeyValue,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
+    ResponseOp,
+    TxnRequest,
+    TxnResponse,
+)
+
+from kvstore.state.budget import Budget
+from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
+from kvstore.state.ranges import RangeScan
+from kvstore.state.revisions import Head, Revisions
+from kvstore.state.validation import ITEM_BYTES, interval
+from kvstore.state.work import BYTES_PER_UNIT, Work
+
+__all__ = ["check_put_key", "check_put_lease", "execute_delete_range", "execute_put", "execute_txn", "txn_is_readonly"]
+
+_HOLDS: dict[int, Callable[[Any, Any], Any]] = {
+    Compare.EQUAL: eq,
+    Compare.GREATER: gt,
+    Compare.LESS: lt,
+    Compare.NOT_EQUAL: ne,
+}
+
+
+def txn_is_readonly(request: TxnRequest) -> bool:
+    """Whether no branch, taken or not, could write: such a transaction needs no slot."""
+    return all(_operation_is_readonly(op) for branch in (request.success, request.failure) for op in branch)
+
+
+def _operation_is_readonly(operation: RequestOp) -> bool:
+    match operation.WhichOneof("request"):
+        case "request_range":
+            return True
+        case "request_txn":
+            return txn_is_readonly(operation.request_txn)
+        case _:
+            return False
+
+
+def execute_txn(
+    revisions: Revisions, request: TxnRequest, budget: Budget, *, at: int | None = None
+) -> Work[TxnResponse]:
+    """Run a validated transaction.
+
+    Args:
+        revisions: The key space.
+        request: The transaction.
+        budget: Limits what the transaction reads and returns.
+        at: For a read-only transaction outside the log, the pinned revision that all its reads see.
+    """
+    plan = yield from _plan(revisions, request, budget, at)
+    yield from _check_puts(revisions, plan)
+    _check_ranges(revisions, plan)
+    yield from budget.charge_operations(_operations(plan))
+    response = TxnResponse()
+    yield from _execute(revisions, plan, response, budget, at)
+    if at is not None:
+        budget.check_pinned_response()
+    response.header.revision = at or revisions.visible_revision
+    return response
+
+
+def check_put_lease(revisions: Revisions, request: PutRequest) -> None:
+    """A put needs the lease that it names ...
+
+    With both at fault etcd names the lease for a put, the key for one in a transaction.
+    """
+    if request.lease and revisions.leases.get(request.lease) is None:
+        raise LeaseNotFound
+
+
+def check_put_key(revisions: Revisions, request: PutRequest) -> None:
+    """... and the key, where it keeps something of it."""
+    if (request.ignore_value or request.ignore_lease) and revisions.live_head(request.key) is None:
+        raise KeyNotFound
+
+
+def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse, budget: Budget) -> int:
+    """Apply a put that passed both checks, and return its cost in work units."""
+    key = request.key
+    head = revisions.head(key)
+    value, lease = request.value, request.lease
+    size = len(key)
+    if head is not None and head.version:
+        if request.prev_kv and budget.response_room_bytes >= 0:
+            response.prev_kv.CopyFrom(_previous(revisions, key, head, budget))
+            size += len(response.prev_kv.value)
+        if request.ignore_value:
+            value = revisions.value(head.row)
+        if request.ignore_lease:
+            lease = head.lease
+    revisions.put(key, value, lease, head)
+    response.header.revision = revisions.visible_revision
+    return 1 + (size + len(value)) // BYTES_PER_UNIT
+
+
+def execute_delete_range(
+    revisions: Revisions, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: Budget
+) -> Work[None]:
+    """Delete the keys of a validated request as part of the write transaction in progress."""
+    deleted, with_previous = 0, request.prev_kv
+    for key, head, cost in _heads(revisions, request.key, request.range_end):
+        if head.version:
+            if with_previous and budget.response_room_bytes >= 0:
+                previous = _previous(revisions, key, head, budget)
+                response.prev_kvs.append(previous)
+                yield len(previous.value) // BYTES_PER_UNIT
+            revisions.delete(key, head)
+            deleted += 1
+        yield cost
+    response.deleted = deleted
+    response.header.revision = revisions.visible_revision
+
+
+def _previous(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> KeyValue:
+    previous = revisions.key_value(key, head)
+    budget.add_to_response(len(key) + len(previous.value) + ITEM_BYTES)
+    return previous
+
+
+def _execute_range(
+    revisions: Revisions, request: RangeRequest, response: RangeResponse, budget: Budget, at: int | None
+) -> Work[None]:
+    """Read a range, or stop early once the command's response is certain to be dropped."""
+    scan = RangeScan(revisions, request, at=at, limited=False)
+    while scan.response_bytes <= budget.response_room_bytes and not scan.step():
+        yield scan.cost
+    yield scan.cost
+    budget.add_to_response(scan.response_bytes)
+    response.CopyFrom(scan.response)
+
+
+def _heads(revisions: Revisions, key: bytes, range_end: bytes) -> Iterable[tuple[bytes, Head, int]]:
+    if range_end:
+        return revisions.heads(interval(key, range_end))
+    head = revisions.head(key)
+    return () if head is None else ((key, head, 1),)
+
+
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """Which branch a transaction takes, and which branches its nested transactions take, in order."""
+
+    succeeded: bool
+    operations: tuple[RequestOp, ...]
+    nested: tuple["_Plan", ...]
+
+
+def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work[_Plan]:
+    yield from budget.charge_compares(request)
+    succeeded = True
+    for compare in request.compare:
+        succeeded = succeeded and (yield from _holds(revisions, compare, at))
+    operations = tuple(request.success if succeeded else request.failure)
+    yield len(request.compare) + len(operations)
+    nested = []
+    for operation in operations:
+        if operation.HasField("request_txn"):
+            nested.append((yield from _plan(revisions, operation.request_txn, budget, at)))  # noqa: PERF401 - it yields
+    return _Plan(succeeded, operations, tuple(nested))
+
+
+def _operations(plan: _Plan) -> Iterator[RequestOp]:
+    """Yield the operations that will run, in order. A nested transaction is followed by its own operations."""
+    nested = iter(plan.nested)
+    for operation in plan.operations:
+        yield operation
+        if plan.nested and operation.HasField("request_txn"):
+            yield from _operations(next(nested))
+
+
+def _check_puts(revisions: Revisions, plan: _Plan) -> Work[None]:
+    """Before all ranges, so that a transaction with two faults gets etcd's answer."""
+    nested = iter(plan.nested)
+    for operation in plan.operations:
+        if operation.HasField("request_put"):
+            check_put_key(revisions, operation.request_put)
+            check_put_lease(revisions, operation.request_put)
+            yield 1
+        elif operation.HasField("request_txn"):
+            yield from _check_puts(revisions, next(nested))
+
+
+def _check_ranges(revisions: Revisions, plan: _Plan) -> None:
+    nested = iter(plan.nested)
+    for operation in plan.operations:
+        if operation.HasField("request_range"):
+            _check_revision(revisions, operation.request_range.revision)
+        elif operation.HasField("request_txn"):
+            _check_ranges(revisions, next(nested))
+
+
+def _check_revision(revisions: Revisions, revision: int) -> None:
+    """A negative one means now, but in a transaction etcd takes it for compacted: -1 as soon as anything was."""
+    if revision < -1 or (revision == -1 and revisions.compacted_revision):
+        raise Compacted(required=revision, first_revision=revisions.compacted_revision)
+    revisions.check_readable(revision, current=revisions.revision)
+
+
+def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: Budget, at: int | None) -> Work[None]:
+    response.header.SetInParent()  # that of a nested transaction stays empty, as in etcd
+    response.succeeded = plan.succeeded
+    nested = iter(plan.nested)
+    for operation in plan.operations:
+        answer: ResponseOp = response.responses.add()
+        yield 1
+        match operation.WhichOneof("request"):
+            case "request_range":
+                yield from _execute_range(revisions, operation.request_range, answer.response_range, budget, at)
+            case "request_put":
+                yield execute_put(revisions, operation.request_put, answer.response_put, budget)
+            case "request_delete_range":
+                yield from execute_delete_range(
+                    revisions, operation.request_delete_range, answer.response_delete_range, budget
+                )
+            case "request_txn":
+                yield from _execute(revisions, next(nested), answer.response_txn, budget, at)
+            case other:
+                raise AssertionError(f"validate let a transaction's operation {other} pass")
+
+
+def _holds(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
+    """Whether every key in range compares; an absent one, or an empty range, counts as zeros and equals no value."""
+    holds = _HOLDS[compare.result]
+    expected = _expected(compare)
+    found = False
+    rows_end = revisions.rows_end_at(at or revisions.revision)
+    for _, newest, cost in _heads(revisions, compare.key, compare.range_end):
+        yield cost
+        head = revisions.head_before(newest, rows_end)
+        if head is None or not head.version:
+            continue
+        found = True
+        actual = _actual(revisions, compare, head)
+        if isinstance(actual, bytes):
+            yield len(actual) // BYTES_PER_UNIT
+        if not holds(actual, expected):
+            return False
+    return found or (compare.target != Compare.VALUE and bool(holds(0, expected)))
+
+
+def _expected(compare: Compare) -> int | bytes:
+    """The operand. If it is of another kind than the target, or missing, the target's zero stands in, as in etcd."""
+    match compare.target:
+        case Compare.VERSION:
+            return compare.version
+        case Compare.CREATE:
+            return compare.create_revision
+        case Compare.MOD:
+            return compare.mod_revision
+        case Compare.VALUE:
+            return compare.value
+        case Compare.LEASE:
+            return compare.lease
+        case other:
+            raise AssertionError(f"validate let the compare target {other} pass")
+
+
+def _actual(revisions: Revisions, compare: Compare, head: Head) -> int | bytes:
+    match compare.target:
+        case Compare.VERSION:
+            return head.version
+        case Compare.CREATE:
+            return head.create_revision
+        case Compare.MOD:
+            return head.revision
+        case Compare.VALUE:
+            return revisions.value(head.row)
+        case Compare.LEASE:
+            return head.lease
+        case other:
+            raise AssertionError(f"validate let the compare target {other} pass")

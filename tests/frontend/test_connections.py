@@ -1,0 +1,145 @@
+"""Connection limits, eviction, slow senders and dual-stack listening."""
+
+import asyncio
+import socket
+import ssl
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+import uvloop
+
+from kvstore.frontend import Front, grpc_connection
+from kvstore.frontend.gateway import connection
+from kvstore.net import Listener
+from kvstore.net.http2.frames import CONTINUATION, DATA, END_HEADERS, HEADERS, PING, PREFACE, frame
+from tests.frontend.fronts import fronted
+from tests.frontend.test_abuse import HELLO, _headers, connected, still_answers
+from tests.net.http2.peer import block
+from tests.state.helpers import put
+
+GET = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"
+OPEN_CALL = HELLO + frame(HEADERS, END_HEADERS, 1, block(*_headers("/etcdserverpb.KV/Range")))
+
+
+async def until_closed(reader: asyncio.StreamReader) -> None:
+    with suppress(ConnectionError):
+        await asyncio.wait_for(reader.read(), 20)
+
+
+@pytest.mark.parametrize(
+    "sent", [b"", HELLO, OPEN_CALL, b"GET /", GET], ids=["silent", "http2", "empty call", "partial", "keep-alive"]
+)
+def test_new_client_replaces_an_idle_connection(sent):
+    async def scenario() -> None:
+        async with fronted(connections_max=3) as served, AsyncExitStack() as stack:
+            for _ in range(3):
+                reader, writer = await stack.enter_async_context(connected(served))
+                writer.write(sent)
+                if sent == GET:
+                    await reader.readline()
+            await still_answers(served)
+            assert served.front.connections <= 3
+
+    asyncio.run(scenario())
+
+
+def test_connection_in_use_is_never_evicted():
+    async def scenario() -> None:
+        async with fronted(connections_max=1) as served:
+            served.replica.go.clear()
+            call = served.call("KV/Put", put(b"a"))
+            await served.replica.someone_waits.wait()
+            await asyncio.sleep(0.15)  # long enough to count as idle otherwise
+            async with connected(served) as (reader, _):
+                await until_closed(reader)
+            served.replica.go.set()
+            assert (await call).header.revision == 2
+
+    asyncio.run(scenario())
+
+
+SLOW_SENDERS = {
+    "request line": (b"GET /", b"a"),
+    "header": (b"GET / HTTP/1.1\r\nHost: ", b"a"),
+    "second request": (GET, b"G"),
+    "pipelined request": (GET + b"GET /", b""),
+    "body": (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 99999\r\n\r\n", b" "),
+    "chunked body": (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", b"1\r\n \r\n"),
+    "http2 preface": (PREFACE, b""),
+    "http2 frame": (OPEN_CALL + frame(DATA, 0, 1, bytes(16000))[:9], b"\0"),
+    "http2 headers": (HELLO + frame(HEADERS, 0, 1, b""), frame(CONTINUATION, 0, 1, b"\0")),
+    "grpc message": (OPEN_CALL + frame(DATA, 0, 1, b"\0\0\1\0\0"), frame(DATA, 0, 1, b"\0")),
+}
+
+
+@pytest.mark.parametrize(("start", "drip"), SLOW_SENDERS.values(), ids=SLOW_SENDERS)
+def test_slow_sender_is_disconnected(monkeypatch, start, drip):
+    monkeypatch.setattr(connection, "REQUEST_S", 0.1)
+    monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.03)
+
+    async def scenario() -> None:
+        async with fronted() as served, connected(served) as (reader, writer):
+            writer.write(start)
+            closed = asyncio.create_task(until_closed(reader))
+            while not (await asyncio.wait([closed], timeout=0.01))[0]:
+                writer.write(drip)
+            await closed
+
+    asyncio.run(scenario())
+
+
+def test_quiet_http2_connection_stays_open(monkeypatch):
+    monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.01)
+
+    async def scenario() -> None:
+        async with fronted() as served, connected(served) as (reader, writer):
+            writer.write(OPEN_CALL)
+            await asyncio.sleep(0.1)
+            writer.write(frame(PING, 0, 0, b"12345678"))
+            await reader.readuntil(b"12345678")
+
+    asyncio.run(scenario())
+
+
+def has_ipv6_loopback() -> bool:
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
+def test_wildcard_accepts_both_address_families(wildcard):
+    async def scenario() -> None:
+        front = Front({})
+        port = front.listen(f"{wildcard}:0")
+        await front.start()
+        for host in ("127.0.0.1", "::1") if has_ipv6_loopback() else ("127.0.0.1",):
+            reader, writer = await asyncio.open_connection(host, port)
+            writer.write(GET)
+            assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
+            writer.close()
+        await front.stop(grace_s=0)
+
+    uvloop.run(scenario())
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run):
+    async def scenario() -> None:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, silence_s=60, tls=tls)
+        port = listener.listen("127.0.0.1:0")
+        listener.start()
+        hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1")
+        streams = [await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0)) for host in hosts]
+
+        await until_closed(streams[1][0])
+        assert listener.connections == 2
+        assert not streams[0][0].at_eof()
+
+        await listener.close()
+        assert listener.connections == 0
+        for _, writer in streams:
+            writer.close()
+
+    run(scenario())

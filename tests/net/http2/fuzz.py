@@ -1,0 +1,70 @@
+"""Any bytes at all, from a client that means no good: the connection never fails, and what it says stays HTTP/2."""
+
+from kvproto.status import Code
+
+from kvstore.net.http2 import CallReceived, CallStarted, Connection, Held, MessageReceived
+from kvstore.net.http2.frames import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    GOAWAY,
+    HEADERS,
+    PING,
+    PREFACE,
+    RST_STREAM,
+    SETTINGS,
+    WINDOW_UPDATE,
+    frame,
+)
+from tests.net.http2.peer import MESSAGE_BYTES_MAX, block, message
+
+__all__ = ["SEEDS", "abuse"]
+
+SEEDS = (
+    frame(HEADERS, END_HEADERS, 1, block()) + frame(DATA, END_STREAM, 1, message(b"a")),
+    frame(HEADERS, 0, 1, block()[:9]) + frame(CONTINUATION, END_HEADERS, 1, block()[9:]) + frame(DATA, 0, 1, b"\0\0"),
+    frame(HEADERS, END_HEADERS, 1, block()) + frame(DATA, 0, 1, message(b"a") * 2) + frame(RST_STREAM, 0, 1, bytes(4)),
+    frame(SETTINGS, 0, 0, b"\0\4\0\0\0\1") + frame(HEADERS, END_HEADERS | END_STREAM, 1, block()),
+    frame(WINDOW_UPDATE, 0, 0, b"\0\0\1\0") + frame(PING, 0, 0, bytes(8)) + frame(GOAWAY, 0, 0, bytes(8)),
+)
+
+
+def abuse(data: bytes) -> None:
+    """The first byte says how the others are cut; calls are answered in ways that the data decide too."""
+    held = Held()
+    connection = Connection(message_bytes_max=MESSAGE_BYTES_MAX, held=held)
+    piece = (data[0] if data else 0) + 1
+    sent = PREFACE + frame(SETTINGS, 0, 0) + data[1:]
+    output = b""
+    begun: set[int] = set()
+    for start in range(0, len(sent), piece):
+        for event in connection.receive(sent[start : start + piece], start / 1000):
+            match event:
+                case CallReceived(stream_id, _, text):
+                    connection.calls.answer(stream_id, text * (piece % 5))
+                case CallStarted(stream_id):
+                    assert stream_id not in begun
+                    begun.add(stream_id)
+                case MessageReceived(stream_id, text):
+                    connection.calls.taken(stream_id, len(text))
+                    connection.calls.send(stream_id, text * (piece % 7))
+                    if piece % 3 == 0:
+                        connection.calls.end(stream_id, Code.INTERNAL, "enough")
+        output += connection.take_output()
+    connection.close()
+    output += connection.take_output()
+    assert held.bytes == 0, f"{held.bytes} bytes are held for nobody"
+    assert connection.queued_bytes == 0
+    _check(output)
+
+
+def _check(output: bytes) -> None:
+    """Whole frames, and nothing after the GOAWAY."""
+    kind = None
+    while output:
+        assert kind != GOAWAY, "it went on after GOAWAY"
+        kind, end = output[3], 9 + int.from_bytes(output[:3], "big")
+        assert len(output) >= end, "a frame is cut off"
+        output = output[end:]
+    assert kind == GOAWAY

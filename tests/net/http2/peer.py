@@ -1,0 +1,120 @@
+"""A client by the ``h2`` library at the other end of a connection, and the frames that no decent client would send."""
+
+from collections.abc import Iterable
+
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.events import DataReceived, Event, ResponseReceived, StreamEnded, StreamReset, TrailersReceived
+from hpack import Encoder
+
+from kvstore.net.http2 import CallReceived, CallStarted, Connection, HalfClosed, Held, MessageReceived
+from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
+
+__all__ = ["HEADERS", "MESSAGE_BYTES_MAX", "Peer", "block", "greeted", "made", "message", "plain"]
+
+MESSAGE_BYTES_MAX = 100_000
+
+HEADERS = (
+    (":method", "POST"),
+    (":scheme", "http"),
+    (":path", "/etcdserverpb.KV/Put"),
+    (":authority", "localhost"),
+    ("content-type", "application/grpc"),
+    ("te", "trailers"),
+)
+
+
+def made() -> Connection:
+    return Connection(message_bytes_max=MESSAGE_BYTES_MAX, held=Held())
+
+
+def greeted() -> Connection:
+    """A connection whose client has said hello; what it answered to that is taken."""
+    connection = made()
+    assert connection.receive(PREFACE + frame(SETTINGS, 0, 0), 0.0) == []
+    connection.take_output()
+    return connection
+
+
+def block(*fields: tuple[str, str]) -> bytes:
+    """A header block that needs no table, whatever came before."""
+    return Encoder().encode([(name, value, True) for name, value in fields or HEADERS], huffman=False)
+
+
+def message(data: bytes) -> bytes:
+    return b"\0" + len(data).to_bytes(4, "big") + data
+
+
+def plain(events: Iterable[object]) -> list[object]:
+    """The same whether a call came at once or in pieces."""
+    pieces: list[object] = []
+    for event in events:
+        if isinstance(event, CallReceived):
+            stream_id, head, data = event
+            pieces += [CallStarted(stream_id, head), MessageReceived(stream_id, data), HalfClosed(stream_id)]
+        else:
+            pieces.append(event)
+    return pieces
+
+
+class Peer:
+    """``events``: what the server saw. ``messages``, ``trailers``, ``reset``: what the client got, by call."""
+
+    def __init__(self) -> None:
+        self.server = made()
+        self.client = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
+        self.client.initiate_connection()
+        self.events: list[object] = []
+        self.headers: dict[int, dict[str, str]] = {}
+        self.data: dict[int, bytearray] = {}
+        self.trailers: dict[int, dict[str, str]] = {}
+        self.ended: list[int] = []
+        self.reset: dict[int, int] = {}
+        self.now = 0.0
+
+    def call(self, *messages: bytes, headers: Iterable[tuple[str, str]] = HEADERS, end: bool = True) -> int:
+        stream_id = self.client.get_next_available_stream_id()
+        self.client.send_headers(stream_id, list(headers), end_stream=end and not messages)
+        for number, data in enumerate(messages, 1):
+            self.client.send_data(stream_id, message(data), end_stream=end and number == len(messages))
+        return stream_id
+
+    def exchange(self, *, reads: bool = True, piece: int = 1 << 20) -> None:
+        """Carries bytes both ways until there are none, to the server so many at once.
+
+        A client that does not ``read`` gives no window back.
+        """
+        while True:
+            to_server = self.client.data_to_send()
+            for start in range(0, len(to_server), piece):
+                self.events += self.server.receive(to_server[start : start + piece], self.now)
+            to_client = self.server.take_output()
+            for event in self.client.receive_data(to_client) if to_client else []:
+                self._note(event, reads=reads)
+            if not to_server and not to_client:
+                return
+
+    def messages(self, stream_id: int) -> list[bytes]:
+        data, found = bytes(self.data.get(stream_id, b"")), []
+        while data:
+            assert data[0] == 0
+            size = int.from_bytes(data[1:5], "big")
+            assert len(data) >= 5 + size
+            found.append(data[5 : 5 + size])
+            data = data[5 + size :]
+        return found
+
+    def _note(self, event: Event, *, reads: bool) -> None:
+        match event:
+            case ResponseReceived():
+                self.headers[event.stream_id] = dict(event.headers)
+            case TrailersReceived():
+                self.trailers[event.stream_id] = dict(event.headers)
+            case DataReceived():
+                self.data.setdefault(event.stream_id, bytearray()).extend(event.data)
+                if reads:
+                    self.client.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+            case StreamEnded():
+                self.ended.append(event.stream_id)
+            case StreamReset():
+                self.reset[event.stream_id] = event.error_code

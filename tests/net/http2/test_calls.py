@@ -1,0 +1,233 @@
+"""Calls between the connection and a client that somebody else wrote: what is said at one end is heard at the other."""
+
+import gzip
+import math
+
+import pytest
+from kvproto.status import Code
+
+from kvstore.net.http2 import CallReceived, CallStarted, Cancelled, Drained, HalfClosed, MessageReceived, RequestHead
+from tests.net.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, message, plain
+
+HEAD = RequestHead("/etcdserverpb.KV/Put")
+
+
+def test_a_unary_call_is_one_event_and_its_answer_is_complete():
+    peer = Peer()
+    first, second = peer.call(b"a"), peer.call(b"b")
+    peer.exchange()
+    assert peer.events == [CallReceived(first, HEAD, b"a"), CallReceived(second, HEAD, b"b")]
+
+    peer.server.calls.answer(second, b"B")
+    peer.server.calls.answer(first, b"A")
+    peer.exchange()
+
+    assert (peer.messages(first), peer.messages(second)) == ([b"A"], [b"B"])
+    assert peer.headers[first] == {":status": "200", "content-type": "application/grpc"}
+    assert peer.trailers == {first: {"grpc-status": "0"}, second: {"grpc-status": "0"}}
+    assert peer.ended == [second, first]
+    assert peer.server.calls.open == {}
+
+
+def test_headers_that_come_again_are_read_once():
+    """What is remembered means the same until the table changes, and is forgotten then."""
+    peer = Peer()
+    path = (":path", "/etcdserverpb.KV/Range")
+    other = (*HEADERS[:2], path, *HEADERS[3:])
+    for headers in (HEADERS, HEADERS, other, HEADERS, other, (*HEADERS, ("new", "entry")), HEADERS, other, other):
+        peer.call(b"", headers=headers)
+        peer.exchange()
+    paths = [event.head.path.rpartition("/")[2] for event in peer.events]
+    assert paths == ["Put", "Put", "Range", "Put", "Range", "Put", "Put", "Range", "Range"]
+
+
+def test_what_the_headers_say_of_a_call():
+    peer = Peer()
+    more = (("grpc-timeout", "259m"), ("hasleader", "true"), ("some-bin", "AAH/"), ("some-bin", "AA,Ag"), ("x", "y"))
+    peer.call(b"", headers=(*HEADERS, *more))
+    peer.call(b"")
+    peer.exchange()
+    heads = [event.head for event in peer.events]
+    assert heads[0].timeout_s == 0.25
+    assert heads[0].metadata == (
+        ("hasleader", "true"),
+        ("some-bin", b"\x00\x01\xff"),
+        ("some-bin", b"\x00"),
+        ("some-bin", b"\x02"),
+        ("x", "y"),
+    )
+    assert heads[1].timeout_s == math.inf
+
+
+def test_calls_of_one_breath_share_their_head():
+    """Though each says to the microsecond how long its client will still wait, in a header block of its own."""
+    peer = Peer()
+    for left in (4_999_923, 4_999_871, 4_100_000):
+        peer.call(b"", headers=(*HEADERS, ("grpc-timeout", f"{left}u")))
+    peer.exchange()
+    first, second, later = (event.head for event in peer.events)
+    assert first is second
+    assert first.timeout_s == pytest.approx(4.9)
+    assert later.timeout_s == pytest.approx(4.1)
+
+
+def test_streams_go_both_ways():
+    peer = Peer()
+    call = peer.call(b"1", b"2", end=False)
+    peer.exchange()
+    assert peer.events == [CallStarted(call, HEAD), MessageReceived(call, b"1"), MessageReceived(call, b"2")]
+
+    peer.events.clear()
+    assert peer.server.calls.send(call, b"one")
+    peer.exchange()
+    peer.client.send_data(call, message(b"3"), end_stream=True)
+    peer.exchange()
+    assert peer.events == [MessageReceived(call, b"3"), HalfClosed(call)]
+
+    assert peer.server.calls.send(call, b"two")
+    peer.server.calls.end(call)
+    peer.exchange()
+    assert peer.messages(call) == [b"one", b"two"]
+    assert peer.trailers[call] == {"grpc-status": "0"}
+
+
+def test_a_refusal_says_why():
+    peer = Peer()
+    at_once, later = peer.call(b"a"), peer.call(b"b")
+    peer.exchange()
+    peer.server.calls.end(at_once, Code.NOT_FOUND, "50 % of ü")
+    peer.server.calls.send(later, b"something")
+    peer.server.calls.end(later, Code.UNAVAILABLE, "gone")
+    peer.exchange()
+    refusal = {"grpc-status": "5", "grpc-message": "50 %25 of %C3%BC"}
+    assert peer.headers[at_once] == {":status": "200", "content-type": "application/grpc", **refusal}
+    assert peer.trailers == {later: {"grpc-status": "14", "grpc-message": "gone"}}
+
+
+def test_a_call_that_ends_before_its_client_has_finished_tells_it_to_stop():
+    """What the client had sent by then is no mistake."""
+    peer = Peer()
+    call = peer.call(b"a", end=False)
+    peer.exchange()
+    peer.server.calls.end(call, Code.OK)
+    answer = peer.server.take_output()
+    peer.client.send_data(call, message(b"b"), end_stream=True)
+    assert peer.server.receive(peer.client.data_to_send(), 0.0) == []
+    peer.client.receive_data(answer)
+    again = peer.call(b"c")
+    peer.exchange()
+    assert peer.events[-1] == CallReceived(again, HEAD, b"c")
+
+
+def test_a_cancelled_call_is_over():
+    peer = Peer()
+    call = peer.call(b"a")
+    peer.exchange()
+    peer.client.reset_stream(call)
+    peer.exchange()
+    assert peer.events[-1] == Cancelled(call)
+    peer.server.calls.answer(call, b"late")
+    assert peer.server.take_output() == b""
+
+
+@pytest.mark.parametrize("encoding", ["gzip", "identity"])
+def test_large_messages_fit_whatever_the_frames(encoding):
+    peer = Peer()
+    data = bytes(range(256)) * (MESSAGE_BYTES_MAX // 256)
+    wire = message(data)
+    if encoding == "gzip":
+        packed = gzip.compress(data)
+        wire = b"\1" + len(packed).to_bytes(4, "big") + packed
+    call = peer.call(headers=(*HEADERS, ("grpc-encoding", encoding)), end=False)
+    while wire:
+        peer.exchange()
+        room = min(peer.client.local_flow_control_window(call), peer.client.max_outbound_frame_size)
+        peer.client.send_data(call, wire[:room], end_stream=len(wire) <= room)
+        wire = wire[room:]
+    peer.exchange()
+    assert plain(peer.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "data", "status"),
+    [
+        (0, b"x" * (MESSAGE_BYTES_MAX + 1), Code.RESOURCE_EXHAUSTED),
+        (1, gzip.compress(bytes(50 * MESSAGE_BYTES_MAX)), Code.RESOURCE_EXHAUSTED),
+        (1, b"no gzip", Code.INTERNAL),
+        (1, gzip.compress(b"cut off")[:-9], Code.INTERNAL),
+    ],
+    ids=["too large", "too large when unpacked", "not packed at all", "cut off"],
+)
+def test_a_message_that_cannot_be_taken_is_refused_and_the_others_go_on(prefix, data, status):
+    """However small it was made on the way."""
+    peer = Peer()
+    bad = peer.call(headers=(*HEADERS, ("grpc-encoding", "gzip")), end=False)
+    peer.client.send_data(bad, (bytes([prefix]) + len(data).to_bytes(4, "big") + data)[:10_000], end_stream=False)
+    good = peer.call(b"good")
+    peer.exchange()
+    assert peer.headers[bad]["grpc-status"] == str(status.value)
+    assert peer.events == [CallReceived(good, HEAD, b"good")], "nobody hears of the other"
+
+
+def test_an_answer_waits_for_the_clients_window_and_others_pass_it():
+    peer = Peer()
+    long, short = peer.call(b"long"), peer.call(b"short")
+    peer.exchange()
+    answer = bytes(range(250)) * 1000
+    peer.server.calls.answer(long, answer)
+    peer.exchange(reads=False)
+    assert len(peer.data[long]) == 65535
+    assert peer.server.queued_bytes == len(answer) + 5 - 65535
+
+    peer.server.calls.answer(short, b"waits for the connection's window")
+    peer.client.acknowledge_received_data(65535, long)
+    peer.exchange()
+    assert peer.ended == [short, long], "they took turns"
+    assert peer.messages(long) == [answer]
+    assert peer.server.queued_bytes == 0
+    assert peer.server.calls.open == {}
+
+
+def test_a_stream_learns_when_there_is_room_again():
+    peer = Peer()
+    call = peer.call(b"watch", end=False)
+    peer.exchange()
+    assert not peer.server.calls.send(call, bytes(70_000))
+    peer.exchange()
+    assert peer.events[-1] == Drained(call)
+    assert peer.server.calls.send(call, b"more")
+
+
+def test_a_window_of_nothing_at_first():
+    peer = Peer()
+    peer.client.update_settings({4: 0})
+    call = peer.call(b"a")
+    peer.exchange()
+    peer.server.calls.answer(call, b"A")
+    peer.exchange()
+    assert call not in peer.data
+    peer.client.update_settings({4: 3})
+    peer.exchange()
+    assert peer.ended == [call]
+    assert peer.messages(call) == [b"A"]
+
+
+def test_a_client_may_send_on_as_its_messages_are_worked_off():
+    """Far more than one window in all; and with nothing worked off, no more than that."""
+    peer = Peer()
+    call = peer.call(end=False)
+    peer.exchange()
+    taken = sent = 0
+    for _ in range(100):
+        peer.client.send_data(call, message(bytes(10_000)))
+        sent += 1
+        peer.exchange()
+        for event in peer.events[1 + taken :]:
+            taken += 1
+            peer.server.calls.taken(call, len(event.message))
+    assert taken == sent == 100
+
+    while peer.client.local_flow_control_window(call) > 10_005:
+        peer.client.send_data(call, message(bytes(10_000)))
+        peer.exchange()
+    assert len(peer.events) < 120

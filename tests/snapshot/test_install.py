@@ -1,0 +1,73 @@
+"""Another node's state takes the place of the old one whole, or not at all."""
+
+import hashlib
+import sqlite3
+from pathlib import Path
+
+import pytest
+
+from kvstore.snapshot.install import IncomingState, put_in_place
+from kvstore.storage.errors import DamagedSnapshot
+from tests.storage.helpers import flip
+
+
+def database(path: Path, word: str) -> bytes:
+    connection = sqlite3.connect(path)
+    with connection:
+        connection.execute("CREATE TABLE words (word)")
+        connection.executemany("INSERT INTO words VALUES (?)", [(word,)] * 1000)
+    connection.close()
+    return path.read_bytes()
+
+
+def words(path: Path) -> set[str]:
+    connection = sqlite3.connect(path)
+    try:
+        return {word for (word,) in connection.execute("SELECT word FROM words")}
+    finally:
+        connection.close()
+
+
+def arrive(incoming: IncomingState, content: bytes, *, snapshot_id: bytes = b"id") -> None:
+    digest = hashlib.blake2b(content, digest_size=32).digest()
+    half = len(content) // 2
+    for data in (content[:half], content[half:]):
+        assert not incoming.is_whole
+        incoming.begin(snapshot_id=snapshot_id, size_bytes=len(content), digest=digest)
+        incoming.append(data, sync=True)
+    assert incoming.is_whole
+
+
+def test_what_came_whole_takes_the_old_ones_place(tmp_path: Path) -> None:
+    state = tmp_path / "state.db"
+    database(state, "old")
+    incoming = IncomingState(state)
+    arrive(incoming, database(tmp_path / "sent", "new"))
+    incoming.prove()
+    assert words(state) == {"old"}
+    put_in_place(incoming.path, state)
+    assert words(state) == {"new"}
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["sent", "state.db"]
+
+
+def test_a_bit_that_changed_on_the_way_to_the_disk_is_found(tmp_path: Path) -> None:
+    incoming = IncomingState(tmp_path / "state.db")
+    content = database(tmp_path / "sent", "new")
+    arrive(incoming, content)
+    flip(incoming.path, len(content) - 100)
+    with pytest.raises(DamagedSnapshot, match=r"its digest is .*; it is fetched anew"):
+        incoming.prove()
+
+
+def test_what_is_no_sound_database_is_not_taken(tmp_path: Path) -> None:
+    """However faithfully it was sent."""
+    incoming = IncomingState(tmp_path / "state.db")
+    arrive(incoming, b"no database" * 1000)
+    with pytest.raises(DamagedSnapshot, match="not a database"):
+        incoming.prove()
+
+
+def test_a_new_process_begins_anew(tmp_path: Path) -> None:
+    arrive(IncomingState(tmp_path / "state.db"), b"left behind")
+    again = IncomingState(tmp_path / "state.db")
+    assert (again.snapshot_id, again.offset, again.path.exists()) == (b"", 0, False)

@@ -1,0 +1,208 @@
+"""Whatever is asked in whatever order, the store answers what the model answers; and it does so deterministically."""
+
+import sqlite3
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from kvproto.command_pb2 import ExpireLeases
+from kvproto.etcd.rpc_pb2 import (
+    CompactionRequest,
+    Compare,
+    DeleteRangeRequest,
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+)
+
+from kvstore.state import Store, revisions, txn_is_readonly
+from kvstore.state.errors import Refused
+from tests.state.helpers import batch, dump, entry, grant, new_store, op, plain, sweep, turn
+from tests.state.model import Model
+
+KEYS = (b"a", b"a\0", b"ab", b"b", b"\0", b"\xff", b"\xff\xff")
+keys = st.sampled_from(KEYS)
+rarely_empty_keys = st.one_of(*[keys] * 20, st.just(b""))
+range_ends = st.one_of(st.just(b""), st.just(b"\0"), keys)
+values = st.sampled_from((b"", b"x", b"y", b"\xff\0"))
+read_revisions = st.one_of(st.just(0), st.integers(-1, 12))
+filters = st.one_of(st.just(0), st.just(0), st.integers(0, 12))
+flags = st.booleans()
+rarely = st.sampled_from((False, False, False, True))
+
+lease_ids = st.sampled_from((7, 7, 7, -8, 9, 0))
+
+puts = st.builds(
+    PutRequest,
+    key=rarely_empty_keys,
+    value=values,
+    lease=st.one_of(st.just(0), st.just(0), lease_ids),
+    prev_kv=flags,
+    ignore_value=rarely,
+    ignore_lease=rarely,
+)
+deletes = st.builds(DeleteRangeRequest, key=rarely_empty_keys, range_end=range_ends, prev_kv=flags)
+ranges = st.builds(
+    RangeRequest,
+    key=rarely_empty_keys,
+    range_end=range_ends,
+    limit=st.sampled_from((0, 0, 1, 2, 3, -1, 2**63 - 1)),
+    revision=read_revisions,
+    sort_order=st.sampled_from(RangeRequest.SortOrder.values()),
+    sort_target=st.sampled_from(RangeRequest.SortTarget.values()),
+    serializable=flags,
+    keys_only=flags,
+    count_only=rarely,
+    min_mod_revision=filters,
+    max_mod_revision=filters,
+    min_create_revision=filters,
+    max_create_revision=filters,
+)
+
+
+@st.composite
+def compares(draw) -> Compare:
+    compare = Compare(
+        result=draw(st.sampled_from(Compare.CompareResult.values())),
+        target=draw(st.sampled_from(Compare.CompareTarget.values())),
+        key=draw(rarely_empty_keys),
+        range_end=draw(range_ends),
+    )
+    match draw(st.integers(0, 5)):
+        case 0:
+            compare.version = draw(st.integers(0, 3))
+        case 1:
+            compare.create_revision = draw(st.integers(0, 8))
+        case 2:
+            compare.mod_revision = draw(st.integers(0, 8))
+        case 3:
+            compare.value = draw(values)
+        case 4:
+            compare.lease = draw(st.integers(0, 1))
+    return compare
+
+
+def txns_of(operations: st.SearchStrategy[RequestOp]) -> st.SearchStrategy[TxnRequest]:
+    return st.builds(
+        TxnRequest,
+        compare=st.lists(compares(), max_size=2),
+        success=st.lists(operations, max_size=3),
+        failure=st.lists(operations, max_size=3),
+    )
+
+
+simple = st.one_of(puts.map(op), deletes.map(op), ranges.map(op))
+operations = st.recursive(simple, lambda inner: st.one_of(simple, txns_of(inner).map(op)), max_leaves=6)
+txns = txns_of(operations)
+reads = st.one_of(ranges, txns_of(ranges.map(op)))
+leases = st.one_of(
+    st.builds(LeaseGrantRequest, ID=lease_ids, TTL=st.sampled_from((60, 60, 1, -1, 2**40))),
+    st.builds(LeaseRevokeRequest, ID=lease_ids),
+    st.builds(ExpireLeases, ids=st.lists(lease_ids, max_size=3)),
+)
+compactions = st.builds(CompactionRequest, revision=st.integers(-1, 20))
+steps = st.lists(
+    st.one_of(puts, puts, puts, deletes, txns, leases, leases, compactions, reads), min_size=1, max_size=20
+)
+
+
+def answer_of_read(store: Store, request):
+    try:
+        return store.read_txn(request) if isinstance(request, TxnRequest) else store.range(request)
+    except Refused as refused:
+        return (refused.code.name, refused.text)
+
+
+@pytest.mark.slow
+@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
+@given(steps=steps, cuts=st.lists(st.booleans(), min_size=21, max_size=21))
+def test_every_answer_is_the_models(steps, cuts):
+    """The store, driven a step at a time with reads in the middle of turns, answers as the model does. A second store
+    that applies the same slots in one single turn, and a third that reopens after each slot, end up the same."""
+    store, model, slots = drive(steps, cuts)
+    at_once = new_store()
+    turn(at_once, *slots)
+    connection = sqlite3.connect(":memory:")
+    reopened = Store(connection)
+    for slot in slots:
+        turn(reopened, slot)
+        reopened = Store(connection)
+    assert store.state_hash == at_once.state_hash == reopened.state_hash
+    assert dump(store) == dump(at_once) == dump(reopened)
+    for one in (store, reopened):
+        check_history(one, model)
+        sweep(one)
+        check_history(one, model)
+        check_what_is_left(one, model)
+
+
+@settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
+@given(steps=steps, cuts=st.lists(st.booleans(), min_size=21, max_size=21), swept_rows=st.integers(1, 5))
+def test_buffers_caches_pages_and_sweeps_change_no_answer(steps, cuts, swept_rows):
+    """The same with everything that exists for speed made as small as it can be, and with sweeps under way."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(revisions, "_PENDING_MAX", 2)
+        patch.setattr(revisions, "_PAGE", 1)
+        patch.setattr(revisions, "_CACHE_BYTES_MAX", 0)
+        patch.setattr(revisions, "MILESTONE_EVERY", 2)
+        store, model, slots = drive(steps, cuts, between_turns=lambda store: store.sweep(rows_max=swept_rows))
+        check_history(store, model)
+        sweep(store)
+        check_what_is_left(store, model)
+        again = new_store()
+        turn(again, *slots)
+    assert store.state_hash == again.state_hash
+
+
+def drive(steps, cuts, *, between_turns=lambda _store: None):
+    """Applies the steps to a store and the model and compares the answers; a turn ends at a cut."""
+    store, model = new_store(), Model([])
+    slots = []
+    store.begin()
+    for step, cut in zip([grant(7), *steps], cuts, strict=False):
+        if isinstance(step, RangeRequest) or (isinstance(step, TxnRequest) and txn_is_readonly(step)):
+            assert answer_of_read(store, step) == model.read(step)
+        else:
+            slots.append(batch(entry(step)))
+            (result,) = store.apply(store.applied_end, slots[-1])
+            assert plain(result) == model.apply(step)
+            assert store.revision == model.revision
+        if cut:
+            store.commit()
+            between_turns(store)
+            store.begin()
+    store.commit()
+    return store, model, slots
+
+
+def check_history(store, model):
+    """What can be read of the past: by ranges, watches and leases."""
+    for revision in range(1, model.revision + 1):
+        everything = RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
+        assert answer_of_read(store, everything) == model.read(everything)
+    for revision in range(max(model.compacted, 1), model.revision + 2):
+        changes = store.changes(from_revision=revision, rows_max=1000, bytes_max=1 << 20)
+        assert [(c.revision, c.key, c.value if c.version else None, c.lease) for c in changes] == [
+            change for change in model.changes if change.revision >= revision
+        ]
+        one = store.changes(from_revision=revision, rows_max=1, bytes_max=1 << 20)
+        assert one == changes[:1]
+    for change in store.changes(from_revision=model.compacted + 1, rows_max=1000, bytes_max=1 << 20):
+        before = model.read(RangeRequest(key=change.key, revision=change.revision - 1)).kvs
+        assert store.key_value(change.previous) == (before[0] if before else None)
+    assert store.leases() == sorted(model.leases.items())
+    for lease in (*model.leases, 99):
+        assert store.lease_keys(lease) == model.lease_keys(lease)
+
+
+def check_what_is_left(store, model):
+    """After a sweep the tables hold what can still be read, and nothing else."""
+    rows = store._connection.execute(
+        "SELECT revision, key, iif(version, value, NULL), lease FROM revisions ORDER BY id"
+    )
+    assert rows.fetchall() == model.left()
+    heads = store._connection.execute("SELECT key FROM head ORDER BY key").fetchall()
+    assert heads == sorted({(change.key,) for change in model.left()})

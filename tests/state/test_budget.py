@@ -1,0 +1,304 @@
+"""Work and response limits: expensive commands are rejected, on every replica alike, and change nothing."""
+
+import sqlite3
+from functools import cache
+
+import pytest
+from google.protobuf.message import DecodeError
+from hypothesis import HealthCheck, Phase, given, settings, target
+from hypothesis import strategies as st
+from kvproto.command_pb2 import CommandBatch, Entry, OpenSession, PutRun
+from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, RangeRequest, TxnRequest
+
+from kvstore.state import Refusal, Store, budget, ranges, sessions
+from kvstore.state.apply import decode_batch
+from kvstore.state.errors import Code, LimitExceeded, UnknownCommand
+from kvstore.state.sessions import weight
+from kvstore.state.validation import LIMITS_VERSION, RESPONSE_BYTES_MAX
+from tests.state.helpers import batch, compact, delete, entry, get, grant, killed, put, revoke, run, turn, txn
+
+MB = 1_000_000
+BIG, SMALL, GONE, ALL = (b"big/", b"big0"), (b"small/", b"small0"), (b"gone/", b"gone0"), (b"\0", b"\0")
+OLD_REVISION = 10_020
+"""All keys exist at this revision; those under gone/ are deleted in the next one."""
+
+
+@cache
+def template() -> sqlite3.Connection:
+    connection = sqlite3.connect(":memory:")
+    store = Store(connection)
+    session = run(store, OpenSession()).session
+    keys = [b"%s/%04d" % (prefix, n) for prefix in (b"small", b"gone") for n in range(5000)]
+    run(store, PutRun(keys=keys, values=[bytes(100)] * len(keys)), session=session, sequence=1)
+    for n in range(18):
+        run(store, put(b"big/%02d" % n, bytes(MB)))
+    assert run(store, put(b"hot")).header.revision == OLD_REVISION
+    run(store, delete(*GONE))
+    run(store, PutRun(keys=[b"hot"] * 500, values=[b""] * 500), session=session, sequence=20_000)
+    return connection
+
+
+def copy_of_template() -> sqlite3.Connection:
+    connection = sqlite3.connect(":memory:")
+    template().backup(connection)
+    return connection
+
+
+@pytest.fixture
+def store() -> Store:
+    return Store(copy_of_template())
+
+
+def fan_out(request, outer: int = 60, inner: int = 60) -> TxnRequest:
+    return txn(success=[txn(success=[request] * inner)] * outer)
+
+
+def compare_range(keys: tuple[bytes, bytes], field) -> Compare:
+    return Compare(key=keys[0], range_end=keys[1], target=field, result=Compare.GREATER)
+
+
+def is_rejected(result) -> bool:
+    return isinstance(result, Refusal) and result.code is Code.RESOURCE_EXHAUSTED
+
+
+def proposed(*entries, limits_version: int) -> CommandBatch:
+    made = batch(*entries)
+    made.origin.node_id, made.origin.limits_version = 1, limits_version
+    return made
+
+
+EXPENSIVE = {
+    "large values": ([get(b"big/", b"big/08")] * 127, "16 MiB"),
+    "many keys": ([get(*SMALL)] * 127, "100000 keys"),
+    "single keys": ([get(b"big/00")] * 127, "16 MiB"),
+    "keys only": ([get(*SMALL, keys_only=True)] * 127, "100000 keys"),
+    "count only": ([fan_out(get(*SMALL, count_only=True))], "100000 keys"),
+    "filtered": ([get(*SMALL, max_mod_revision=1)] * 127, "100000 keys"),
+    "sorted": ([get(*BIG, sort_target=RangeRequest.VALUE, limit=1, keys_only=True)] * 127, "64 MiB"),
+    "old revision": ([get(*GONE, revision=OLD_REVISION)] * 127, "100000 keys"),
+    "long history": ([fan_out(get(b"hot", revision=OLD_REVISION))], "100000 keys"),
+    "tombstones": ([fan_out(get(*GONE))], "100000 keys"),
+    "repeated deletes": ([fan_out(delete(*SMALL))], "100000 keys"),
+    "range compares": ([txn(compare=[compare_range(SMALL, Compare.MOD)] * 100)], "100000 keys"),
+    "value compares": ([txn(compare=[compare_range((b"big/00", b""), Compare.VALUE)] * 100)], "64 MiB"),
+    "delete prev_kv": ([delete(*BIG, prev_kv=True)], "16 MiB"),
+    "put prev_kv": ([put(b"big/%02d" % n, prev_kv=True) for n in range(18)], "16 MiB"),
+    "own put": ([put(b"new", bytes(MB)), *[get(b"n", b"o")] * 100], "16 MiB"),
+    "own key": ([put(b"n" * MB), *[get(b"n", b"o", keys_only=True)] * 100], "16 MiB"),
+    "operations": ([fan_out(get(b"absent"), 40, 40)] * 40, "40000 compares and operations"),
+}
+
+
+@pytest.mark.parametrize("name", EXPENSIVE)
+def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
+    operations, limit = EXPENSIVE[name]
+    rows_end = store.rows_end
+    result = run(store, txn(success=[put(b"marker"), *operations]))
+    assert is_rejected(result)
+    assert limit in result.text
+    assert store.rows_end == rows_end
+
+
+def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
+    monkeypatch.setattr(budget, "READ_BYTES_MAX", 10 * MB)
+    assert is_rejected(run(store, txn(success=[put(b"big/%02d" % n, ignore_value=True) for n in range(18)])))
+
+
+def test_response_limit_is_exact(store):
+    used = 16 * (MB + 6 + 32) + 6 + 32
+    run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used + 1)))
+    assert is_rejected(run(store, delete(b"big/", b"big/17", prev_kv=True)))
+    run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used)))
+    assert weight(run(store, delete(b"big/", b"big/17", prev_kv=True))) == RESPONSE_BYTES_MAX
+
+
+def test_cheap_requests_over_much_data_succeed(store):
+    cheap = [get(*ALL, limit=2), get(*ALL, count_only=True), get(*ALL, keys_only=True), delete(*ALL)]
+    result = run(store, txn(success=cheap, failure=[get(*ALL)] * 128))
+    assert result.responses[3].response_delete_range.deleted == 5019
+
+
+def test_read_only_txn_is_limited_and_plain_range_has_a_higher_limit(store, monkeypatch):
+    with pytest.raises(LimitExceeded):
+        store.read_txn(txn(success=[get(*BIG)]))
+    assert len(store.range(get(*BIG)).kvs) == 18
+    monkeypatch.setattr(ranges, "RANGE_BYTES_MAX", 8 * MB)
+    for request in (get(*BIG), get(*BIG, sort_target=RangeRequest.VALUE, keys_only=True)):
+        with pytest.raises(LimitExceeded, match="set a limit"):
+            store.range(request)
+    newest = store.range(get(*BIG, sort_target=RangeRequest.MOD, sort_order=RangeRequest.DESCEND, limit=2))
+    assert ([kv.key for kv in newest.kvs], newest.count, newest.more) == ([b"big/17", b"big/16"], 18, True)
+
+
+@pytest.mark.parametrize("order", [RangeRequest.ASCEND, RangeRequest.DESCEND])
+@pytest.mark.parametrize("field", [RangeRequest.KEY, RangeRequest.CREATE])
+@pytest.mark.parametrize("limit", [0, 4000])
+def test_range_across_many_tombstones_returns_each_key_once(store, order, field, limit):
+    run(store, delete(b"hot"))
+    found = store.range(get(b"c", b"\0", sort_order=order, sort_target=field, limit=limit))
+    keys = sorted((b"small/%04d" % n for n in range(5000)), reverse=order == RangeRequest.DESCEND)
+    assert ([kv.key for kv in found.kvs], found.count, found.more) == (keys[: limit or None], 5000, bool(limit))
+
+
+def test_full_slot_accepts_only_small_commands(store):
+    large = txn(success=[put(b"marker"), get(b"big/", b"big/15")])
+    *results, small = turn(store, batch(*[entry(large)] * 100, entry(txn(success=[put(b"a"), get(b"hot")]))))
+    assert [is_rejected(result) for result in results] == [False] * 5 + [True] * 95
+    assert small.succeeded
+    assert run(store, large).succeeded
+
+
+def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
+    session = run(store, OpenSession()).session
+    large = entry(txn(success=[put(b"marker"), get(b"big/", b"big/15")]), session=session, sequence=1)
+    results = turn(store, batch(*[large] * 30))
+    assert all(result.fate_unknown for result in results[5:])
+    assert turn(store, batch(large))[0].header == results[0].header
+
+
+def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
+    monkeypatch.setattr(sessions, "CACHED_BYTES_MAX", 3 * MB)
+    request = txn(success=[put(b"marker"), get(b"big/00")])
+    ids = [run(store, OpenSession()).session for _ in range(4)]
+    for session in ids:
+        run(store, request, session=session, sequence=1)
+    store, revision = killed(store), store.revision
+    retried = [run(store, request, session=session, sequence=1) for session in ids]
+    assert [isinstance(result, Refusal) and result.fate_unknown for result in retried] == [True, True, False, False]
+    assert store.revision == revision
+
+
+def test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly():
+    """The same request is rejected while the tombstones are still history."""
+    connection = copy_of_template()
+    store = Store(connection)
+    run(store, compact(store.revision))
+    result, instructions = run_counting(connection, store, fan_out(get(*GONE)))
+    assert result.succeeded
+    assert instructions < 30_000_000
+
+
+def test_compaction_lowers_costs_only_from_the_next_slot(store):
+    assert is_rejected(turn(store, batch(entry(compact(store.revision)), entry(fan_out(get(*GONE)))))[1])
+
+
+def test_batch_from_before_the_limits_keeps_its_writes(store):
+    session = run(store, OpenSession()).session
+    request = txn(success=[put(b"first"), *[get(*BIG)] * 125, delete(*BIG, prev_kv=True), put(b"last")])
+    (result,) = turn(store, proposed(entry(request, session=session, sequence=1), limits_version=0))
+    assert result.fate_unknown
+    assert [store.range(get(key)).count for key in (b"first", b"big/17", b"last")] == [1, 0, 1]
+    assert run(killed(store), request, session=session, sequence=1) == result
+
+
+def test_batch_from_before_the_limits_keeps_a_small_response(store):
+    request = txn(compare=[compare_range(BIG, Compare.VALUE)] * 4, success=[put(b"marker")])
+    assert is_rejected(turn(store, proposed(entry(request), limits_version=LIMITS_VERSION))[0])
+    assert turn(store, proposed(entry(request), limits_version=0))[0].succeeded
+
+
+def test_logged_entry_with_deeply_nested_unknown_fields_is_decoded():
+    nested = Entry()
+    nested.put.MergeFromString(put(b"a").SerializeToString() + b"\x7b" * 99 + b"\x7c" * 99)  # groups of field 15
+    logged = proposed(nested, limits_version=0).SerializeToString()
+    with pytest.raises(DecodeError):
+        CommandBatch.FromString(logged)
+    assert decode_batch(logged) == proposed(entry(put(b"a")), limits_version=0)
+
+
+def test_batch_with_unknown_limits_stops_the_replica(store):
+    with pytest.raises(UnknownCommand, match="upgrade"):
+        turn(store, proposed(entry(put(b"a")), limits_version=LIMITS_VERSION + 1))
+
+
+INTEGERS = st.sampled_from([0, 1, 3, OLD_REVISION, -1, 2**63 - 1, -(2**63)])
+SPANS = st.sampled_from([BIG, SMALL, GONE, ALL, (b"big/00", b""), (b"hot", b""), (b"big/10", b"i"), (b"z", b"a")])
+RANGES = st.builds(
+    lambda keys, options: get(*keys, **options),
+    SPANS,
+    st.fixed_dictionaries(
+        {},
+        optional={
+            "limit": INTEGERS,
+            "revision": st.sampled_from([0, OLD_REVISION, OLD_REVISION + 2]),
+            "sort_order": st.integers(0, 2),
+            "sort_target": st.integers(0, 4),
+            "keys_only": st.booleans(),
+            "count_only": st.booleans(),
+            "min_mod_revision": INTEGERS,
+            "max_create_revision": INTEGERS,
+        },
+    ),
+)
+DELETES = st.builds(lambda keys, prev_kv: delete(*keys, prev_kv=prev_kv), SPANS, st.booleans())
+PUTS = st.one_of(
+    st.builds(put, st.sampled_from([b"big/00", b"hot"]), prev_kv=st.booleans(), ignore_value=st.booleans()),
+    st.sampled_from([b"a", b"hot", b"gone/1"]).map(lambda key: put(key, bytes(MB))),
+)
+COMPARES = st.builds(lambda keys, field: txn(compare=[compare_range(keys, field)]), SPANS, st.integers(0, 4))
+REPEATS = st.sampled_from([1, 4, 15, 60])
+FAN_OUTS = st.builds(fan_out, RANGES | DELETES | COMPARES, REPEATS, REPEATS)
+TXNS = st.tuples(PUTS | DELETES | RANGES, FAN_OUTS, RANGES).map(lambda operations: txn(success=operations))
+
+
+def run_counting(connection: sqlite3.Connection, store: Store, request):
+    """Return the result and the number of SQLite instructions it took, which does not depend on the machine's load."""
+    ticks = []
+    session = run(store, OpenSession()).session
+    connection.set_progress_handler(lambda: ticks.append(None), 10_000)
+    return run(store, request, session=session, sequence=1), len(ticks) * 10_000
+
+
+@pytest.mark.slow
+@settings(
+    max_examples=30,
+    phases=set(Phase) - {Phase.shrink, Phase.explain},
+    deadline=None,
+    suppress_health_check=list(HealthCheck),
+)
+@given(TXNS, st.sampled_from([2, OLD_REVISION, OLD_REVISION + 2]))
+def test_search_for_expensive_requests(request_, compacted):
+    connections = copy_of_template(), copy_of_template()
+    swept, unswept = map(Store, connections)
+    for replica in (swept, unswept):
+        run(replica, compact(compacted))
+    while swept.sweep(rows_max=10_000):
+        pass
+    rows_end = swept.rows_end
+
+    result, instructions = run_counting(connections[0], swept, request_)
+    other, _ = run_counting(connections[1], unswept, request_)
+    for connection in connections:
+        connection.close()
+
+    target(instructions, label="SQLite instructions")
+    target(weight(result), label="response bytes")
+    assert instructions < 150_000_000
+    assert weight(result) <= RESPONSE_BYTES_MAX
+    agree = result == other  # not in the assertion, whose report would print megabytes
+    assert agree
+    assert swept.state_hash == unswept.state_hash
+    if isinstance(result, Refusal):
+        assert not result.fate_unknown, "the response was larger than measured"
+        assert swept.rows_end == rows_end
+
+
+UNSIGNED = st.sampled_from([0, 1, 2, 2**63 - 1, 2**63, 2**64 - 1])
+ENUMS = st.sampled_from([0, 1, 2, -1, 2**31 - 1])
+EXTREME_COMMANDS = st.one_of(
+    st.builds(grant, INTEGERS, INTEGERS),
+    st.builds(revoke, INTEGERS),
+    st.builds(compact, INTEGERS),
+    st.builds(put, st.just(b"a"), lease=INTEGERS),
+    st.builds(AlarmRequest, action=ENUMS, memberID=UNSIGNED, alarm=ENUMS),
+    st.just(PutRun(keys=[b"a", b"b"], values=[b"", b""])),
+    (RANGES | st.builds(get, st.just(b"a"), revision=INTEGERS, sort_target=ENUMS)).map(lambda one: txn(success=[one])),
+)
+
+
+@settings(max_examples=40, deadline=None, suppress_health_check=list(HealthCheck))
+@given(st.lists(st.builds(entry, EXTREME_COMMANDS, session=UNSIGNED, sequence=UNSIGNED), min_size=10, max_size=20))
+def test_extreme_integers_never_stop_a_replica(entries):
+    store = Store(sqlite3.connect(":memory:"))
+    turn(store, batch(entry(OpenSession()), entry(OpenSession()), *entries))
+    assert killed(store).state_hash == store.state_hash

@@ -1,0 +1,135 @@
+"""Resumable applies and reads: steps are bounded, and pausing changes no result."""
+
+import tracemalloc
+
+import pytest
+from kvproto.command_pb2 import ExpireLeases
+from kvproto.etcd.rpc_pb2 import Compare
+
+from kvstore.state import Store, state_hash
+from tests.state.helpers import (
+    batch,
+    compact,
+    delete,
+    entry,
+    get,
+    grant,
+    interleaved,
+    killed,
+    new_store,
+    put,
+    revoke,
+    run,
+    turn,
+    txn,
+)
+
+LEASE = 7
+ALL = (b"k", b"l")
+DELETIONS = pytest.mark.parametrize(
+    "command",
+    [
+        delete(*ALL),
+        delete(*ALL, prev_kv=True),
+        txn(success=[put(b"a", lease=LEASE), txn(success=[delete(*ALL)]), get(*ALL)]),
+        revoke(LEASE),
+        ExpireLeases(ids=[LEASE]),
+    ],
+    ids=["delete", "prev_kv", "txn", "revoke", "expiry"],
+)
+READ_TXN = txn(
+    compare=[Compare(key=b"k", range_end=b"l", target=Compare.VALUE, value=b"v")],
+    success=[get(b"k00"), get(*ALL), get(b"k09"), get(b"a")],
+)
+
+
+def filled(count: int = 10, *, key_suffix: bytes = b"", value: bytes = b"v") -> Store:
+    store = new_store()
+    run(store, grant(LEASE))
+    turn(store, *(batch(entry(put(b"k%02d" % n + key_suffix, value, lease=LEASE))) for n in range(count)))
+    return store
+
+
+def visible(store: Store) -> tuple:
+    return (
+        store.revision,
+        store.get(b"k00"),
+        store.get(b"a"),
+        store.range(get(b"k00")),
+        store.range(get(b"\0", b"\0")),
+        store.range(get(*ALL, count_only=True)),
+        store.read_txn(READ_TXN),
+        store.lease(LEASE),
+        store.lease_keys(LEASE),
+        store.changes(from_revision=1, rows_max=100, bytes_max=1000),
+    )
+
+
+def start(store: Store, command):
+    store.begin()
+    return store.apply_in_steps(store.applied_end, batch(entry(command)))
+
+
+@DELETIONS
+def test_readers_never_see_a_half_applied_command(command):
+    store, reference = filled(), filled()
+    before = visible(store)
+    run(reference, command)
+    after = visible(reference)
+    seen = [visible(store) for _ in start(store, command)]
+    assert seen.count(before) >= 10
+    assert all(state in (before, after) for state in seen)
+    assert (visible(store), store.state_hash) == (after, reference.state_hash)
+
+
+def test_a_half_applied_command_is_never_committed():
+    store = filled()
+    run(store, compact(1))
+    before, rows_end = visible(store), store.rows_end
+    work = start(store, delete(*ALL))
+    while store.rows_end < rows_end + 5:
+        next(work)
+    store.sweep(rows_max=100)
+    store.commit()
+    assert visible(killed(store)) == before
+
+
+@pytest.mark.parametrize("idle_steps", range(0, 24, 3))
+def test_a_paused_read_stays_at_its_revision(idle_steps, monkeypatch):
+    monkeypatch.setattr("kvstore.state.revisions._PAGE", 2)
+    writes = [None] * idle_steps + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
+    store = filled()
+    assert interleaved(store, store.read_txn_in_steps(READ_TXN), writes) == filled().read_txn(READ_TXN)
+    store = filled()
+    assert interleaved(store, store.lease_keys_in_steps(LEASE), writes) == filled().lease_keys(LEASE)
+
+
+@DELETIONS
+def test_state_hash_does_not_depend_on_its_buffer_size(command, monkeypatch):
+    slot = batch(entry(put(b"x")), entry(command), entry(grant(8)), entry(put(b"y", b"1")), entry(grant(9)))
+    buffered, reread = filled(), filled()
+    turn(buffered, slot)
+    monkeypatch.setattr(state_hash, "_BUFFER_BYTES_MAX", 100)
+    turn(reread, slot)
+    assert reread.state_hash == buffered.state_hash
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", [delete(*ALL), revoke(LEASE)], ids=["delete", "revoke"])
+def test_deleting_does_not_hold_all_keys_in_memory(command):
+    store = filled(2500, key_suffix=bytes(32 << 10))  # 78 MiB
+    tracemalloc.start()
+    try:
+        run(store, command)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert store.range(get(*ALL, count_only=True)).count == 0
+    assert peak < 60 << 20
+
+
+def test_sweep_of_large_values_takes_several_steps():
+    store = filled(20, value=bytes(1 << 20))
+    run(store, delete(*ALL))
+    run(store, compact(store.revision))
+    assert store.sweep(rows_max=1000)

@@ -15,18 +15,18 @@ from random import Random
 from typing import Final
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import DurableState, GoverningConfiguration
+from kvstore.paxos.durability import DurableState, EffectiveConfiguration
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateDamaged, StateFailed
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import sync_directory, using
-from kvstore.storage.errors import LogLost, LogPutBack, StorageError
-from kvstore.storage.interface import AcceptorLog, Formation, RecoveredLog
+from kvstore.storage.directory import sync_directory, translate_os_errors
+from kvstore.storage.errors import LogRollbackDetected, StorageError, UnrecoverableLog
+from kvstore.storage.interface import AcceptorLog, ClusterInfo, RecoveredLog
 from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.recovery import begin_anew
+from kvstore.storage.recovery import reset_log
 
 __all__ = [
     "SnapshotNeeded",
@@ -66,20 +66,20 @@ def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], l
     """
     mark = directory / _LOG_MARK
     try:
-        with using(mark):
+        with translate_os_errors(mark):
             if mark.exists():
-                raise LogPutBack(mark.read_text(errors="replace"))
+                raise LogRollbackDetected(mark.read_text(errors="replace"))
         return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
     except StorageError as error:
-        if not error.damaged:
+        if not error.is_corruption:
             raise
         if len(peers) == 1:
             why, remedy = "nobody else knows what it voted for", "restore a backup: kv-admin restore"
-            raise LogLost(error, why=why, remedy=remedy) from error
-        if not begin_anew(directory, node_id=node_id):
+            raise UnrecoverableLog(error, reason=why, remedy=remedy) from error
+        if not reset_log(directory, node_id=node_id):
             why, remedy = "nothing in it says who this node was", "let the others go on without it"
-            raise LogLost(error, why=why, remedy=remedy) from error
-        with using(mark):
+            raise UnrecoverableLog(error, reason=why, remedy=remedy) from error
+        with translate_os_errors(mark):
             mark.unlink(missing_ok=True)
         logger.error("%s", error)
         logger.error(
@@ -92,14 +92,14 @@ def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], l
 
 def mark_put_back(directory: Path, why: str) -> None:
     """The log in there is an old copy (L11): the next start begins another one."""
-    with using(directory / _LOG_MARK):
+    with translate_os_errors(directory / _LOG_MARK):
         (directory / _LOG_MARK).write_text(why)
         sync_directory(directory)
 
 
 def mark_damaged(directory: Path) -> None:
     """The state in there was found damaged: the next start makes it anew."""
-    with using(directory / _MARK):
+    with translate_os_errors(directory / _MARK):
         (directory / _MARK).touch(mode=0o600)
         sync_directory(directory)
 
@@ -117,7 +117,7 @@ def open_store(log: SqliteAcceptorLog, *, has_others: bool) -> tuple[sqlite3.Con
     """
     state = log.directory.state
     mark = state.with_name(_MARK)
-    first_slot, _ = log.extent
+    first_slot, _ = log.slot_range
     try:
         if not mark.exists():
             return _load_store(state)
@@ -127,7 +127,7 @@ def open_store(log: SqliteAcceptorLog, *, has_others: bool) -> tuple[sqlite3.Con
     if first_slot > 0 and not has_others:
         raise StateFailed(f"{damage}, and nobody else has it; restore a backup: kv-admin restore") from damage
     logger.error("%s; it is made anew, the old one is kept as %s.damaged", damage, state.name)
-    with using(state):
+    with translate_os_errors(state):
         if state.exists():
             state.rename(state.with_name(f"{state.name}.damaged"))
         for companion in ("-wal", "-shm"):
@@ -173,11 +173,11 @@ def recover_replica(
     Raises:
         SnapshotNeeded: If slots are missing between the state and the log. Install a snapshot and call again.
     """
-    identity, formation = log.identity, log.formation
+    identity, formation = log.identity, log.cluster_info
     assert formation is not None, "a replica exists only in a formed cluster"
     recovered = _reconcile(log, store)
     if not store.configurations():
-        first = GoverningConfiguration(Slot(0), initial or _founding_configuration(formation))
+        first = EffectiveConfiguration(Slot(0), initial or _founding_configuration(formation))
         store.begin()
         store.set_configurations(_encode_configurations([first]))
         store.commit()
@@ -187,7 +187,7 @@ def recover_replica(
         accepted=recovered.accepted,
         first_slot=recovered.first_slot,
         decided_end=Slot(store.applied_end),
-        is_amnesiac=recovered.is_amnesiac,
+        is_recovering=recovered.is_recovering,
     )
     return Replica(
         replace(replica_config, node_id=identity.node_id, incarnation=identity.incarnation),
@@ -198,13 +198,13 @@ def recover_replica(
     )
 
 
-def stored_governing(store: Store) -> tuple[GoverningConfiguration, ...]:
+def stored_governing(store: Store) -> tuple[EffectiveConfiguration, ...]:
     """Return the membership configurations recorded in the state, in slot order."""
     found = []
     for from_slot, encoded in store.configurations():
         configuration = decode_value(encoded)
         assert isinstance(configuration, Configuration), f"slot {from_slot} is governed by {configuration}"
-        found.append(GoverningConfiguration(Slot(from_slot), configuration))
+        found.append(EffectiveConfiguration(Slot(from_slot), configuration))
     return tuple(found)
 
 
@@ -221,7 +221,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
         first_slot = max(first_slot, store.durable_end)
     if first_slot == recovered.first_slot:
         return recovered
-    log.cut(first_slot=Slot(first_slot))
+    log.truncate(first_slot=Slot(first_slot))
     return log.recover(from_slot=applied_end)
 
 
@@ -235,10 +235,10 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
     return False
 
 
-def _founding_configuration(formation: Formation) -> Configuration:
+def _founding_configuration(formation: ClusterInfo) -> Configuration:
     peers = dict(formation.peers)
     return Configuration(epoch=1, voters=tuple(sorted(peers)), addresses=peers, lease_ms=formation.lease_ms)
 
 
-def _encode_configurations(configurations: Sequence[GoverningConfiguration]) -> list[tuple[int, bytes]]:
+def _encode_configurations(configurations: Sequence[EffectiveConfiguration]) -> list[tuple[int, bytes]]:
     return [(one.from_slot, encode_value(one.configuration)) for one in configurations]

@@ -22,7 +22,9 @@ NONSENSE = b"this is no database" * 100
 
 def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
     me = log.identity.node_id
-    log.form(cluster_id=b"cluster1", births=dict.fromkeys(PEERS, log.identity.birth_id), peers=PEERS, alpha=64)
+    log.store_cluster_info(
+        cluster_id=b"cluster1", storage_ids=dict.fromkeys(PEERS, log.identity.storage_id), peers=PEERS, alpha=64
+    )
     return recover_replica(
         log,
         store,
@@ -73,7 +75,7 @@ def test_a_log_that_was_put_back_is_begun_anew_once(tmp_path: Path) -> None:
     sequences = []
     for _ in range(2):
         log = open_log(tmp_path / "data", node_id=NodeId(1), peers=PEERS, lease_ms=0)
-        assert log.recover(from_slot=Slot(0)).is_amnesiac
+        assert log.recover(from_slot=Slot(0)).is_recovering
         sequences.append(log.sequence)
         log.close()
     assert sequences[0] == sequences[1] > 0
@@ -82,7 +84,7 @@ def test_a_log_that_was_put_back_is_begun_anew_once(tmp_path: Path) -> None:
 def test_what_nobody_else_has_is_not_thrown_away(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"one")))
-    log.cut(first_slot=Slot(1))
+    log.truncate(first_slot=Slot(1))
     log.directory.state.write_bytes(NONSENSE)
     with pytest.raises(StateFailed, match=r"^the state is damaged: file is not a database, and nobody else"):
         open_store(log, has_others=False)
@@ -100,7 +102,7 @@ def test_a_crash_between_a_snapshot_and_the_cut_of_the_log_leaves_nothing_to_mis
     apply_no_ops(store, 3)
     mark_installed(connection)
     recover(log, store)
-    assert log.extent == (3, 5)
+    assert log.slot_range == (3, 5)
     assert log.read_decided(Slot(1), Slot(3), bytes_max=1000) == ()
     assert list(log.recover(from_slot=Slot(3)).accepted) == [4]
     connection.close()
@@ -119,7 +121,7 @@ def test_log_is_truncated_if_it_lacks_an_applied_slot(tmp_path: Path, slots: tup
 def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_path: Path) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
         log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"never chosen"), accept(4, 2, b"voted for since")))
-        log.cut(first_slot=Slot(1))
+        log.truncate(first_slot=Slot(1))
         connection, store = open_store(log, has_others=True)
         with closing(store):
             with pytest.raises(SnapshotNeeded):

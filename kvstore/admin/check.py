@@ -19,12 +19,12 @@ from kvstore.admin.restore import AdminError
 from kvstore.state.errors import StateDamaged, StateFormatError, StateUnusable, unreadable
 from kvstore.state.schema import check_format, read_progress
 from kvstore.state.verification import Verification
-from kvstore.storage.directory import open_to_read
+from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import StorageError
 from kvstore.storage.high_water import read_mark
 from kvstore.storage.meta import Meta, read_meta
-from kvstore.storage.recovery import prove_identity, prove_whole, read_rows, refuse_mixed_files
-from kvstore.storage.schema import UNREADABLE, in_a_line
+from kvstore.storage.recovery import check_same_owner, read_rows, verify_identity, verify_log
+from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
 __all__ = ["Finding", "check_log", "check_state", "copied_log", "reading_log"]
 
@@ -101,7 +101,7 @@ def check_state(
     if not state.exists():
         return [Finding(what="state", ok=False, found="there is none: the node makes it anew when it starts")]
     try:
-        with closing(open_to_read(state)) as connection:
+        with closing(open_state_read_only(state)) as connection:
             check_format(connection)
             verdict = " ".join(str(connection.execute("PRAGMA integrity_check(1)").fetchone()[0]).split())
             as_database = Finding(what="state as a database", ok=verdict == "ok", found=verdict)
@@ -144,15 +144,15 @@ def _proved(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:
                 return AdminError(f"the acceptor log of {data_dir} does not say which node it belongs to")
             if mark is None:
                 return AdminError(f"{data_dir} has no high-water file: nothing says whether its acceptor log is whole")
-            refuse_mixed_files(data_dir, mark, meta.identity)
-            prove_identity(meta.identity, mark)
+            check_same_owner(data_dir, mark, meta.identity)
+            verify_identity(meta.identity, mark)
             rows = read_rows(connection, anchor=meta.anchor, path=data_dir / "acceptor.db")
-            prove_whole(rows, anchor=meta.anchor, mark=mark)
+            verify_log(rows, anchor=meta.anchor, mark=mark)
             return meta
     except StorageError as error:
         return error
-    except UNREADABLE as error:
-        return AdminError(f"the acceptor log of {data_dir} cannot be read: {in_a_line(error)}")
+    except SQLITE_READ_ERRORS as error:
+        return AdminError(f"the acceptor log of {data_dir} cannot be read: {format_sqlite_error(error)}")
 
 
 def _is_running(data_dir: Path) -> bool:

@@ -12,16 +12,25 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from kvstore.paxos.types import Application, Configuration, Noop, Value
+from kvstore.paxos.types import Configuration, Noop, Payload, Value
 from kvstore.state.apply import decode_batch
-from kvstore.storage.errors import LostRecord, StorageError
-from kvstore.storage.records import ACCEPT, HEALED, LEARN, PROMISE, Row, decode_value, verify_checksum, verify_link
-from kvstore.storage.recovery import meta_left_in
-from kvstore.storage.schema import UNREADABLE, in_a_line
+from kvstore.storage.errors import MissingRecord, StorageError
+from kvstore.storage.records import (
+    ACCEPT,
+    LEARN,
+    PROMISE,
+    RECOVERY_DONE,
+    Row,
+    decode_value,
+    verify_checksum,
+    verify_row,
+)
+from kvstore.storage.recovery import try_read_meta
+from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
 __all__ = ["dump"]
 
-_KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", HEALED: "healed"}
+_KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_DONE: "healed"}
 _SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence"
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"
 _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
@@ -33,7 +42,7 @@ def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[d
 
     What is wrong comes in any case, as ``damage``: with the record that has it, or alone where there is none.
     """
-    meta = meta_left_in(log)
+    meta = try_read_meta(log)
     before = None if meta is None else (meta.anchor.sequence, meta.anchor.chain)
     for row in _rows(log):
         if isinstance(row, str):
@@ -41,13 +50,13 @@ def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[d
             before = None
             continue
         if before is not None and row.sequence != before[0] + 1:
-            yield {"damage": _brief(LostRecord(before[0] + 1, found=row.sequence))}
+            yield {"damage": _brief(MissingRecord(before[0] + 1, found=row.sequence))}
             before = None
         try:
             if before is None:
                 verify_checksum(row)
             else:
-                verify_link(row, sequence=before[0], chain=before[1])
+                verify_row(row, sequence=before[0], chain=before[1])
         except StorageError as error:
             yield _head(row) | _remains(row) | {"damage": _brief(error)}
             before = None
@@ -72,9 +81,9 @@ def _rows(log: Path) -> Iterator[Row | str]:
                 found = connection.execute(_NEXT, (last,)).fetchone()
                 if found is not None and found[0] <= last:
                     raise sqlite3.DatabaseError(f"record {found[0]} comes next")
-            except UNREADABLE as error:
+            except SQLITE_READ_ERRORS as error:
                 what = f"what follows record {last}" if last >= 0 else "the beginning"
-                yield f"{what} of the acceptor log cannot be read: {in_a_line(error)}"
+                yield f"{what} of the acceptor log cannot be read: {format_sqlite_error(error)}"
                 found = _first_beyond(connection, last)
             if found is None:
                 return
@@ -85,7 +94,7 @@ def _rows(log: Path) -> Iterator[Row | str]:
 def _first_beyond(connection: sqlite3.Connection, last: int) -> tuple[Any, ...] | None:
     """The first row behind a damage that follows the record ``last``."""
     first, sequence = None, _END
-    with suppress(*UNREADABLE):
+    with suppress(*SQLITE_READ_ERRORS):
         while (row := connection.execute(_PREVIOUS, (sequence,)).fetchone()) and last < row[0] < sequence:
             first, sequence = row, row[0]
     return first
@@ -113,7 +122,7 @@ def _remains(row: Row) -> dict[str, Any]:
 
 def _words(value: Value) -> dict[str, Any]:
     match value:
-        case Application(data):
+        case Payload(data):
             return {"commands": [_readable(entry) for entry in decode_batch(data).entries]}
         case Configuration():
             return {"configuration": {"epoch": value.epoch, "voters": value.voters, "learners": value.learners}}

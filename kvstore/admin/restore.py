@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
 from kvstore.bootstrap import is_marked_damaged
-from kvstore.paxos.types import Application, Configuration
+from kvstore.paxos.types import Configuration, Payload
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
@@ -31,8 +31,8 @@ from kvstore.state.restore import begin_anew
 from kvstore.state.verification import Verification
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.recovery import begin_anew as begin_another_log
-from kvstore.storage.recovery import meta_left_in
+from kvstore.storage.recovery import reset_log as begin_another_log
+from kvstore.storage.recovery import try_read_meta
 
 __all__ = ["AdminError", "Restored", "forget_log", "forget_state", "replay", "restore", "save_state"]
 
@@ -48,7 +48,7 @@ def replay(log: sqlite3.Connection, state: Path) -> int:
     store.begin()
     while (encoded := found.get(store.applied_end)) is not None:
         value = decode_value(encoded)
-        batch = decode_batch(value.data) if isinstance(value, Application) else None
+        batch = decode_batch(value.data) if isinstance(value, Payload) else None
         configuration = encode_value(value) if isinstance(value, Configuration) else None
         store.apply(store.applied_end, batch, configuration=configuration)
     store.end_turn()
@@ -204,8 +204,8 @@ def forget_log(data_dir: Path) -> None:
 
     Raises AdminError, StorageError.
     """
-    meta = meta_left_in(data_dir / "acceptor.db")
-    if meta is not None and meta.formation is not None and len(meta.formation.births) == 1:
+    meta = try_read_meta(data_dir / "acceptor.db")
+    if meta is not None and meta.cluster_info is not None and len(meta.cluster_info.storage_ids) == 1:
         raise AdminError(f"{data_dir} is that of a single node: nobody could tell it anything; nothing was changed")
     if not begin_another_log(data_dir):
         raise AdminError(

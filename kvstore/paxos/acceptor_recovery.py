@@ -26,83 +26,90 @@ from collections.abc import Collection
 from random import Random
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.configurations import Configurations
-from kvstore.paxos.durability import Gate, HealedRecord
+from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.durability import DurabilityBarrier, RecoveryDoneRecord
 from kvstore.paxos.leader import PhaseOne
-from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import Configuration, NodeId, Slot, WriteId
 
-__all__ = ["Healing"]
+__all__ = ["AcceptorRecovery"]
 
-_QUESTION_BITS = 48
+_POLL_ID_BITS = 48
 
 
-class Healing:
+class AcceptorRecovery:
     """Knows whether this node may vote, and what has to happen before. ``retry_at``: when to ask the others (again)."""
 
     def __init__(
-        self, *, gate: Gate, acceptor: Acceptor, waits: Waits, rng: Random, is_amnesiac: bool, now: float
+        self,
+        *,
+        barrier: DurabilityBarrier,
+        acceptor: Acceptor,
+        timeouts: AdaptiveTimeouts,
+        rng: Random,
+        is_recovering: bool,
+        now: float,
     ) -> None:
-        self._gate = gate
+        self._barrier = barrier
         self._acceptor = acceptor
-        self._waits = waits
+        self._timeouts = timeouts
         self._rng = rng
-        self.may_vote = not is_amnesiac
+        self.may_vote = not is_recovering
         """Whether the log that is on the disk can be vouched for."""
-        self.retry_at = now if is_amnesiac else float("inf")
-        self._recorded_in: WriteId | None = None
-        self._question = 0
-        self.answered_by: dict[NodeId, None] = {}
+        self.retry_at = now if is_recovering else float("inf")
+        self._final_write_id: WriteId | None = None
+        self._poll_id = 0
+        self._responders: dict[NodeId, None] = {}
         """Who has said what it promised, since this node asked last."""
 
     # Asking what the others have promised
 
-    def ask(self, now: float) -> int:
+    def start_poll(self, now: float) -> int:
         """A new question. Its number is random: answers to questions of a former life count for nothing."""
-        self._question = self._rng.getrandbits(_QUESTION_BITS)
-        self.answered_by = {}
-        self.retry_at = now + self._waits.election_timeout_s * self._rng.uniform(1.0, 2.0)
-        return self._question
+        self._poll_id = self._rng.getrandbits(_POLL_ID_BITS)
+        self._responders = {}
+        self.retry_at = now + self._timeouts.election_timeout_s * self._rng.uniform(1.0, 2.0)
+        return self._poll_id
 
-    def heard(self, sender: NodeId, question: int, *, others: Collection[NodeId]) -> bool:
+    def record_reply(self, sender: NodeId, poll_id: int, *, peers: Collection[NodeId]) -> bool:
         """``sender`` has answered; True with the last of ``others``."""
-        if question != self._question or sender in self.answered_by:
+        if poll_id != self._poll_id or sender in self._responders:
             return False
-        self.answered_by[sender] = None
-        return all(other in self.answered_by for other in others)
+        self._responders[sender] = None
+        return all(other in self._responders for other in peers)
 
-    def stood(self, now: float) -> float:
+    def start_campaign_timer(self, now: float) -> float:
         """Until when an attempt lasts. Each costs the cluster its leader, so they have more time than others."""
-        self.retry_at = now + self._waits.election_timeout_s * self._rng.uniform(2.0, 4.0)
+        self.retry_at = now + self._timeouts.election_timeout_s * self._rng.uniform(2.0, 4.0)
         return self.retry_at
 
     # Taking over what they report
 
-    def may_end(self, phase_one: PhaseOne, configurations: Configurations, *, decided_end: Slot) -> bool:
+    def can_finish(self, phase_one: PhaseOne, configurations: ConfigurationSchedule, *, decided_end: Slot) -> bool:
         """Whether every voter has promised, and this node has learned all that any of them has decided.
 
         The voters must also have always been the same: the argument above needs that.
         """
         voters = configurations.voters(decided_end)
-        have_changed = configurations.governed_from(decided_end) > 0 or any(
+        was_reconfigured = configurations.effective_from(decided_end) > 0 or any(
             isinstance(entry.value, Configuration) for entry in phase_one.adopted.values()
         )
         return (
             len(voters) > 1
-            and not have_changed
+            and not was_reconfigured
             and all(voter in phase_one.promised_by for voter in voters)
             and decided_end >= phase_one.start_slot
         )
 
-    def end(self, phase_one: PhaseOne, *, decided_end: Slot) -> None:
+    def finish(self, phase_one: PhaseOne, *, decided_end: Slot) -> None:
         """Votes for everything that the promises report, and records that the log is whole, in one write."""
         for slot in sorted(phase_one.adopted):
             if slot >= decided_end:
                 self._acceptor.accept(phase_one.ballot, slot, phase_one.adopted[slot].value)
-        self._gate.record(HealedRecord(phase_one.ballot))
-        self._recorded_in = self._gate.horizon
+        self._barrier.record(RecoveryDoneRecord(phase_one.ballot))
+        self._final_write_id = self._barrier.latest_write_id
         self.retry_at = float("inf")
 
-    def persisted(self) -> None:
+    def on_persisted(self) -> None:
         """A write became durable. If it was the one of ``end``, this node may vote from now on."""
-        self.may_vote = self._recorded_in is not None and self._gate.is_durable(self._recorded_in)
+        self.may_vote = self._final_write_id is not None and self._barrier.is_durable(self._final_write_id)

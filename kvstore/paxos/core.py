@@ -18,12 +18,12 @@ from random import Random
 from typing import assert_never
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.acceptor_recovery import Healing
-from kvstore.paxos.durability import DurableState, Gate, GoverningConfiguration, Outbox
+from kvstore.paxos.acceptor_recovery import AcceptorRecovery
+from kvstore.paxos.durability import DurabilityBarrier, DurableState, EffectiveConfiguration, Outbox
 from kvstore.paxos.effects import Effects, LeadershipChanged, LogRead, Role, Status
 from kvstore.paxos.election import Election
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.learner import CatchUpState, Learner
+from kvstore.paxos.learner import CatchUpScheduler, Learner
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -34,22 +34,22 @@ from kvstore.paxos.messages import (
     Message,
     Nack,
     Prepare,
+    PreVote,
+    PreVoteReply,
     Promise,
     SnapshotOffer,
-    Suspect,
-    SuspectReply,
     Transfer,
 )
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.read_lease import LeaseGrants
-from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     ZERO_BALLOT,
-    Application,
     Ballot,
     Configuration,
     NodeId,
     PaxosConfig,
+    Payload,
     ProposalId,
     ReadId,
     Slot,
@@ -72,38 +72,38 @@ class Paxos:
 
     def __init__(self, config: PaxosConfig, recovered: DurableState, *, rng: Random, now: float) -> None:
         self._config = config
-        self._me = config.node_id
+        self._node_id = config.node_id
         self._now = now
-        self._gate = Gate(durable_promise=recovered.promised)
-        self._outbox = Outbox(self._me, self._gate)
+        self._barrier = DurabilityBarrier(durable_promise=recovered.promised)
+        self._outbox = Outbox(self._node_id, self._barrier)
         self._acceptor = Acceptor(
-            self._gate,
+            self._barrier,
             promised=recovered.promised,
-            accepted={slot: known for slot, known in recovered.accepted.items() if slot >= recovered.decided_end},
+            accepted={slot: stored for slot, stored in recovered.accepted.items() if slot >= recovered.decided_end},
             first_slot=recovered.first_slot,
         )
-        self._lease_grants = LeaseGrants(self._gate, restarted_until=now + recovered.lease_s)
+        self._lease_grants = LeaseGrants(self._barrier, restart_hold_until=now + recovered.lease_s)
         self._learner = Learner(config, recovered, self._acceptor, self._on_slot_decided)
-        self._waits = Waits(config)
-        self._catch_up = CatchUpState(self._waits)
-        self._election = Election(config, self._waits, rng, highest_seen=recovered.promised, now=now)
-        self._election.wait_at_start(now)
-        self._healing = Healing(
-            gate=self._gate,
+        self._timeouts = AdaptiveTimeouts(config)
+        self._catch_up = CatchUpScheduler(self._timeouts)
+        self._election = Election(config, self._timeouts, rng, highest_seen=recovered.promised, now=now)
+        self._election.set_startup_timer(now)
+        self._recovery = AcceptorRecovery(
+            barrier=self._barrier,
             acceptor=self._acceptor,
-            waits=self._waits,
+            timeouts=self._timeouts,
             rng=rng,
-            is_amnesiac=recovered.is_amnesiac,
+            is_recovering=recovered.is_recovering,
             now=now,
         )
         self._proposer = Proposer(
             config,
-            waits=self._waits,
-            gate=self._gate,
+            timeouts=self._timeouts,
+            barrier=self._barrier,
             outbox=self._outbox,
             learner=self._learner,
             election=self._election,
-            healing=self._healing,
+            recovery=self._recovery,
         )
         self._follower = Follower(
             config,
@@ -114,8 +114,8 @@ class Paxos:
             catch_up=self._catch_up,
             election=self._election,
             proposer=self._proposer,
-            waits=self._waits,
-            healing=self._healing,
+            timeouts=self._timeouts,
+            recovery=self._recovery,
         )
         self._log_reads: list[LogRead] = []
         self._leadership_reported: tuple[NodeId | None, Role, Ballot] = (None, Role.FOLLOWER, ZERO_BALLOT)
@@ -125,9 +125,9 @@ class Paxos:
 
     def receive(self, sender: NodeId, message: Message, now: float) -> None:
         """A message from another node, in whatever order and however often the network brings it."""
-        self._advance(now)
+        self._advance_clock(now)
         self._dispatch(sender, message)
-        self._settle()
+        self._make_progress()
 
     def is_late(self, vote: Accepted) -> bool:
         """Whether ``vote`` need not be received any more: all its slots are decided here."""
@@ -138,7 +138,7 @@ class Paxos:
 
         Callers make values unique: equal bytes decided in the slot count as this proposal.
         """
-        return self._propose(Application(value), now)
+        return self._propose(Payload(value), now)
 
     def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
         """Like ``propose``; decided in slot s, the configuration governs the slots from s + α on."""
@@ -149,89 +149,91 @@ class Paxos:
 
         A ReadReady or a ReadFailed will have the id that this returns.
         """
-        self._advance(now)
+        self._advance_clock(now)
         return self._proposer.confirm_leadership()
 
     def announce_decided(self, now: float) -> None:
         """Tells the followers with the next drain what is decided, not up to ``announce_delay_s`` later."""
-        self._advance(now)
+        self._advance_clock(now)
         self._proposer.announce_decided(self._now)
 
-    def transfer(self, target: NodeId, now: float) -> None:
+    def transfer_leadership(self, target: NodeId, now: float) -> None:
         """Hands over to ``target``. Raises NotLeader(hint).
 
         From now on nothing new is proposed. Once all slots in flight are decided, ``target`` is asked to lead.
         """
-        self._advance(now)
-        self._proposer.transfer(target, self._now)
-        self._settle()
+        self._advance_clock(now)
+        self._proposer.transfer_leadership(target, self._now)
+        self._make_progress()
 
-    def link_lost(self, node_id: NodeId, now: float) -> None:
+    def on_link_lost(self, node_id: NodeId, now: float) -> None:
         """A hint, not a fact: the connection to ``node_id`` broke. If it led, doubt it at once."""
-        self._advance(now)
+        self._advance_clock(now)
         if self._proposer.role is Role.FOLLOWER and self._election.leader == node_id:
-            self._election.lost_leader(self._now)
+            self._election.on_leader_disconnected(self._now)
 
     def tick(self, now: float) -> None:
         """Time has passed. To be called at ``next_deadline`` at the latest."""
-        self._advance(now)
+        self._advance_clock(now)
         if self._now < self.next_deadline():
             return
-        if self._now >= self._healing.retry_at:
-            self._follower.heal(self._now)
+        if self._now >= self._recovery.retry_at:
+            self._follower.start_recovery_poll(self._now)
         if self._proposer.role is not Role.LEADER and self._now >= self._election.deadline:
-            self._hear_nobody()
+            self._on_election_timeout()
         else:
             self._proposer.tick(self._now)
-        self._settle()
+        self._make_progress()
 
-    def persisted(self, write_id: WriteId, now: float) -> None:
+    def on_persisted(self, write_id: WriteId, now: float) -> None:
         """The write with this id, and every one before it, is on the disk (L2)."""
-        self._advance(now)
-        self._outbox.persisted(write_id)
-        if not self._healing.may_vote:
-            self._healing.persisted()
-        self._settle()
+        self._advance_clock(now)
+        self._outbox.on_persisted(write_id)
+        if not self._recovery.may_vote:
+            self._recovery.on_persisted()
+        self._make_progress()
 
-    def installed(self, *, decided_end: Slot, configurations: tuple[GoverningConfiguration, ...], now: float) -> None:
+    def on_snapshot_installed(
+        self, *, decided_end: Slot, configurations: tuple[EffectiveConfiguration, ...], now: float
+    ) -> None:
         """The state machine went on to another node's state, which contains every slot below ``decided_end``.
 
         ``configurations`` came with that state: those that govern a slot from ``decided_end`` on.
         """
-        self._advance(now)
+        self._advance_clock(now)
         if decided_end <= self._learner.decided_end:
             return
-        self._proposer.resign(self._now)
-        self._learner.installed(decided_end, configurations)
-        self._settle()
+        self._proposer.step_down(self._now)
+        self._learner.on_snapshot_installed(decided_end, configurations)
+        self._make_progress()
 
-    def compacted(self, *, first_slot: Slot) -> None:
+    def on_log_truncated(self, *, first_slot: Slot) -> None:
         """The log was cut: slots below ``first_slot`` exist only in the state (L10)."""
         assert self._acceptor.first_slot <= first_slot <= self._learner.decided_end
         self._acceptor.first_slot = first_slot
-        self._learner.compacted(first_slot)
+        self._learner.on_log_truncated(first_slot)
 
     # Outputs
 
     def take_effects(self) -> Effects:
         """Everything that the inputs since the last call want done."""
-        self._proposer.beat(self._now)
+        self._proposer.send_heartbeat_if_due(self._now)
         effects = Effects(
-            write=self._gate.take_write(),
+            write=self._barrier.take_write(),
             messages=self._outbox.take(),
             decided=self._learner.take_decided(),
             proposals_lost=self._learner.take_lost(),
             reads_ready=self._proposer.take_reads_ready(),
             reads_failed=self._proposer.take_reads_failed(),
             log_reads=tuple(self._log_reads),
-            leadership=self._leadership_change(),
+            leadership_change=self._take_leadership_change(),
         )
         self._log_reads.clear()
         return effects
 
     def next_deadline(self) -> float:
         """When ``tick`` has something to do, unless an input comes before."""
-        soonest = min(self._proposer.next_deadline, self._healing.retry_at)
+        soonest = min(self._proposer.next_deadline, self._recovery.retry_at)
         if self._proposer.role is not Role.LEADER:
             soonest = min(soonest, self._election.deadline)
         if self._catch_up.retry_at is not None:
@@ -239,7 +241,7 @@ class Paxos:
         return soonest
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self._proposer.role is Role.LEADER
 
     @property
@@ -265,27 +267,27 @@ class Paxos:
     @property
     def promised(self) -> Ballot:
         """The highest ballot whose promise is on this node's disk."""
-        return self._gate.durable_promise
+        return self._barrier.durable_promise
 
     def status(self) -> Status:
         decided_end = self._learner.decided_end
         return Status(
-            node_id=self._me,
+            node_id=self._node_id,
             role=self._proposer.role,
             leader=self._election.leader,
             ballot=self._election.ballot,
-            promised=self._gate.durable_promise,
+            promised=self._barrier.durable_promise,
             decided_end=decided_end,
             first_slot=self._acceptor.first_slot,
             configuration_epoch=self._learner.configurations.at(decided_end).epoch,
             window_free=self._proposer.window_free,
-            may_vote=self._healing.may_vote,
+            may_vote=self._recovery.may_vote,
         )
 
     @property
-    def answer_s(self) -> float:
+    def quorum_rto_s(self) -> float:
         """Within which time a quorum answers its leader, as a rule; 0 where that is not known yet."""
-        return self._waits.answer_s
+        return self._timeouts.quorum_rto_s
 
     @property
     def clock_drift_max(self) -> float:
@@ -297,33 +299,33 @@ class Paxos:
         """The number of slots after its own at which a decided configuration takes effect."""
         return self._config.alpha
 
-    def configurations(self) -> tuple[GoverningConfiguration, ...]:
+    def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Those that govern an undecided slot, as snapshots and ``DurableState`` carry them."""
         return self._learner.configurations.snapshot()
 
-    def successor(self) -> NodeId | None:
+    def best_successor(self) -> NodeId | None:
         """Who could take over soonest, if this node leads and anyone could."""
-        return self._proposer.successor(self._now)
+        return self._proposer.best_successor(self._now)
 
     def check_invariants(self) -> None:
         """Asserts what must hold between any two inputs; the simulator calls it after each."""
         acceptor = self._acceptor
-        for slot, known in acceptor.accepted.items():
-            assert known.learned or known.ballot <= acceptor.promised, f"slot {slot} accepted above the promise (L1)"
-        assert self._gate.durable_promise <= acceptor.promised
+        for slot, stored in acceptor.accepted.items():
+            assert stored.learned or stored.ballot <= acceptor.promised, f"slot {slot} accepted above the promise (L1)"
+        assert self._barrier.durable_promise <= acceptor.promised
         assert acceptor.first_slot <= self._learner.cache_start <= self._learner.decided_end
         self._proposer.check_invariants(promised=acceptor.promised)
         assert not self._outbox.to_self
 
     # Between input and output
 
-    def _advance(self, now: float) -> None:
+    def _advance_clock(self, now: float) -> None:
         self._now = max(self._now, now)
 
     def _propose(self, value: Value, now: float) -> ProposalId:
-        self._advance(now)
+        self._advance_clock(now)
         proposal_id = self._proposer.propose(value, self._now)
-        self._settle()
+        self._make_progress()
         return proposal_id
 
     def _dispatch(self, sender: NodeId, message: Message) -> None:
@@ -335,32 +337,32 @@ class Paxos:
             case Heartbeat():
                 self._follower.on_heartbeat(sender, message, self._now)
             case HeartbeatReply():
-                self._catch_up.hear(sender, message.decided_end)
+                self._catch_up.observe(sender, message.decided_end)
                 self._proposer.on_heartbeat_reply(sender, message, self._now)
             case Prepare():  # phase 1a
                 self._follower.on_prepare(sender, message, self._now)
             case Promise():  # phase 1b
-                self._catch_up.hear(sender, message.decided_end)
+                self._catch_up.observe(sender, message.decided_end)
                 self._proposer.on_promise(sender, message, self._now)
             case Nack():
                 self._proposer.on_nack(message, self._now)
-            case Suspect():
-                self._follower.on_suspect(sender, message, self._now)
-            case SuspectReply():
-                self._catch_up.hear(sender, message.decided_end)
-                self._follower.on_suspect_reply(sender, message, self._now)
+            case PreVote():
+                self._follower.on_pre_vote(sender, message, self._now)
+            case PreVoteReply():
+                self._catch_up.observe(sender, message.decided_end)
+                self._follower.on_pre_vote_reply(sender, message, self._now)
             case CatchUp():
                 self._on_catch_up(sender, message)
             case Decided():
                 self._on_decided(sender, message)
             case SnapshotOffer():
-                self._catch_up.answered(useful=False, others=self._sources)
+                self._catch_up.on_response(made_progress=False, peers=self._catch_up_peers)
             case Transfer():
                 self._follower.on_transfer(message, self._now)
             case _:
                 assert_never(message)
 
-    def _settle(self) -> None:
+    def _make_progress(self) -> None:
         """Does all that has become possible by an input.
 
         This node answers its own messages. What a quorum has accepted is decided, and the slots that this makes free in
@@ -368,64 +370,64 @@ class Paxos:
         """
         while True:
             while self._outbox.to_self:
-                self._dispatch(self._me, self._outbox.to_self.popleft())
+                self._dispatch(self._node_id, self._outbox.to_self.popleft())
             self._proposer.decide_chosen(self._now)
-            self._proposer.propose_inherited(self._now)
+            self._proposer.propose_recovered_values(self._now)
             if not self._outbox.to_self:
                 break
         self._learner.decide_learned()
-        self._proposer.answer_reads(self._now)
-        self._proposer.hand_over()
+        self._proposer.release_confirmed_reads(self._now)
+        self._proposer.send_transfer_if_ready()
         learned_end = self._learner.learned_end
         if not self._catch_up.is_idle(learned_end):
-            source = self._catch_up.ask(decided_end=learned_end, others=self._sources, now=self._now)
+            source = self._catch_up.start_request(decided_end=learned_end, peers=self._catch_up_peers, now=self._now)
             if source is not None:
                 self._outbox.send(source, CatchUp(learned_end))
 
-    def _hear_nobody(self) -> None:
+    def _on_election_timeout(self) -> None:
         """The election's deadline has passed: no leader was heard, and if this node stood itself, it did not win."""
-        stood = self._proposer.role is Role.CANDIDATE
-        if stood:
-            self._proposer.resign(self._now)
-        if self._follower.doubt(self._now) or stood:
+        was_candidate = self._proposer.role is Role.CANDIDATE
+        if was_candidate:
+            self._proposer.step_down(self._now)
+        if self._follower.start_pre_vote(self._now) or was_candidate:
             return
         # It hears no leader and may not stand; it may be a voter without having learned it yet.
-        self._election.wait_full(self._now)
-        source = self._catch_up.probe(self._sources)
+        self._election.reset_timer(self._now)
+        source = self._catch_up.next_probe_target(self._catch_up_peers)
         if source is not None:
             self._outbox.send(source, CatchUp(self._learner.learned_end))
 
     # Learning
 
     def _on_slot_decided(self, slot: Slot, value: Value) -> None:
-        self._proposer.decided(slot, value, self._now)
+        self._proposer.on_decided(slot, value, self._now)
         if isinstance(value, Configuration):
-            self._lease_grants.length_changed()
+            self._lease_grants.on_duration_changed()
 
     def _on_catch_up(self, sender: NodeId, message: CatchUp) -> None:
-        answer = self._learner.answer(sender, message)
-        if isinstance(answer, LogRead):
-            self._log_reads.append(answer)
+        response = self._learner.serve_catch_up(sender, message)
+        if isinstance(response, LogRead):
+            self._log_reads.append(response)
         else:
-            self._outbox.send(sender, answer)
+            self._outbox.send(sender, response)
 
     def _on_decided(self, sender: NodeId, message: Decided) -> None:
-        self._catch_up.hear(sender, message.decided_end)
-        useful = self._learner.learn(message.entries)
-        self._catch_up.answered(useful=useful, others=self._sources)
-        self._proposer.learned(self._now)
+        self._catch_up.observe(sender, message.decided_end)
+        made_progress = self._learner.learn(message.entries)
+        self._catch_up.on_response(made_progress=made_progress, peers=self._catch_up_peers)
+        self._proposer.on_catch_up_progress(self._now)
 
     @property
-    def _sources(self) -> tuple[NodeId, ...]:
+    def _catch_up_peers(self) -> tuple[NodeId, ...]:
         """Whom to ask for decided slots: also a leader from a configuration that this node has yet to learn."""
         members = self._learner.configurations.members(self._learner.decided_end)
-        others = tuple(member for member in members if member != self._me)
+        peers = tuple(member for member in members if member != self._node_id)
         leader = self._election.leader
-        if leader is None or leader == self._me or leader in others:
-            return others
-        return (leader, *others)
+        if leader is None or leader == self._node_id or leader in peers:
+            return peers
+        return (leader, *peers)
 
-    def _leadership_change(self) -> LeadershipChanged | None:
+    def _take_leadership_change(self) -> LeadershipChanged | None:
         if not self.leadership_changed:
             return None
         leader, role, ballot = self._election.leader, self._proposer.role, self._election.ballot

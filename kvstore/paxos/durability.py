@@ -20,14 +20,14 @@ from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Slot
 __all__ = [
     "AcceptRecord",
     "AcceptedValue",
+    "DurabilityBarrier",
     "DurableState",
-    "Gate",
-    "GoverningConfiguration",
-    "HealedRecord",
+    "EffectiveConfiguration",
     "LearnRecord",
     "Outbox",
     "PromiseRecord",
     "Record",
+    "RecoveryDoneRecord",
     "Write",
 ]
 
@@ -61,13 +61,13 @@ class LearnRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class HealedRecord:
+class RecoveryDoneRecord:
     """From here on a log that was begun anew counts as whole: every other voter has promised ``ballot`` (L11)."""
 
     ballot: Ballot
 
 
-Record = PromiseRecord | AcceptRecord | LearnRecord | HealedRecord
+Record = PromiseRecord | AcceptRecord | LearnRecord | RecoveryDoneRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class AcceptedValue:
 
 
 @dataclass(frozen=True, slots=True)
-class GoverningConfiguration:
+class EffectiveConfiguration:
     """``configuration`` governs the slots from ``from_slot`` on, until the next one does."""
 
     from_slot: Slot
@@ -106,28 +106,28 @@ class DurableState:
     anew, after another one was lost, and has no ``HealedRecord`` yet.
     """
 
-    configurations: tuple[GoverningConfiguration, ...]
+    configurations: tuple[EffectiveConfiguration, ...]
     promised: Ballot = ZERO_BALLOT
     accepted: dict[Slot, AcceptedValue] = field(default_factory=dict)
     first_slot: Slot = Slot(0)
     decided_end: Slot = Slot(0)
-    is_amnesiac: bool = False
+    is_recovering: bool = False
 
     @property
     def lease_s(self) -> float:
         """The longest read lease that this node may have granted before it stopped."""
-        known: list[Value] = [g.configuration for g in self.configurations]
-        known += [accepted.value for accepted in self.accepted.values()]
-        return max(value.lease_ms for value in known if isinstance(value, Configuration)) / 1000
+        values: list[Value] = [g.configuration for g in self.configurations]
+        values += [accepted.value for accepted in self.accepted.values()]
+        return max(value.lease_ms for value in values if isinstance(value, Configuration)) / 1000
 
 
-class Gate:
+class DurabilityBarrier:
     def __init__(self, *, durable_promise: Ballot) -> None:
         self.durable_promise = durable_promise
         """The highest ballot whose promise is known to be on the disk."""
         self._records: list[Record] = []
         self._next_write_id = WriteId(1)
-        self._persisted = WriteId(0)
+        self._durable_write_id = WriteId(0)
         self._waiting: deque[tuple[WriteId, Envelope[Message]]] = deque()
         self._promises: deque[tuple[WriteId, Ballot]] = deque()
 
@@ -139,21 +139,21 @@ class Gate:
         self._promises.append((self._next_write_id, record.ballot))
 
     @property
-    def horizon(self) -> WriteId:
+    def latest_write_id(self) -> WriteId:
         """The write that carries the newest record so far."""
         return self._next_write_id if self._records else WriteId(self._next_write_id - 1)
 
     def is_durable(self, write_id: WriteId) -> bool:
         """Whether this write was reported to be on the disk."""
-        return write_id <= self._persisted
+        return write_id <= self._durable_write_id
 
     def send_when_durable(self, envelope: Envelope[Message]) -> Envelope[Message] | None:
         """The envelope itself where all that was recorded is durable already; else None, and it waits."""
-        horizon = self.horizon
-        if self.is_durable(horizon):
+        write_id = self.latest_write_id
+        if self.is_durable(write_id):
             return envelope
-        if not self._extend_last_run(horizon, envelope):
-            self._waiting.append((horizon, envelope))
+        if not self._coalesce_accepted(write_id, envelope):
+            self._waiting.append((write_id, envelope))
         return None
 
     def take_write(self) -> Write | None:
@@ -165,39 +165,39 @@ class Gate:
         self._records.clear()
         return write
 
-    def persisted(self, write_id: WriteId) -> list[Envelope[Message]]:
+    def on_persisted(self, write_id: WriteId) -> list[Envelope[Message]]:
         """All writes up to ``write_id`` are on the disk: returns the messages that waited for them, in their order."""
         assert write_id < self._next_write_id, f"write {write_id} was reported persisted but never handed out"
-        self._persisted = max(self._persisted, write_id)
-        while self._promises and self._promises[0][0] <= self._persisted:
+        self._durable_write_id = max(self._durable_write_id, write_id)
+        while self._promises and self._promises[0][0] <= self._durable_write_id:
             self.durable_promise = max(self.durable_promise, self._promises.popleft()[1])
-        released = []
-        while self._waiting and self._waiting[0][0] <= self._persisted:
-            released.append(self._waiting.popleft()[1])
-        return released
+        envelopes = []
+        while self._waiting and self._waiting[0][0] <= self._durable_write_id:
+            envelopes.append(self._waiting.popleft()[1])
+        return envelopes
 
-    def _extend_last_run(self, horizon: WriteId, envelope: Envelope[Message]) -> bool:
+    def _coalesce_accepted(self, write_id: WriteId, envelope: Envelope[Message]) -> bool:
         """Merges neighbouring Accepted of one ballot into one run, which never spans a hole."""
         if not self._waiting or not isinstance(envelope.message, Accepted):
             return False
-        last_horizon, last = self._waiting[-1]
-        run, new = last.message, envelope.message
+        last_write_id, last = self._waiting[-1]
+        previous, new = last.message, envelope.message
         if (
-            last_horizon != horizon
+            last_write_id != write_id
             or last.to != envelope.to
-            or not isinstance(run, Accepted)
-            or run.ballot != new.ballot
-            or run.end != new.start
+            or not isinstance(previous, Accepted)
+            or previous.ballot != new.ballot
+            or previous.end != new.start
         ):
             return False
-        self._waiting[-1] = (horizon, Envelope(last.to, Accepted(run.ballot, run.start, new.end)))
+        self._waiting[-1] = (write_id, Envelope(last.to, Accepted(previous.ballot, previous.start, new.end)))
         return True
 
 
 class Outbox:
-    def __init__(self, node_id: NodeId, gate: Gate) -> None:
-        self._me = node_id
-        self._gate = gate
+    def __init__(self, node_id: NodeId, barrier: DurabilityBarrier) -> None:
+        self._node_id = node_id
+        self._barrier = barrier
         self._messages: list[Envelope[Message]] = []
         self.to_self: deque[Message] = deque()
 
@@ -207,13 +207,13 @@ class Outbox:
 
     def send_when_durable(self, to: NodeId, message: Message) -> None:
         """Leaves once everything recorded so far is on the disk."""
-        envelope = self._gate.send_when_durable(Envelope(to, message))
+        envelope = self._barrier.send_when_durable(Envelope(to, message))
         if envelope is not None:
             self._post(envelope)
 
-    def persisted(self, write_id: WriteId) -> None:
+    def on_persisted(self, write_id: WriteId) -> None:
         """Releases the messages that waited for this write, or for one before it."""
-        for envelope in self._gate.persisted(write_id):
+        for envelope in self._barrier.on_persisted(write_id):
             self._post(envelope)
 
     def take(self) -> tuple[Envelope[Message], ...]:
@@ -221,7 +221,7 @@ class Outbox:
         return tuple(messages)
 
     def _post(self, envelope: Envelope[Message]) -> None:
-        if envelope.to == self._me:
+        if envelope.to == self._node_id:
             self.to_self.append(envelope.message)
         else:
             self._messages.append(envelope)

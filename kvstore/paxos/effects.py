@@ -84,7 +84,7 @@ class Effects:
     reads_ready: tuple[ReadReady, ...]
     reads_failed: tuple[ReadFailed, ...]
     log_reads: tuple[LogRead, ...]
-    leadership: LeadershipChanged | None
+    leadership_change: LeadershipChanged | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,31 +21,31 @@ __all__ = [
     "HeartbeatReply",
     "Message",
     "Nack",
+    "PreVote",
+    "PreVoteReply",
     "Prepare",
     "Promise",
     "SnapshotOffer",
-    "Suspect",
-    "SuspectReply",
     "Transfer",
 ]
 
 
 @dataclass(frozen=True, slots=True)
-class Suspect:
+class PreVote:
     """The sender hears no leader, and asks whether the receiver does. It grants nothing, and needs no disk.
 
     ``suspicion`` numbers the question; the answer has the same number.
     """
 
-    suspicion: int
+    pre_vote_id: int
 
 
 @dataclass(frozen=True, slots=True)
-class SuspectReply:
+class PreVoteReply:
     """The answer. ``promised`` lets the asker choose a round that can win; ``decided_end`` lets it catch up."""
 
-    suspicion: int
-    hears_leader: bool
+    pre_vote_id: int
+    has_live_leader: bool
     promised: Ballot
     decided_end: Slot
 
@@ -59,7 +59,7 @@ class Prepare:
 
     ballot: Ballot
     from_slot: Slot
-    released: Ballot | None = None
+    transferred_from: Ballot | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +121,7 @@ class Heartbeat:
     decided_end: Slot
     read_round: int
     sent_at: float
-    answer_s: float = 0.0
+    quorum_rto_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,8 +178,8 @@ class Transfer:
 
 
 Message = (
-    Suspect
-    | SuspectReply
+    PreVote
+    | PreVoteReply
     | Prepare
     | Promise
     | Accept

@@ -8,15 +8,15 @@ proposes, beats, confirms reads (L7), hands over, and gives up when a higher bal
 When to stand, it is told. Of the acceptor on its own node it knows nothing: that one is asked, and answers, as all are.
 """
 
-from kvstore.paxos.acceptor_recovery import Healing
-from kvstore.paxos.configurations import Configurations
-from kvstore.paxos.durability import Gate, Outbox
+from kvstore.paxos.acceptor_recovery import AcceptorRecovery
+from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.durability import DurabilityBarrier, Outbox
 from kvstore.paxos.effects import ReadFailed, ReadReady, Role
 from kvstore.paxos.election import Election
-from kvstore.paxos.leader import Leadership, PhaseOne, Transferring
+from kvstore.paxos.leader import LeaderState, PendingTransfer, PhaseOne
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatReply, Nack, Prepare, Promise, Transfer
-from kvstore.paxos.timeouts import Waits
+from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     Ballot,
     Configuration,
@@ -38,25 +38,25 @@ class Proposer:
         self,
         config: PaxosConfig,
         *,
-        waits: Waits,
-        gate: Gate,
+        timeouts: AdaptiveTimeouts,
+        barrier: DurabilityBarrier,
         outbox: Outbox,
         learner: Learner,
         election: Election,
-        healing: Healing,
+        recovery: AcceptorRecovery,
     ) -> None:
         self._config = config
-        self._waits = waits
-        self._me = config.node_id
-        self._gate = gate
+        self._timeouts = timeouts
+        self._node_id = config.node_id
+        self._barrier = barrier
         self._outbox = outbox
         self._learner = learner
         self._election = election
-        self._healing = healing
+        self._recovery = recovery
         self.role = Role.FOLLOWER
         """What this node is: a follower where it neither stands nor leads."""
         self._candidacy: PhaseOne | None = None
-        self._leadership: Leadership | None = None
+        self._leader_state: LeaderState | None = None
         self._next_proposal_id = 1
         self._next_read_id = 1
         self._reads_ready: list[ReadReady] = []
@@ -65,147 +65,147 @@ class Proposer:
     @property
     def next_deadline(self) -> float:
         """When something is to be sent again, or a heartbeat is due, or a handover has failed."""
-        if self._leadership is not None:
-            return self._leadership.next_deadline
+        if self._leader_state is not None:
+            return self._leader_state.next_deadline
         return self._candidacy.resend_at if self._candidacy is not None else float("inf")
 
     def check_invariants(self, *, promised: Ballot) -> None:
         assert (self._candidacy is not None) == (self.role is Role.CANDIDATE)
-        assert (self._leadership is not None) == (self.role is Role.LEADER)
+        assert (self._leader_state is not None) == (self.role is Role.LEADER)
         phase_one = self._phase_one
         assert phase_one is None or phase_one.ballot == self._election.ballot, "whoever knows of a higher one gave up"
-        if self._leadership is not None:
-            assert self._leadership.ballot == promised, "a leader that promised a higher ballot stepped down"
-            for slot in self._leadership.in_flight:
+        if self._leader_state is not None:
+            assert self._leader_state.ballot == promised, "a leader that promised a higher ballot stepped down"
+            for slot in self._leader_state.in_flight:
                 assert self._learner.decided_end <= slot < self._learner.decided_end + self._config.alpha
 
     # Phase 1
 
-    def stand(self, ballot: Ballot, *, released: Ballot | None, now: float) -> Prepare:
+    def become_candidate(self, ballot: Ballot, *, transferred_from: Ballot | None, now: float) -> Prepare:
         """Begins a candidacy. Returns the Prepare for this node's own acceptor, which is asked first (L2, L3)."""
         self.role = Role.CANDIDATE
-        self._candidacy = PhaseOne(ballot, self._learner.decided_end, released=released)
+        self._candidacy = PhaseOne(ballot, self._learner.decided_end, transferred_from=transferred_from)
         self._election.set_leader(None, ballot)
-        self._election.wait_full(now)
-        return Prepare(ballot, self._learner.decided_end, released)
+        self._election.reset_timer(now)
+        return Prepare(ballot, self._learner.decided_end, transferred_from)
 
-    def ask_for_promises(self, now: float) -> None:
+    def send_prepares(self, now: float) -> None:
         """Asks the voters whose promises are lacking, now and every ``resend_s``; it waits for our own promise (L2)."""
         phase_one = self._phase_one
         assert phase_one is not None
-        lacking = self._configurations.undecided(self._learner.decided_end)
-        if self._leadership is not None:
-            lacking = self._leadership.unprepared(self._learner.decided_end)
-        phase_one.resend_at = now + self._waits.resend_s if lacking else float("inf")
-        for voter in dict.fromkeys(v for c in lacking for v in c.voters):
-            wanted = phase_one.wanted(voter)
-            if voter != self._me and wanted is not None:
-                self._outbox.send_when_durable(voter, Prepare(phase_one.ballot, wanted, phase_one.released))
+        unprepared = self._configurations.active(self._learner.decided_end)
+        if self._leader_state is not None:
+            unprepared = self._leader_state.unprepared_configurations(self._learner.decided_end)
+        phase_one.resend_at = now + self._timeouts.resend_s if unprepared else float("inf")
+        for voter in dict.fromkeys(v for c in unprepared for v in c.voters):
+            next_page = phase_one.next_page(voter)
+            if voter != self._node_id and next_page is not None:
+                self._outbox.send_when_durable(voter, Prepare(phase_one.ballot, next_page, phase_one.transferred_from))
 
     def on_promise(self, sender: NodeId, message: Promise, now: float) -> None:
         """Asks for the next page of the promise; with the last page of a quorum's, this node leads."""
         phase_one = self._phase_one
         if phase_one is None or phase_one.ballot != message.ballot or not phase_one.receive(sender, message):
             return
-        wanted = phase_one.wanted(sender)
-        if wanted is not None:
-            assert self._gate.durable_promise >= phase_one.ballot
+        next_page = phase_one.next_page(sender)
+        if next_page is not None:
+            assert self._barrier.durable_promise >= phase_one.ballot
             if self._candidacy:
-                self._election.wait_full(now)  # it advances, however long it takes
-            self._outbox.send(sender, Prepare(phase_one.ballot, wanted, phase_one.released))
-        elif self._candidacy and self._is_promised(phase_one):
-            self._lead(phase_one, now)
+                self._election.reset_timer(now)  # it advances, however long it takes
+            self._outbox.send(sender, Prepare(phase_one.ballot, next_page, phase_one.transferred_from))
+        elif self._candidacy and self._has_enough_promises(phase_one):
+            self._become_leader(phase_one, now)
 
-    def learned(self, now: float) -> None:
+    def on_catch_up_progress(self, now: float) -> None:
         """More is decided here. A candidate without a vote may lead once that is all that the promises spoke of."""
-        if self._candidacy is not None and self._is_promised(self._candidacy):
-            self._lead(self._candidacy, now)
+        if self._candidacy is not None and self._has_enough_promises(self._candidacy):
+            self._become_leader(self._candidacy, now)
 
-    def _is_promised(self, phase_one: PhaseOne) -> bool:
-        if not self._healing.may_vote:
-            return self._healing.may_end(phase_one, self._configurations, decided_end=self._learner.decided_end)
-        return self._configurations.quorum_everywhere(self._learner.decided_end, phase_one.promised_by)
+    def _has_enough_promises(self, phase_one: PhaseOne) -> bool:
+        if not self._recovery.may_vote:
+            return self._recovery.can_finish(phase_one, self._configurations, decided_end=self._learner.decided_end)
+        return self._configurations.is_joint_quorum(self._learner.decided_end, phase_one.promised_by)
 
-    def _lead(self, phase_one: PhaseOne, now: float) -> None:
-        if not self._healing.may_vote:
-            self._healing.end(phase_one, decided_end=self._learner.decided_end)
+    def _become_leader(self, phase_one: PhaseOne, now: float) -> None:
+        if not self._recovery.may_vote:
+            self._recovery.finish(phase_one, decided_end=self._learner.decided_end)
         self.role = Role.LEADER
         self._candidacy = None
-        self._leadership = Leadership(
-            self._me, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
+        self._leader_state = LeaderState(
+            self._node_id, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
         )
         phase_one.resend_at = float("inf")
-        self._election.set_leader(self._me, phase_one.ballot)
+        self._election.set_leader(self._node_id, phase_one.ballot)
 
     # Phase 2
 
     @property
     def window_free(self) -> int:
         """How many slots may be proposed now, on top of what this leader inherited."""
-        leadership = self._leadership
-        if leadership is None or leadership.transferring is not None or leadership.inherited() is not None:
+        leader_state = self._leader_state
+        if leader_state is None or leader_state.transfer is not None or leader_state.next_recovered_value() is not None:
             return 0
-        if not leadership.may_propose(leadership.next_slot):
+        if not leader_state.may_propose(leader_state.next_slot):
             return 0
-        return max(0, self._learner.decided_end + self._config.inflight_slots_max - leadership.next_slot)
+        return max(0, self._learner.decided_end + self._config.inflight_slots_max - leader_state.next_slot)
 
     def propose(self, value: Value, now: float) -> ProposalId:
         """Proposes ``value`` in the next slot. Raises NotLeader(hint) or WindowFull; then nothing was proposed."""
-        leadership = self._leadership
-        if leadership is None:
+        leader_state = self._leader_state
+        if leader_state is None:
             raise NotLeader(self._election.leader)
-        if leadership.transferring is not None:
-            raise NotLeader(leadership.transferring.target)
+        if leader_state.transfer is not None:
+            raise NotLeader(leader_state.transfer.target)
         if self.window_free == 0:
             raise WindowFull
         proposal_id = ProposalId(self._next_proposal_id)
         self._next_proposal_id += 1
-        self._learner.proposed(leadership.next_slot, proposal_id, value)
-        self._send_accepts(leadership, value, now)
+        self._learner.track_proposal(leader_state.next_slot, proposal_id, value)
+        self._send_accepts(leader_state, value, now)
         return proposal_id
 
-    def propose_inherited(self, now: float) -> None:
+    def propose_recovered_values(self, now: float) -> None:
         """Proposes what phase 1 found, in slot order, as far as the window allows (L4)."""
-        leadership = self._leadership
-        if leadership is None:
+        leader_state = self._leader_state
+        if leader_state is None:
             return
-        while (value := leadership.inherited()) is not None:
-            if leadership.next_slot >= self._learner.decided_end + self._config.inflight_slots_max:
+        while (value := leader_state.next_recovered_value()) is not None:
+            if leader_state.next_slot >= self._learner.decided_end + self._config.inflight_slots_max:
                 return
-            if not leadership.may_propose(leadership.next_slot):
+            if not leader_state.may_propose(leader_state.next_slot):
                 return
-            self._send_accepts(leadership, value, now)
+            self._send_accepts(leader_state, value, now)
 
-    def _send_accepts(self, leadership: Leadership, value: Value, now: float) -> None:
-        slot = leadership.propose(value, now=now, resend_s=self._waits.resend_s)
-        accept = Accept(leadership.ballot, slot, value, self._learner.decided_end)
+    def _send_accepts(self, leader_state: LeaderState, value: Value, now: float) -> None:
+        slot = leader_state.propose(value, now=now, resend_s=self._timeouts.resend_s)
+        accept = Accept(leader_state.ballot, slot, value, self._learner.decided_end)
         for member in self._configurations.at(slot).members:
             self._outbox.send(member, accept)
-        leadership.announced(self._learner.decided_end)
+        leader_state.mark_announced(self._learner.decided_end)
 
     def on_accepted(self, sender: NodeId, message: Accepted) -> None:
         """Counts the votes of ``sender``, if they are for this ballot."""
-        if self._leadership is not None and message.ballot == self._leadership.ballot:
-            self._leadership.accepted(sender, start=message.start, end=message.end)
+        if self._leader_state is not None and message.ballot == self._leader_state.ballot:
+            self._leader_state.record_votes(sender, start=message.start, end=message.end)
 
     def decide_chosen(self, now: float) -> None:
         """Decides, in slot order, what a quorum has accepted in this ballot."""
-        leadership = self._leadership
-        if leadership is None:
+        leader_state = self._leader_state
+        if leader_state is None:
             return
         before = self._learner.decided_end
-        while (flight := leadership.in_flight.get(self._learner.decided_end)) is not None and flight.chosen:
-            if not self._learner.decide_chosen(flight.value, ballot=leadership.ballot):
+        while (proposal := leader_state.in_flight.get(self._learner.decided_end)) is not None and proposal.chosen:
+            if not self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot):
                 break
         if self._learner.decided_end > before:
-            leadership.announce_by(now + self._config.announce_delay_s)
+            leader_state.announce_by(now + self._config.announce_delay_s)
 
-    def decided(self, slot: Slot, value: Value, now: float) -> None:
+    def on_decided(self, slot: Slot, value: Value, now: float) -> None:
         """``slot`` is decided here, for whatever reason."""
-        if self._leadership is not None and self._leadership.is_contradicted(slot, value):
-            self.resign(now)
-        if self._leadership is not None:
-            self._leadership.decided(slot, value, now=now)
+        if self._leader_state is not None and self._leader_state.is_contradicted(slot, value):
+            self.step_down(now)
+        if self._leader_state is not None:
+            self._leader_state.on_decided(slot, value, now=now)
         if isinstance(value, Configuration) and (phase_one := self._phase_one) is not None:
             phase_one.resend_at = now
 
@@ -213,89 +213,91 @@ class Proposer:
 
     def tick(self, now: float) -> None:
         """Time has passed: a handover has failed, or what got no answer is sent again."""
-        if self._leadership is not None:
-            self._tick_leader(self._leadership, now)
+        if self._leader_state is not None:
+            self._tick_leader(self._leader_state, now)
         if (phase_one := self._phase_one) is not None and now >= phase_one.resend_at:
-            self.ask_for_promises(now)
+            self.send_prepares(now)
 
-    def _tick_leader(self, leadership: Leadership, now: float) -> None:
-        if leadership.transferring is not None and now >= leadership.transferring.deadline:
-            self.resign(now)
+    def _tick_leader(self, leader_state: LeaderState, now: float) -> None:
+        if leader_state.transfer is not None and now >= leader_state.transfer.deadline:
+            self.step_down(now)
             return
-        for slot, flight in leadership.due_for_resend(now, wait_max_s=self._waits.election_timeout_s):
-            accept = Accept(leadership.ballot, slot, flight.value, self._learner.decided_end)
+        for slot, proposal in leader_state.due_for_resend(now, wait_max_s=self._timeouts.election_timeout_s):
+            accept = Accept(leader_state.ballot, slot, proposal.value, self._learner.decided_end)
             for member in self._configurations.at(slot).members:
-                if member != self._me and member not in flight.accepted_by:
+                if member != self._node_id and member not in proposal.accepted_by:
                     self._outbox.send(member, accept)
 
     def announce_decided(self, now: float) -> None:
         """Tells followers with the next drain what is decided, if nothing has told them yet."""
-        if self._leadership is not None and self._leadership.announced_end < self._learner.decided_end:
-            self._leadership.announce_by(now)
+        if self._leader_state is not None and self._leader_state.announced_end < self._learner.decided_end:
+            self._leader_state.announce_by(now)
 
-    def beat(self, now: float) -> None:
+    def send_heartbeat_if_due(self, now: float) -> None:
         """Sends a Heartbeat if one is due: by the interval, for a read, or for news of decided slots (``announce_by``).
 
         A leader that no quorum answers any more steps down instead.
         """
-        self.answer_reads(now)
-        leadership = self._leadership
-        if leadership is None or not leadership.is_beat_due(now):
+        self.release_confirmed_reads(now)
+        leader_state = self._leader_state
+        if leader_state is None or not leader_state.is_heartbeat_due(now):
             return
-        if self._leads_nobody(leadership, now):
-            self.resign(now)
+        if self._is_stalled(leader_state, now):
+            self.step_down(now)
             return
         decided_end = self._learner.decided_end
-        leadership.read_round += 1
-        beat = Heartbeat(leadership.ballot, decided_end, leadership.read_round, now, self._waits.answer_s)
+        leader_state.read_round += 1
+        heartbeat = Heartbeat(
+            leader_state.ballot, decided_end, leader_state.read_round, now, self._timeouts.quorum_rto_s
+        )
         for member in self._configurations.members(decided_end):
-            if member != self._me:
-                self._outbox.send(member, beat)
-        leadership.heartbeat_at = now + self._config.heartbeat_s
-        leadership.announced(decided_end)
-        self.answer_reads(now)
+            if member != self._node_id:
+                self._outbox.send(member, heartbeat)
+        leader_state.heartbeat_at = now + self._config.heartbeat_s
+        leader_state.mark_announced(decided_end)
+        self.release_confirmed_reads(now)
 
-    def _leads_nobody(self, leadership: Leadership, now: float) -> bool:
+    def _is_stalled(self, leader_state: LeaderState, now: float) -> bool:
         """Whether no quorum answers any more, or nothing can be decided."""
-        decided_end, timeout_s = self._learner.decided_end, self._waits.election_timeout_s
-        if now - leadership.quorum_heard_at(decided_end, now=now) >= timeout_s:
+        decided_end, timeout_s = self._learner.decided_end, self._timeouts.election_timeout_s
+        if now - leader_state.last_quorum_contact(decided_end, now=now) >= timeout_s:
             return True
         # Who reported slots that we may not propose (L4) may be gone: another phase 1 asks those who are there.
-        return decided_end < leadership.phase_one.start_slot and now - leadership.advanced_at >= 2 * timeout_s
+        return decided_end < leader_state.phase_one.start_slot and now - leader_state.last_decided_at >= 2 * timeout_s
 
     def on_heartbeat_reply(self, sender: NodeId, message: HeartbeatReply, now: float) -> None:
-        leadership = self._leadership
-        if leadership is None or message.ballot != leadership.ballot:
+        leader_state = self._leader_state
+        if leader_state is None or message.ballot != leader_state.ballot:
             return
         # Who grants may restart, and then knows the newest configuration's lease only.
         lease_s = min(message.lease_s, self._configurations.lease_s(self._learner.decided_end))
-        leadership.heard(
+        leader_state.record_heartbeat_reply(
             sender,
             sent_at=message.sent_at,
             read_round=message.read_round,
             decided_end=message.decided_end,
             lease_until=message.sent_at + lease_s * (1 - self._config.clock_drift_max),
         )
-        heard_at = leadership.quorum_heard_at(self._learner.decided_end, now=now)
-        if heard_at >= leadership.measured_at + self._config.heartbeat_s:
-            leadership.measured_at = heard_at
-            self._waits.measured(now - heard_at)
+        contact_at = leader_state.last_quorum_contact(self._learner.decided_end, now=now)
+        if contact_at >= leader_state.rtt_sampled_at + self._config.heartbeat_s:
+            leader_state.rtt_sampled_at = contact_at
+            self._timeouts.add_sample(now - contact_at)
 
     # Reads
 
     def confirm_leadership(self) -> ReadId:
         """Begins a linearizable read (L7). Raises NotLeader(hint)."""
-        if self._leadership is None:
+        if self._leader_state is None:
             raise NotLeader(self._election.leader)
         read_id = ReadId(self._next_read_id)
         self._next_read_id += 1
-        self._leadership.add_read(read_id, index=self._learner.decided_end)
+        self._leader_state.add_read(read_id, index=self._learner.decided_end)
         return read_id
 
-    def answer_reads(self, now: float) -> None:
+    def release_confirmed_reads(self, now: float) -> None:
         """Hands out the reads for which it is confirmed by now that this node leads (L7)."""
-        if self._leadership is not None and self._leadership.reads:
-            self._reads_ready += self._leadership.take_confirmed_reads(self._learner.decided_end, now=now)
+        if self._leader_state is not None and self._leader_state.reads:
+            self._reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end, now=now)
 
     def take_reads_ready(self) -> tuple[ReadReady, ...]:
         ready, self._reads_ready = self._reads_ready, []
@@ -307,64 +309,64 @@ class Proposer:
 
     # Handing over
 
-    def transfer(self, target: NodeId, now: float) -> None:
+    def transfer_leadership(self, target: NodeId, now: float) -> None:
         """From now on nothing new is proposed. Raises NotLeader(hint)."""
-        if self._leadership is None:
+        if self._leader_state is None:
             raise NotLeader(self._election.leader)
-        assert target != self._me
-        self._leadership.transferring = Transferring(target, now + self._waits.election_timeout_s)
+        assert target != self._node_id
+        self._leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
 
-    def hand_over(self) -> None:
+    def send_transfer_if_ready(self) -> None:
         """Asks the successor to lead, once nothing is in flight."""
-        leadership = self._leadership
-        if leadership is None or leadership.transferring is None or leadership.transferring.sent:
+        leader_state = self._leader_state
+        if leader_state is None or leader_state.transfer is None or leader_state.transfer.sent:
             return
-        if leadership.in_flight or leadership.inherited() is not None:
+        if leader_state.in_flight or leader_state.next_recovered_value() is not None:
             return
-        leadership.transferring.sent = True
-        self._outbox.send(leadership.transferring.target, Transfer(leadership.ballot))
+        leader_state.transfer.sent = True
+        self._outbox.send(leader_state.transfer.target, Transfer(leader_state.ballot))
 
-    def successor(self, now: float) -> NodeId | None:
+    def best_successor(self, now: float) -> NodeId | None:
         """Who could take over soonest, if this node leads and anyone could."""
-        if self._leadership is None:
+        if self._leader_state is None:
             return None
         voters = self._configurations.at(self._learner.decided_end).voters
-        return self._leadership.successor(voters, now=now, heard_within_s=self._waits.election_timeout_s)
+        return self._leader_state.best_successor(voters, now=now, timeout_s=self._timeouts.election_timeout_s)
 
     # Giving up
 
     def on_nack(self, message: Nack, now: float) -> None:
         """An acceptor has promised a higher ballot: this one is given up ("Paxos Made Simple", §2.2)."""
-        self._election.saw(message.promised)
+        self._election.observe_ballot(message.promised)
         phase_one = self._phase_one
         if phase_one is not None and message.promised > phase_one.ballot:
-            self.resign(now)
-            self._election.wait_after_nack(now)
+            self.step_down(now)
+            self._election.back_off(now)
 
-    def yield_to(self, ballot: Ballot, now: float) -> None:
+    def step_down_if_preempted(self, ballot: Ballot, now: float) -> None:
         """Gives up if ``ballot``, in which somebody else stands or leads, is higher than our own."""
         phase_one = self._phase_one
         if phase_one is not None and ballot > phase_one.ballot:
-            self.resign(now)
+            self.step_down(now)
 
-    def resign(self, now: float) -> None:
+    def step_down(self, now: float) -> None:
         """Stops standing or leading. What is in flight may still be decided: others may adopt it in their ballots."""
-        if self._leadership is not None:
-            self._reads_failed += [ReadFailed(read_id) for read_id in self._leadership.take_all_reads()]
+        if self._leader_state is not None:
+            self._reads_failed += [ReadFailed(read_id) for read_id in self._leader_state.take_all_reads()]
         self.role = Role.FOLLOWER
         self._candidacy = None
-        self._leadership = None
-        if self._election.leader == self._me:
-            self._election.forget_leader()
-        self._election.wait_full(now)
+        self._leader_state = None
+        if self._election.leader == self._node_id:
+            self._election.clear_leader()
+        self._election.reset_timer(now)
 
     # Small questions
 
     @property
     def _phase_one(self) -> PhaseOne | None:
         """Of the ballot in which this node stands or leads."""
-        return self._leadership.phase_one if self._leadership is not None else self._candidacy
+        return self._leader_state.phase_one if self._leader_state is not None else self._candidacy
 
     @property
-    def _configurations(self) -> Configurations:
+    def _configurations(self) -> ConfigurationSchedule:
         return self._learner.configurations

@@ -17,7 +17,7 @@ nobody is granted a lease before the holder's has ended or the holder gave it up
 even in the ballot of the present promise, which may come from an Accept alone.
 """
 
-from kvstore.paxos.durability import Gate
+from kvstore.paxos.durability import DurabilityBarrier
 from kvstore.paxos.types import ZERO_BALLOT, Ballot
 
 __all__ = ["LeaseGrants"]
@@ -26,17 +26,17 @@ __all__ = ["LeaseGrants"]
 class LeaseGrants:
     """The acceptor's side: until when it hears nobody but the leader of one ballot."""
 
-    def __init__(self, gate: Gate, *, restarted_until: float) -> None:
-        self._gate = gate
-        self._length_known = gate.horizon
+    def __init__(self, barrier: DurabilityBarrier, *, restart_hold_until: float) -> None:
+        self._barrier = barrier
+        self._duration_write_id = barrier.latest_write_id
         """The write that has the newest length of leases. A restarted node reads there for how long to hold back."""
-        self._restarted_until = restarted_until
+        self._restart_hold_until = restart_hold_until
         self._until = float("-inf")
         self._holder = ZERO_BALLOT
 
-    def length_changed(self) -> None:
+    def on_duration_changed(self) -> None:
         """A configuration was recorded that may want longer leases: none is granted before that record is durable."""
-        self._length_known = self._gate.horizon
+        self._duration_write_id = self._barrier.latest_write_id
 
     def grant(self, ballot: Ballot, *, now: float, until: float) -> bool:
         """The leader of ``ballot`` is heard alone from now on until then.
@@ -45,25 +45,25 @@ class LeaseGrants:
         """
         if ballot < self._holder or (ballot != self._holder and now < self._until):
             return False
-        if not self._gate.is_durable(self._length_known):
+        if not self._barrier.is_durable(self._duration_write_id):
             return False
         self._until = max(self._until, until)
         self._holder = ballot
         return True
 
-    def hear(self, ballot: Ballot) -> None:
+    def on_promise(self, ballot: Ballot) -> None:
         """The candidate of ``ballot`` gets an answer. Whoever held a lease has none any more."""
         self._holder = ballot
 
-    def forbids(self, *, released: Ballot | None, now: float, ballot: Ballot | None = None) -> bool:
+    def blocks_candidate(self, *, transferred_from: Ballot | None, now: float, ballot: Ballot | None = None) -> bool:
         """Whether a candidate must not be heard yet; ``released``: the ballot whose leader asked it to take over.
 
         The leader itself, in its own ``ballot``, is heard: it asks on where a new configuration brings new voters. What
         was granted before a restart nobody can release: it is not known whose it was.
         """
-        return now < self._restarted_until or (now < self._until and self._holder not in (ballot, released))
+        return now < self._restart_hold_until or (now < self._until and self._holder not in (ballot, transferred_from))
 
     @property
     def until(self) -> float:
         """From when on no grant of this node runs any more, be it of this process or of one before."""
-        return max(self._restarted_until, self._until)
+        return max(self._restart_hold_until, self._until)

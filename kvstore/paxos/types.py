@@ -13,7 +13,6 @@ from typing import NamedTuple, NewType
 
 __all__ = [
     "ZERO_BALLOT",
-    "Application",
     "Ballot",
     "Configuration",
     "NodeId",
@@ -21,6 +20,7 @@ __all__ = [
     "NotLeader",
     "PaxosConfig",
     "PaxosError",
+    "Payload",
     "ProposalId",
     "ReadId",
     "Slot",
@@ -65,7 +65,7 @@ class Noop:
 
 
 @dataclass(frozen=True, slots=True)
-class Application:
+class Payload:
     """Bytes for the state machine. Callers make them unique, so that equal bytes mean the same proposal."""
 
     data: bytes
@@ -101,7 +101,7 @@ class Configuration:
         return len(self.voters) // 2 + 1
 
 
-Value = Noop | Application | Configuration
+Value = Noop | Payload | Configuration
 
 
 class PaxosError(Exception):
@@ -137,7 +137,7 @@ class PaxosConfig:
     node_id: NodeId
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
-    wait_growth_max: float = 10.0
+    timeout_growth_max: float = 10.0
     announce_delay_s: float = 0.005
     clock_drift_max: float = 0.1
     alpha: int = 64
@@ -153,8 +153,8 @@ class PaxosConfig:
                 f"the heartbeat ({self.heartbeat_s * 1000:g} ms) must be shorter than the election timeout "
                 f"({self.election_timeout_s * 1000:g} ms)"
             )
-        if not self.wait_growth_max >= 1:
-            raise ValueError(f"wait_growth_max ({self.wait_growth_max:g}) must be at least 1")
+        if not self.timeout_growth_max >= 1:
+            raise ValueError(f"wait_growth_max ({self.timeout_growth_max:g}) must be at least 1")
         if not 0 <= self.clock_drift_max < 1:
             raise ValueError(f"clock_drift_max ({self.clock_drift_max}) must be from 0 to less than 1")
         if not 1 <= self.inflight_slots_max <= self.alpha:

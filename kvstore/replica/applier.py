@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import GoverningConfiguration
+from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue
-from kvstore.paxos.types import Application, Configuration, Noop, Slot
+from kvstore.paxos.types import Configuration, Noop, Payload, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import Comparison
 from kvstore.replica.writes import Proposals, Writes
@@ -46,7 +46,7 @@ class Applier:
         comparison: Comparison,
         *,
         config: ReplicaConfig,
-        encode_configurations: Callable[[Sequence[GoverningConfiguration]], Sequence[tuple[int, bytes]]],
+        encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
     ) -> None:
         self._paxos = paxos
         self._store = store
@@ -87,7 +87,7 @@ class Applier:
         others_wait = False
         for slot_value in decided:
             match slot_value.value:
-                case Application(data):
+                case Payload(data):
                     own = None if slot_value.proposal_id is None else self._proposals.end(slot_value.proposal_id)
                     batch = own.batch if own is not None else decode_batch(data)
                     others_wait |= own is None or own.foreign
@@ -146,7 +146,7 @@ class Applier:
 
         They cannot be copied from the consensus core, which may be many slots ahead.
         """
-        (added,) = self._encode_configurations([GoverningConfiguration(Slot(slot + self._paxos.alpha), configuration)])
+        (added,) = self._encode_configurations([EffectiveConfiguration(Slot(slot + self._paxos.alpha), configuration)])
         stored = [*self._store.configurations(), added]
         while len(stored) > 1 and stored[1][0] <= slot + 1:
             del stored[0]

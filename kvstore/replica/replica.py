@@ -19,10 +19,10 @@ from math import inf
 from kvproto.command_pb2 import Entry
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import GoverningConfiguration, Write
+from kvstore.paxos.durability import EffectiveConfiguration, Write
 from kvstore.paxos.effects import DecidedValue, LogRead, Status
 from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
-from kvstore.paxos.types import Application, Ballot, NodeId, Slot, WriteId
+from kvstore.paxos.types import Ballot, NodeId, Payload, Slot, WriteId
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import Comparison, corrupt
@@ -107,7 +107,7 @@ class Fence:
         self._proposals.end_lost(turn.lost)
 
     def _has_alarm(self, decided: DecidedValue) -> bool:
-        if not isinstance(decided.value, Application):
+        if not isinstance(decided.value, Payload):
             return False
         return any(entry.alarm == self._alarm.alarm for entry in decode_batch(decided.value.data).entries)
 
@@ -127,7 +127,7 @@ class Replica:
         paxos: Paxos,
         store: Store,
         *,
-        encode_configurations: Callable[[Sequence[GoverningConfiguration]], Sequence[tuple[int, bytes]]],
+        encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
         log_bytes: int = 0,
     ) -> None:
         self._paxos = paxos
@@ -249,17 +249,17 @@ class Replica:
     def persisted(self, write_id: WriteId, now: float) -> None:
         """The write of a Commit is on the disk. Unlike other inputs, this may come between two steps of a turn."""
         self._now = now
-        self._paxos.persisted(write_id, now)
+        self._paxos.on_persisted(write_id, now)
 
     @property
     def has_decided(self) -> bool:
         """Whether the next turn has slots to apply: until then the store must keep its state (L6)."""
         return self._paxos.status().decided_end > self.store.applied_end
 
-    def installed(self, configurations: tuple[GoverningConfiguration, ...], now: float) -> None:
+    def installed(self, configurations: tuple[EffectiveConfiguration, ...], now: float) -> None:
         """Between turns, the store went on to another replica's state, under these configurations."""
         applied_end = Slot(self.store.applied_end)
-        self._paxos.installed(decided_end=applied_end, configurations=configurations, now=now)
+        self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
         self._housekeeping.retention.installed(applied_end)
         self._comparison.opened()
 
@@ -282,14 +282,14 @@ class Replica:
     def link_lost(self, node_id: NodeId, now: float) -> None:
         """The connection to ``node_id`` broke."""
         self._departures.link_lost(node_id)
-        self._paxos.link_lost(node_id, now)
+        self._paxos.on_link_lost(node_id, now)
 
     def hand_over(self, now: float, *, to: NodeId | None = None) -> NodeId | None:
         """Asks ``to``, or else the likeliest successor, to lead; None where this node does not lead or nobody could."""
-        successor = self._paxos.successor()
+        successor = self._paxos.best_successor()
         if successor is not None:
             successor = to or successor
-            self._paxos.transfer(successor, now)
+            self._paxos.transfer_leadership(successor, now)
         return successor
 
     # The turn
@@ -350,7 +350,7 @@ class Replica:
         first_slot = self._housekeeping.cut_due()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
             yield CutLog(first_slot)
-            self._paxos.compacted(first_slot=first_slot)
+            self._paxos.on_log_truncated(first_slot=first_slot)
         if applies or now >= self._housekeeping.next_deadline():
             alarm = self._housekeeping.work(now)
             if alarm is not None:
@@ -379,7 +379,7 @@ class Replica:
     def status(self) -> Status:
         return self._paxos.status()
 
-    def configurations(self) -> tuple[GoverningConfiguration, ...]:
+    def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Those that govern an undecided slot, in slot order."""
         return self._paxos.configurations()
 
@@ -395,7 +395,7 @@ class Replica:
         turn.log_reads += effects.log_reads
         turn.decided += effects.decided
         turn.lost += effects.proposals_lost
-        turn.leadership = effects.leadership or turn.leadership
+        turn.leadership = effects.leadership_change or turn.leadership
         self._departures.settle_reads(effects)
         return effects.write
 

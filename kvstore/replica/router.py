@@ -102,7 +102,7 @@ class Departures:
         if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
             self._writes.resend_overdue(now)
         if self._leases.any_waiting:
-            leader = self._config.node_id if self._paxos.leads and self._leases.leads else self._open_leader()
+            leader = self._config.node_id if self._paxos.is_leader and self._leases.leads else self._open_leader()
             if leader is not None:
                 self._leases.start(leader, now)
         if self._reads.any_waiting:
@@ -114,7 +114,7 @@ class Departures:
         """All writes that wait leave as soon as they can. Nobody will be answered here any more."""
         self._end_pause(now)
         self._writes.resend_overdue(now)
-        if self._paxos.leads:
+        if self._paxos.is_leader:
             while self._paxos.window_free and (proposal := self._writes.take_batch()) is not None:
                 self._proposals.propose(proposal, now)
         elif (leader := self._open_leader()) is not None:
@@ -144,7 +144,7 @@ class Departures:
         return -inf if self._forward_is_due and self._open_leader() is not None else deadline
 
     def _start_reads(self, now: float) -> None:
-        if self._paxos.leads:
+        if self._paxos.is_leader:
             self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())
             return
         for reader in self._reads.take_remote():
@@ -153,7 +153,7 @@ class Departures:
             self._send(leader, ReadIndex(self._reads.ask(now)))
 
     def _start_writes(self, now: float) -> None:
-        if self._paxos.leads:
+        if self._paxos.is_leader:
             for entry in self._housekeeping.take_due(now):
                 self._writes.propose(entry)
             lease_due = self._leases.next_due() <= now and self._paxos.window_free
@@ -192,4 +192,4 @@ class Departures:
 
         As measured now, not when it was asked: what was slow may have become fast, and then nobody waits on.
         """
-        return max(self._config.retry_s, 3 * self._paxos.answer_s)
+        return max(self._config.retry_s, 3 * self._paxos.quorum_rto_s)

@@ -31,7 +31,7 @@ from kvstore.paxos.types import Slot
 from kvstore.state.errors import StateDamaged
 from kvstore.state.verification import Verification
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import open_to_read
+from kvstore.storage.directory import open_state_read_only
 
 __all__ = ["note_clean_stop", "scrub", "take_clean_stop", "verify_state"]
 
@@ -101,8 +101,8 @@ async def scrub(log: SqliteAcceptorLog) -> None:
 
 
 async def _verify_log(log: SqliteAcceptorLog) -> None:
-    start, end = log.extent
-    while (start := max(start, log.extent[0])) < end:  # the log may be truncated meanwhile
+    start, end = log.slot_range
+    while (start := max(start, log.slot_range[0])) < end:  # the log may be truncated meanwhile
         page = log.read_decided(start, end, bytes_max=_LOG_PAGE_BYTES)
         start = Slot(page[-1].slot + 1 if page else start + 1)
         await asyncio.sleep(_PAUSE_S)
@@ -125,7 +125,7 @@ async def _once_opened(look: Callable[..., _Found], *arguments: Any) -> tuple[_F
 
 def _open(state: Path) -> sqlite3.Connection:
     try:
-        return open_to_read(state)
+        return open_state_read_only(state)
     except OSError as error:  # Python itself opens files, when it imports something for the first time
         raise _Unopened(error.strerror) from error
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:

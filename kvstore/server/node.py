@@ -185,10 +185,10 @@ class Node:
         free_space: Callable[[], bool],
         election_timeout_s: float = 1.0,
     ) -> None:
-        assert log.formation is not None, "a node runs only in a formed cluster"
+        assert log.cluster_info is not None, "a node runs only in a formed cluster"
         self._replica = replica
         self.store = replica.store
-        self._cluster_id = int.from_bytes(log.formation.cluster_id, "big")
+        self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
         self._copies = copies
         self._free_space = free_space
@@ -610,7 +610,7 @@ class Node:
                 self._report(change)
             case CutLog(first_slot):
                 failpoint("cut.before")
-                self._log.cut(first_slot=first_slot)
+                self._log.truncate(first_slot=first_slot)
                 failpoint("cut.after")
             case FetchSnapshot(source):
                 if self._snapshot_offer is not None and not self._snapshot_offer.done():

@@ -48,8 +48,8 @@ from kvstore.state.errors import StateDamaged, StateUnusable
 from kvstore.state.restore import finish_restore, origin_of
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.errors import LogPutBack, StorageError
-from kvstore.storage.interface import Formation as StoredFormation
+from kvstore.storage.errors import LogRollbackDetected, StorageError
+from kvstore.storage.interface import ClusterInfo as StoredFormation
 from kvstore.transport.handshake import Handshake, Lane, PeerMemory
 from kvstore.transport.hello import form
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
@@ -75,7 +75,7 @@ def die(error: BaseException) -> NoReturn:
     os._exit(EXIT_FAILED)
 
 
-def begin_anew(error: StateDamaged | LogPutBack) -> NoReturn:
+def begin_anew(error: StateDamaged | LogRollbackDetected) -> NoReturn:
     """The same process, told the same, with an empty memory. Its next start makes anew what was wrong."""
     logger.critical("%s; the node begins anew, and gets another one", error)
     logging.shutdown()
@@ -113,7 +113,7 @@ async def serve(config: ServerConfig) -> None:
         if server.failure.done():
             if isinstance(failure := server.failure.result(), FormationFailed):
                 raise failure
-            if isinstance(failure, StateDamaged | LogPutBack):
+            if isinstance(failure, StateDamaged | LogRollbackDetected):
                 begin_anew(failure)
             die(failure)
         logger.info("stopping")
@@ -161,17 +161,19 @@ class Server:
 
         formation = Formation(
             node_id=config.node_id,
-            birth_id=log.identity.birth_id,
+            birth_id=log.identity.storage_id,
             peers=peers,
             settings=_settings(config, origin=origin_of(connection)),
-            formed=None if log.formation is None else Formed(log.formation.cluster_id, log.formation.births),
+            formed=None
+            if log.cluster_info is None
+            else Formed(log.cluster_info.cluster_id, log.cluster_info.storage_ids),
         )
         mesh = self._mesh(log, formation)
         self._undo.push_async_callback(lambda: mesh.close(self._grace_s(_LINKS_END_S)))
         with _listening("--listen-peer"):
             await mesh.listen()
         formed = await self._form(formation, log, store)
-        finish_restore(connection, store, formed_at_ms=formed.formed_at_ms)
+        finish_restore(connection, store, formed_at_ms=formed.created_at_ms)
         replica = await self._recover(log, store, peers)
 
         copies = StateCopies(log.directory.state)
@@ -207,7 +209,7 @@ class Server:
         if not self._is_verified:
             await self._verify(log, node)
         self._running = self._spawn(node.run(), name="node")
-        mesh.join(cluster_id=formed.cluster_id, births=formed.births, addresses=peers)
+        mesh.join(cluster_id=formed.cluster_id, births=formed.storage_ids, addresses=peers)
         if not self._is_verified:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
         front.resume()
@@ -278,7 +280,7 @@ class Server:
         return Handshake(
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,
-            birth_id=identity.birth_id,
+            birth_id=identity.storage_id,
             incarnation=identity.incarnation,
             configuration_epoch=0 if self._node is None else self._node.replica.status().configuration_epoch,
             log_sequence=log.sequence,
@@ -289,7 +291,7 @@ class Server:
     def _mesh(self, log: SqliteAcceptorLog, formation: Formation) -> Mesh:
         memory = PeerMemory(
             stored_sequence=log.peer_sequence,
-            store_sequence=lambda node_id, sequence: log.remember_peer(node_id, log_sequence=sequence),
+            store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
         return Mesh(
             node_id=self._config.node_id,
@@ -317,7 +319,7 @@ class Server:
         await fetch_snapshot(peers[source], self._introduce(log, source, Lane.BULK), into)
 
     async def _form(self, formation: Formation, log: SqliteAcceptorLog, store: Store) -> StoredFormation:
-        if log.formation is None:
+        if log.cluster_info is None:
             outcome = await form(formation, rng=self._rng)
             if isinstance(outcome, FormationRefused):
                 raise FormationFailed(outcome.reason)
@@ -326,17 +328,17 @@ class Server:
                     f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                     "kv-admin recover on this directory and kv-admin restore on the result"
                 )
-            log.form(
+            log.store_cluster_info(
                 cluster_id=outcome.cluster_id,
-                births=outcome.births,
+                storage_ids=outcome.births,
                 peers=formation.peers,
                 alpha=_ALPHA,
                 lease_ms=self._config.lease_ms,
             )
             formation.stored(outcome)
             logger.info("formed cluster %s of nodes %s", outcome.cluster_id.hex(), ", ".join(map(str, outcome.births)))
-        assert log.formation is not None
-        return log.formation
+        assert log.cluster_info is not None
+        return log.cluster_info
 
     async def _recover(self, log: SqliteAcceptorLog, store: Store, peers: dict[NodeId, str]) -> Replica:
         """Recover the replica, first fetching a snapshot if the state was lost, however long that takes."""
@@ -370,7 +372,7 @@ class Server:
             extra={
                 "incarnation": log.identity.incarnation,
                 "promised": str(replica.promised),
-                "log_end": log.extent[1],
+                "log_end": log.slot_range[1],
                 "applied_end": store.applied_end,
             },
         )
@@ -410,7 +412,7 @@ class Server:
         mark_put_back(self._config.data_dir, why)
 
     def _forgotten(self, why: str) -> None:
-        self._fail(LogPutBack(why))
+        self._fail(LogRollbackDetected(why))
         mark_put_back(self._config.data_dir, why)
 
     def _fail(self, error: BaseException) -> None:

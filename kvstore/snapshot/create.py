@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.server.integrity import verify_state
-from kvstore.storage.directory import open_to_read
-from kvstore.storage.errors import DiskFull, StateUncopied
+from kvstore.storage.directory import open_state_read_only
+from kvstore.storage.errors import DiskFull, SnapshotCopyFailed
 from kvstore.transport.snapshots import Throttle
 
 __all__ = ["OpenCopy", "StateCopies", "copy_state"]
@@ -28,7 +28,7 @@ def copy_state(state: Path, copy: Path) -> None:
     """Makes the file ``copy``. Blocks. Raises DiskFull, StateUncopied; then there may be half of one."""
     try:
         os.close(os.open(copy, os.O_CREAT | os.O_EXCL, 0o600))
-        connection = open_to_read(state)
+        connection = open_state_read_only(state)
         try:
             connection.execute("PRAGMA synchronous = OFF")  # of the copy too: nobody needs it after a loss of power
             connection.execute("VACUUM INTO ?", (str(copy),))
@@ -36,10 +36,10 @@ def copy_state(state: Path, copy: Path) -> None:
             connection.close()
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
-            raise DiskFull(copy, why=str(error)) from error
-        raise StateUncopied(state, why=str(error)) from error
+            raise DiskFull(copy, reason=str(error)) from error
+        raise SnapshotCopyFailed(state, reason=str(error)) from error
     except OSError as error:
-        raise StateUncopied(state, why=error.strerror or str(error)) from error
+        raise SnapshotCopyFailed(state, reason=error.strerror or str(error)) from error
 
 
 _CHUNK_BYTES: Final = 256 << 10
@@ -83,7 +83,7 @@ class StateCopies:
                 await verify_state(copy)
                 return copy.open("rb")
             except OSError as error:
-                raise StateUncopied(self._state, why=error.strerror or str(error)) from error
+                raise SnapshotCopyFailed(self._state, reason=error.strerror or str(error)) from error
             finally:
                 copy.unlink(missing_ok=True)
 
@@ -94,7 +94,7 @@ class StateCopies:
         except asyncio.CancelledError:
             await asyncio.gather(copying, return_exceptions=True)  # the thread still writes to the file
             raise
-        except StateUncopied as error:
+        except SnapshotCopyFailed as error:
             # An OperationalError is about the environment. Corruption can also surface as a constraint violation.
             cause = error.__cause__
             if isinstance(cause, sqlite3.DatabaseError) and not isinstance(cause, sqlite3.OperationalError):

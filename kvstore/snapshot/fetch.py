@@ -19,7 +19,7 @@ from kvstore.snapshot.install import IncomingState, put_in_place
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateUnusable
 from kvstore.state.schema import mark_installed
-from kvstore.storage.directory import exchanging
+from kvstore.storage.directory import state_swap_lock
 from kvstore.storage.errors import StorageError
 from kvstore.transport.snapshots import SnapshotBroken, SnapshotDestination, SnapshotHeader
 
@@ -130,7 +130,7 @@ class SnapshotFetcher:
         """False, nothing done, while somebody else reads the old state."""
         if applied_end <= self._store.applied_end:
             return True  # it has caught up in the meantime
-        with exchanging():
+        with state_swap_lock():
             if not self._store.detach():
                 return False
             failpoint("install.before")

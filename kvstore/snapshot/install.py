@@ -10,8 +10,8 @@ import os
 import sqlite3
 from pathlib import Path
 
-from kvstore.storage.directory import sync_directory, using
-from kvstore.storage.errors import DamagedSnapshot, DirectoryUnusable
+from kvstore.storage.directory import sync_directory, translate_os_errors
+from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable
 
 __all__ = ["IncomingState", "put_in_place"]
 
@@ -42,7 +42,7 @@ class IncomingState:
     def append(self, data: bytes, *, sync: bool) -> None:
         """Blocks, for long with ``sync``. Raises DirectoryUnusable; a full disk is the likeliest reason."""
         try:
-            with using(self.path), self.path.open("ab") as file:
+            with translate_os_errors(self.path), self.path.open("ab") as file:
                 file.write(data)
                 if sync:
                     file.flush()
@@ -58,16 +58,16 @@ class IncomingState:
         with self.path.open("rb") as file:
             computed = hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=_DIGEST_BYTES)).digest()
         if computed != self._digest:
-            raise DamagedSnapshot(self.path, why=f"its digest is {computed.hex()}, not {self._digest.hex()}")
+            raise CorruptSnapshot(self.path, reason=f"its digest is {computed.hex()}, not {self._digest.hex()}")
         connection = sqlite3.connect(self.path)
         try:
             verdict = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
         except sqlite3.Error as error:
-            raise DamagedSnapshot(self.path, why=str(error)) from error
+            raise CorruptSnapshot(self.path, reason=str(error)) from error
         finally:
             connection.close()
         if verdict != "ok":
-            raise DamagedSnapshot(self.path, why=" ".join(str(verdict).split()))
+            raise CorruptSnapshot(self.path, reason=" ".join(str(verdict).split()))
 
     def forget(self) -> None:
         """The next transfer begins anew."""
@@ -80,7 +80,7 @@ def put_in_place(new: Path, state: Path) -> None:
 
     Raises DirectoryUnusable; then either has the name.
     """
-    with using(new):
+    with translate_os_errors(new):
         with new.open("rb") as file:
             os.fsync(file.fileno())
         for companion in ("-wal", "-shm"):

@@ -30,16 +30,16 @@ from pathlib import Path
 
 from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable, UnsafeDirectory
 
-__all__ = ["DataDirectory", "exchanging", "open_to_read", "sync_directory", "using"]
+__all__ = ["DataDirectory", "open_state_read_only", "state_swap_lock", "sync_directory", "translate_os_errors"]
 
 
 @contextmanager
-def using(path: Path) -> Iterator[None]:
+def translate_os_errors(path: Path) -> Iterator[None]:
     """Raises DirectoryUnusable for any OSError."""
     try:
         yield
     except OSError as error:
-        raise DirectoryUnusable(path, why=error.strerror or str(error)) from error
+        raise DirectoryUnusable(path, reason=error.strerror or str(error)) from error
 
 
 class DataDirectory:
@@ -53,14 +53,14 @@ class DataDirectory:
         self.state = path / "state.db"
         self._lock_file = path / "lock"
         self._lock_fd: int | None = None
-        with using(path):
+        with translate_os_errors(path):
             if not path.exists():
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.mkdir(mode=0o700)
                 sync_directory(path.parent)
             status = path.stat()
         if not stat.S_ISDIR(status.st_mode):
-            raise DirectoryUnusable(path, why="it is not a directory")
+            raise DirectoryUnusable(path, reason="it is not a directory")
         mode = stat.S_IMODE(status.st_mode)
         if mode & 0o077:
             raise UnsafeDirectory(path, mode=mode)
@@ -68,7 +68,7 @@ class DataDirectory:
     def lock(self) -> None:
         """Raises DirectoryLocked where another process, or another log of this one, holds it."""
         assert self._lock_fd is None, "locked already"
-        with using(self._lock_file):
+        with translate_os_errors(self._lock_file):
             fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -80,7 +80,7 @@ class DataDirectory:
             raise DirectoryLocked(self.path, pid=int(pid) if pid.isdigit() else None) from None
         except OSError as error:
             os.close(fd)
-            raise DirectoryUnusable(self._lock_file, why=error.strerror or str(error)) from error
+            raise DirectoryUnusable(self._lock_file, reason=error.strerror or str(error)) from error
         self._lock_fd = fd
 
     def unlock(self) -> None:
@@ -103,12 +103,12 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-_LOCK = threading.Lock()
+_STATE_SWAP_LOCK = threading.Lock()
 
 
-def open_to_read(state: Path) -> sqlite3.Connection:
+def open_state_read_only(state: Path) -> sqlite3.Connection:
     """A connection that reads only, and has read. Raises sqlite3.Error."""
-    with _LOCK:
+    with _STATE_SWAP_LOCK:
         connection = sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
         try:
             connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
@@ -119,7 +119,7 @@ def open_to_read(state: Path) -> sqlite3.Connection:
 
 
 @contextmanager
-def exchanging() -> Iterator[None]:
+def state_swap_lock() -> Iterator[None]:
     """From before the old state is closed until the new one is open and was read: nobody else opens one meanwhile."""
-    with _LOCK:
+    with _STATE_SWAP_LOCK:
         yield

@@ -11,24 +11,24 @@ from pathlib import Path
 from kvstore.paxos.types import NodeId
 
 __all__ = [
-    "Amnesia",
     "BrokenChain",
     "CorruptMeta",
     "CorruptRecord",
-    "DamagedSnapshot",
+    "CorruptSnapshot",
     "DirectoryLocked",
     "DirectoryUnusable",
     "DiskFull",
-    "LogLost",
-    "LogPutBack",
+    "LogIntegrityError",
+    "LogRollbackDetected",
     "LogWriteFailed",
-    "LostRecord",
+    "MissingRecord",
     "MixedFiles",
-    "SettingRefused",
-    "StateUncopied",
+    "PragmaRejected",
+    "SnapshotCopyFailed",
     "StorageError",
     "UnknownFormat",
     "UnreadableLog",
+    "UnrecoverableLog",
     "UnsafeDirectory",
     "WrongCluster",
     "WrongNode",
@@ -36,13 +36,13 @@ __all__ = [
     "WrongReadMode",
 ]
 
-_REJOIN = "this node must not vote (it could break a promise)"
+_CANNOT_VOTE = "this node must not vote (it could break a promise)"
 
 
 class StorageError(Exception):
     """The root of all that storage raises on purpose."""
 
-    damaged = False
+    is_corruption = False
     """Whether the acceptor log cannot be vouched for any more (L11): it may be begun anew."""
 
 
@@ -92,8 +92,8 @@ class WrongReadMode(StorageError):
 
 
 class WrongCluster(StorageError):
-    def __init__(self, what: str, *, stored: str, given: str) -> None:
-        super().__init__(f"another cluster: the stored {what} is {stored}, the given one is {given}")
+    def __init__(self, field: str, *, stored: str, given: str) -> None:
+        super().__init__(f"another cluster: the stored {field} is {stored}, the given one is {given}")
         self.stored = stored
         self.given = given
 
@@ -117,44 +117,44 @@ class UnsafeDirectory(StorageError):
 
 
 class DirectoryUnusable(StorageError):
-    def __init__(self, path: Path, *, why: str) -> None:
-        super().__init__(f"cannot use {path}: {why}")
+    def __init__(self, path: Path, *, reason: str) -> None:
+        super().__init__(f"cannot use {path}: {reason}")
 
 
-class Amnesia(StorageError):
+class LogIntegrityError(StorageError):
     """The log cannot be proved whole (L11): what the high-water file says was durable is not in the database."""
 
-    damaged = True
+    is_corruption = True
 
-    def __init__(self, what: str, *, in_file: str, in_database: str) -> None:
+    def __init__(self, problem: str, *, in_file: str, in_database: str) -> None:
         super().__init__(
-            f"the acceptor log is not whole: {what}: the high-water file says {in_file}, "
-            f"the database says {in_database}; {_REJOIN}"
+            f"the acceptor log is not whole: {problem}: the high-water file says {in_file}, "
+            f"the database says {in_database}; {_CANNOT_VOTE}"
         )
-        self.what = what
+        self.problem = problem
         self.in_file = in_file
         self.in_database = in_database
 
 
-class LogPutBack(StorageError):
+class LogRollbackDetected(StorageError):
     """Nothing is wrong with the log itself: another node has seen more of it."""
 
-    damaged = True
+    is_corruption = True
 
-    def __init__(self, why: str) -> None:
-        super().__init__(f"an old copy of the acceptor log was put back: {why}; {_REJOIN}")
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"an old copy of the acceptor log was put back: {reason}; {_CANNOT_VOTE}")
 
 
 class CorruptRecord(StorageError):
     """``computed`` is None where the row's columns cannot even be read as a record."""
 
-    damaged = True
+    is_corruption = True
 
     def __init__(self, sequence: int, *, stored: int, computed: int | None) -> None:
         gives = "is unreadable" if computed is None else f"gives {computed:#010x}"
         super().__init__(
             f"record {sequence} of the acceptor log is corrupt: its checksum is {_hex(stored)}, its content {gives}; "
-            f"{_REJOIN}"
+            f"{_CANNOT_VOTE}"
         )
         self.sequence = sequence
         self.stored = stored
@@ -162,27 +162,27 @@ class CorruptRecord(StorageError):
 
 
 class BrokenChain(StorageError):
-    damaged = True
+    is_corruption = True
 
     def __init__(self, sequence: int, *, stored: str, computed: str) -> None:
         super().__init__(
             f"record {sequence} of the acceptor log does not continue the one before it: its chain hash is {stored}, "
-            f"the chain gives {computed}; {_REJOIN}"
+            f"the chain gives {computed}; {_CANNOT_VOTE}"
         )
         self.sequence = sequence
         self.stored = stored
         self.computed = computed
 
 
-class LostRecord(StorageError):
+class MissingRecord(StorageError):
     """``found`` is the sequence that lies where ``sequence`` should, or None."""
 
-    damaged = True
+    is_corruption = True
 
     def __init__(self, sequence: int, *, found: int | None) -> None:
         instead = "nothing" if found is None else f"record {found}"
         super().__init__(
-            f"record {sequence} of the acceptor log is missing: {instead} was found in its place; {_REJOIN}"
+            f"record {sequence} of the acceptor log is missing: {instead} was found in its place; {_CANNOT_VOTE}"
         )
         self.sequence = sequence
         self.found = found
@@ -191,12 +191,12 @@ class LostRecord(StorageError):
 class CorruptMeta(StorageError):
     """One of the few facts beside the records: identity, formation, anchor, peer sequences."""
 
-    damaged = True
+    is_corruption = True
 
     def __init__(self, name: str, *, stored: str, computed: str) -> None:
         super().__init__(
             f"the {name} entry of the acceptor log is corrupt: its checksum is {stored}, its content gives {computed}; "
-            f"{_REJOIN}"
+            f"{_CANNOT_VOTE}"
         )
         self.name = name
 
@@ -204,65 +204,65 @@ class CorruptMeta(StorageError):
 class UnreadableLog(StorageError):
     """SQLite itself gave up: a ``damaged`` file, or one that another program holds."""
 
-    def __init__(self, path: Path, *, why: str, damaged: bool) -> None:
-        remedy = _REJOIN if damaged else "nothing in it was changed"
-        super().__init__(f"cannot use the acceptor log {path}: {why}; {remedy}")
-        self.damaged = damaged
+    def __init__(self, path: Path, *, reason: str, is_corruption: bool) -> None:
+        remedy = _CANNOT_VOTE if is_corruption else "nothing in it was changed"
+        super().__init__(f"cannot use the acceptor log {path}: {reason}; {remedy}")
+        self.is_corruption = is_corruption
 
 
 class UnknownFormat(StorageError):
-    def __init__(self, what: str, *, found: int, known: int) -> None:
+    def __init__(self, subject: str, *, found: int, supported: int) -> None:
         super().__init__(
-            f"{what} has format version {found}, this program knows version {known}; "
+            f"{subject} has format version {found}, this program knows version {supported}; "
             f"run the version of kvstore that wrote it, or a newer one"
         )
         self.found = found
-        self.known = known
+        self.supported = supported
 
 
-class SettingRefused(StorageError):
-    def __init__(self, setting: str, *, wanted: str, found: str) -> None:
+class PragmaRejected(StorageError):
+    def __init__(self, setting: str, *, expected: str, found: str) -> None:
         super().__init__(
-            f"SQLite did not take the setting {setting} = {wanted}: it is {found}; without it a commit may not be "
+            f"SQLite did not take the setting {setting} = {expected}: it is {found}; without it a commit may not be "
             f"durable; use a local file system"
         )
-        self.wanted = wanted
+        self.expected = expected
         self.found = found
 
 
-class LogLost(StorageError):
+class UnrecoverableLog(StorageError):
     """The log is ``damage``d, and another one cannot be begun in its place."""
 
-    def __init__(self, damage: StorageError, *, why: str, remedy: str) -> None:
-        super().__init__(f"{damage}, and {why}; put back the whole newest directory, or {remedy}")
+    def __init__(self, cause: StorageError, *, reason: str, remedy: str) -> None:
+        super().__init__(f"{cause}, and {reason}; put back the whole newest directory, or {remedy}")
 
 
 class LogWriteFailed(StorageError):
     """It is unknown what the disk holds. The process ends; it never tries again (a second fsync may lie)."""
 
-    def __init__(self, path: Path, *, why: str) -> None:
-        super().__init__(f"cannot write {path}: {why}; the node stops, because what it would say may not be durable")
+    def __init__(self, path: Path, *, reason: str) -> None:
+        super().__init__(f"cannot write {path}: {reason}; the node stops, because what it would say may not be durable")
 
 
 class DiskFull(StorageError):
     """Nothing of the write is in the log, which stays usable."""
 
-    def __init__(self, path: Path | str, *, why: str) -> None:
-        super().__init__(f"no space to write {path}: {why}; free some, reads go on")
+    def __init__(self, path: Path | str, *, reason: str) -> None:
+        super().__init__(f"no space to write {path}: {reason}; free some, reads go on")
 
 
-class DamagedSnapshot(StorageError):
+class CorruptSnapshot(StorageError):
     """It is fetched anew."""
 
-    def __init__(self, path: Path, *, why: str) -> None:
-        super().__init__(f"the snapshot {path} of another node came damaged: {why}; it is fetched anew")
+    def __init__(self, path: Path, *, reason: str) -> None:
+        super().__init__(f"the snapshot {path} of another node came damaged: {reason}; it is fetched anew")
 
 
-class StateUncopied(StorageError):
+class SnapshotCopyFailed(StorageError):
     """The state itself is as it was."""
 
-    def __init__(self, path: Path, *, why: str) -> None:
-        super().__init__(f"cannot copy the state {path}: {why}; nothing in it was changed")
+    def __init__(self, path: Path, *, reason: str) -> None:
+        super().__init__(f"cannot copy the state {path}: {reason}; nothing in it was changed")
 
 
 def _hex(stored: object) -> str:

@@ -26,33 +26,33 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvstore.paxos.types import Ballot, NodeId, Slot
-from kvstore.storage.directory import sync_directory, using
-from kvstore.storage.errors import Amnesia, LogWriteFailed, UnknownFormat
-from kvstore.storage.interface import BIRTH_ID_BYTES
+from kvstore.storage.directory import sync_directory, translate_os_errors
+from kvstore.storage.errors import LogIntegrityError, LogWriteFailed, UnknownFormat
+from kvstore.storage.interface import STORAGE_ID_BYTES
 from kvstore.storage.records import CHAIN_BYTES
 
-__all__ = ["CLUSTER_ID_BYTES_MAX", "SLOTS", "SLOT_BYTES", "HighWaterFile", "Mark", "read_mark"]
+__all__ = ["BLOCKS", "BLOCK_BYTES", "CLUSTER_ID_BYTES_MAX", "HighWaterFile", "HighWaterMark", "read_mark"]
 
-SLOTS = 3
-SLOT_BYTES = 4096
+BLOCKS = 3
+BLOCK_BYTES = 4096
 CLUSTER_ID_BYTES_MAX = 32
 
 _SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for the sync itself and a wait for the interpreter's lock
 _MAGIC = b"KVHIGHWM"
 _VERSION = 1
 _PREFIX = struct.Struct("<8sI")  # magic, version
-_BODY = struct.Struct(f"<QQ{BIRTH_ID_BYTES}sQB{CLUSTER_ID_BYTES_MAX}sQ{CHAIN_BYTES}sQQqQ")
+_BODY = struct.Struct(f"<QQ{STORAGE_ID_BYTES}sQB{CLUSTER_ID_BYTES_MAX}sQ{CHAIN_BYTES}sQQqQ")
 _CHECKSUM_BYTES = 16
 _MARK_BYTES = _PREFIX.size + _BODY.size + _CHECKSUM_BYTES
 _PREFIX_BYTES = _PREFIX.pack(_MAGIC, _VERSION)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mark:
+class HighWaterMark:
     """The end of a log, and whose log it is. ``highest_accepted`` is -1 while no slot has a record."""
 
     node_id: NodeId
-    birth_id: bytes
+    storage_id: bytes
     incarnation: int
     cluster_id: bytes | None
     sequence: int
@@ -69,14 +69,14 @@ class HighWaterFile:
         self._path = path
         self._fdatasync = fdatasync
         self._fd = os.open(path, os.O_RDWR)
-        newest = max(((g, slot) for slot, (g, _) in _decode_slots(path.read_bytes()).items()), default=(0, 0))
+        newest = max(((g, block) for block, (g, _) in _decode_blocks(path.read_bytes()).items()), default=(0, 0))
         self._generation = newest[0]
         self._active = newest[1]
         """The slot that takes the writes."""
         self._synced = newest[1]
         """The slot whose content is known to be durable. Only ``settle`` ever finds the two equal."""
         self._dirty = False
-        self._last: Mark | None = None
+        self._last: HighWaterMark | None = None
         self.durable_sequence = 0
         """What is cut from the log must lie below: whatever mark the power leaves, the log reaches back to it."""
         self._failure: OSError | None = None
@@ -85,48 +85,48 @@ class HighWaterFile:
         self._thread = threading.Thread(target=self._sync_forever, name="high-water-sync", daemon=True)
 
     @staticmethod
-    def create(path: Path, mark: Mark) -> None:
+    def create(path: Path, mark: HighWaterMark) -> None:
         """The file appears whole and durable, or not at all. Raises DirectoryUnusable."""
         new = path.with_name(path.name + ".new")
-        with using(new):
+        with translate_os_errors(new):
             fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             try:
-                for slot in range(SLOTS):
-                    os.pwrite(fd, _encode(mark, generation=slot + 1).ljust(SLOT_BYTES, b"\0"), slot * SLOT_BYTES)
+                for block in range(BLOCKS):
+                    os.pwrite(fd, _encode(mark, generation=block + 1).ljust(BLOCK_BYTES, b"\0"), block * BLOCK_BYTES)
                 os.fsync(fd)
             finally:
                 os.close(fd)
             new.rename(path)
             sync_directory(path.parent)
 
-    def settle(self, mark: Mark) -> None:
+    def write_durably(self, mark: HighWaterMark) -> None:
         """Writes ``mark`` to all slots, one after the other, each durable before the next is touched."""
         assert not self._thread.is_alive(), "settle shares the file with nobody"
         try:
             self._fdatasync(self._fd)  # what an earlier process wrote last may not be durable yet
-            for _ in range(SLOTS):
-                self._active = (self._synced + 1) % SLOTS
-                self._put(mark)
+            for _ in range(BLOCKS):
+                self._active = (self._synced + 1) % BLOCKS
+                self._write_block(mark)
                 self._fdatasync(self._fd)
                 self._synced = self._active
         except OSError as error:
-            raise self._failed(error) from error
-        self._active = (self._synced + 1) % SLOTS
+            raise self._record_failure(error) from error
+        self._active = (self._synced + 1) % BLOCKS
         self._dirty = False
         self.durable_sequence = mark.sequence
 
     def start(self) -> None:
         self._thread.start()
 
-    def write(self, mark: Mark) -> None:
+    def write(self, mark: HighWaterMark) -> None:
         """Returns when ``mark`` is in the page cache. Raises LogWriteFailed, also for a sync that failed since."""
         with self._changed:
             if self._failure is not None:
-                raise self._failed(self._failure)
+                raise self._record_failure(self._failure)
             try:
-                self._put(mark)
+                self._write_block(mark)
             except OSError as error:
-                raise self._failed(error) from error
+                raise self._record_failure(error) from error
             if not self._dirty:
                 self._dirty = True
                 self._changed.notify()
@@ -137,7 +137,7 @@ class HighWaterFile:
             if not self._dirty:
                 return
             target, last = self._active, self._last
-            self._active = _spare(target, self._synced)
+            self._active = _spare_block(target, self._synced)
             self._dirty = False
         self._fdatasync(self._fd)
         assert last is not None, "nothing is dirty before the first write"
@@ -147,29 +147,29 @@ class HighWaterFile:
 
     def close(self) -> None:
         """Ends the thread; what was written is durable, in all slots, unless a sync has failed before."""
-        self._end_thread()
+        self._stop_thread()
         try:
             if self._last is not None and self._failure is None:
-                self.settle(self._last)
+                self.write_durably(self._last)
         finally:
             os.close(self._fd)
 
     def abandon(self) -> None:
         """Ends the thread and syncs nothing more: what a crash of the process leaves."""
-        self._end_thread()
+        self._stop_thread()
         os.close(self._fd)
 
-    def _end_thread(self) -> None:
+    def _stop_thread(self) -> None:
         self._closing.set()
         with self._changed:
             self._changed.notify()
         if self._thread.is_alive():
             self._thread.join()
 
-    def _put(self, mark: Mark) -> None:
+    def _write_block(self, mark: HighWaterMark) -> None:
         self._generation += 1
         encoded = _encode(mark, generation=self._generation)
-        written = os.pwrite(self._fd, encoded, self._active * SLOT_BYTES)
+        written = os.pwrite(self._fd, encoded, self._active * BLOCK_BYTES)
         if written != len(encoded):
             raise OSError(errno.EIO, f"{written} of {len(encoded)} bytes of a mark were written")
         self._last = mark
@@ -187,49 +187,51 @@ class HighWaterFile:
                 self._failure = error  # the next append ends the process; a second fsync might claim success
                 return
 
-    def _failed(self, error: OSError) -> LogWriteFailed:
+    def _record_failure(self, error: OSError) -> LogWriteFailed:
         self._failure = error
-        return LogWriteFailed(self._path, why=error.strerror or str(error))
+        return LogWriteFailed(self._path, reason=error.strerror or str(error))
 
 
-def read_mark(path: Path) -> Mark | None:
+def read_mark(path: Path) -> HighWaterMark | None:
     """The newest intact mark, None where there is no file. Raises UnknownFormat, or Amnesia where none is intact."""
-    with using(path):
+    with translate_os_errors(path):
         try:
             content = path.read_bytes()
         except FileNotFoundError:
             return None
-    marks = _decode_slots(content)
+    marks = _decode_blocks(content)
     if marks:
         return max(marks.values(), key=lambda found: found[0])[1]
     if len(content) >= _PREFIX.size:
         magic, version = _PREFIX.unpack_from(content)
         if magic == _MAGIC and version != _VERSION:
-            raise UnknownFormat(f"the high-water file {path}", found=version, known=_VERSION)
-    raise Amnesia(f"no slot of {path} is intact", in_file="nothing readable", in_database="what nobody can vouch for")
+            raise UnknownFormat(f"the high-water file {path}", found=version, supported=_VERSION)
+    raise LogIntegrityError(
+        f"no slot of {path} is intact", in_file="nothing readable", in_database="what nobody can vouch for"
+    )
 
 
-def _decode_slots(content: bytes) -> dict[int, tuple[int, Mark]]:
+def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
     """The intact slots with generation and mark."""
-    blocks = ((slot, content[slot * SLOT_BYTES :][:_MARK_BYTES]) for slot in range(SLOTS))
-    return {slot: decoded for slot, block in blocks if (decoded := _decode(block)) is not None}
+    blocks = ((block, content[block * BLOCK_BYTES :][:_MARK_BYTES]) for block in range(BLOCKS))
+    return {block: decoded for block, data in blocks if (decoded := _decode(data)) is not None}
 
 
-def _spare(one: int, other: int) -> int:
+def _spare_block(one: int, other: int) -> int:
     """The slot that is neither."""
     assert one != other, f"slot {one} takes the writes and is the durable one"
-    return SLOTS - one - other
+    return BLOCKS - one - other
 
 
-def _encode(mark: Mark, *, generation: int) -> bytes:
+def _encode(mark: HighWaterMark, *, generation: int) -> bytes:
     cluster_id = mark.cluster_id or b""
-    assert len(mark.birth_id) == BIRTH_ID_BYTES, f"a birth id of {len(mark.birth_id)} bytes"
+    assert len(mark.storage_id) == STORAGE_ID_BYTES, f"a birth id of {len(mark.storage_id)} bytes"
     assert len(mark.chain) == CHAIN_BYTES, f"a chain hash of {len(mark.chain)} bytes"
     assert len(cluster_id) <= CLUSTER_ID_BYTES_MAX, f"a cluster id of {len(cluster_id)} bytes"
     content = _PREFIX_BYTES + _BODY.pack(
         generation,
         mark.node_id,
-        mark.birth_id,
+        mark.storage_id,
         mark.incarnation,
         len(cluster_id),
         cluster_id,
@@ -243,17 +245,17 @@ def _encode(mark: Mark, *, generation: int) -> bytes:
     return content + hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest()
 
 
-def _decode(block: bytes) -> tuple[int, Mark] | None:
+def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
     """Generation and mark, None where the block is not an intact mark of this version."""
-    content, checksum = block[:-_CHECKSUM_BYTES], block[-_CHECKSUM_BYTES:]
-    if len(block) != _MARK_BYTES or not content.startswith(_PREFIX_BYTES):
+    content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
+    if len(data) != _MARK_BYTES or not content.startswith(_PREFIX_BYTES):
         return None
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         return None
     (
         generation,
         node,
-        birth,
+        storage_id,
         incarnation,
         length,
         cluster,
@@ -264,9 +266,9 @@ def _decode(block: bytes) -> tuple[int, Mark] | None:
         highest,
         first,
     ) = _BODY.unpack_from(content, _PREFIX.size)
-    mark = Mark(
+    mark = HighWaterMark(
         node_id=NodeId(node),
-        birth_id=birth,
+        storage_id=storage_id,
         incarnation=incarnation,
         cluster_id=cluster[:length] or None,
         sequence=sequence,

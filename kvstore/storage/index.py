@@ -17,12 +17,12 @@ from typing import TypeAlias
 from kvstore.paxos.durability import AcceptedValue
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Slot
-from kvstore.storage.errors import LostRecord
-from kvstore.storage.high_water import Mark
+from kvstore.storage.errors import MissingRecord
+from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.interface import Identity, RecoveredLog
-from kvstore.storage.records import HEALED, LEARN, Anchor, Row, decode_value, verify_checksum
+from kvstore.storage.records import LEARN, RECOVERY_DONE, Anchor, Row, decode_value, verify_checksum
 
-__all__ = ["Contents", "Read", "SlotIndex"]
+__all__ = ["LogIndex", "RowReader", "SlotIndex"]
 
 _BLOCK_SLOTS = 1024
 _EMPTY_BLOCK = array("q", [0]) * _BLOCK_SLOTS
@@ -51,16 +51,16 @@ class SlotIndex:
         block = self._blocks.get(number)
         return 0 if block is None else block[offset]
 
-    def forget_before(self, first_slot: Slot) -> None:
+    def truncate(self, first_slot: Slot) -> None:
         """The log begins at ``first_slot`` now."""
         self.end = max(self.end, first_slot)
-        whole, rest = divmod(first_slot, _BLOCK_SLOTS)
-        for number in [number for number in self._blocks if number < whole]:
+        first_block, offset = divmod(first_slot, _BLOCK_SLOTS)
+        for number in [number for number in self._blocks if number < first_block]:
             del self._blocks[number]
-        if whole in self._blocks:
-            self._blocks[whole][:rest] = _EMPTY_BLOCK[:rest]
+        if first_block in self._blocks:
+            self._blocks[first_block][:offset] = _EMPTY_BLOCK[:offset]
 
-    def oldest(self, *, from_slot: Slot) -> int | None:
+    def oldest_sequence(self, *, from_slot: Slot) -> int | None:
         """The lowest sequence among the newest records of the slots from there on; None where there are none."""
         return min((sequence for _, sequence in self.items(from_slot=from_slot)), default=None)
 
@@ -73,11 +73,11 @@ class SlotIndex:
                     yield Slot(first + offset), sequence
 
 
-Read: TypeAlias = Callable[[int], Row | None]
+RowReader: TypeAlias = Callable[[int], Row | None]
 """The row of a sequence, as it lies there; None where there is none."""
 
 
-class Contents:
+class LogIndex:
     def __init__(self, anchor: Anchor) -> None:
         """Those of a log without records."""
         self.anchor = anchor
@@ -85,27 +85,27 @@ class Contents:
         self.chain = anchor.chain
         self.promised = anchor.promised
         self.slots = SlotIndex(anchor.first_slot)
-        self.is_amnesiac = anchor.is_amnesiac
+        self.is_recovering = anchor.is_recovering
 
     def add(self, row: Row) -> None:
         """The next record: just written, or read and verified."""
         self.sequence, self.chain = row.sequence, row.chain
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
-        elif row.kind == HEALED:
-            self.is_amnesiac = False
-        if row.is_vote and row[3:5] > self.promised:
+        elif row.kind == RECOVERY_DONE:
+            self.is_recovering = False
+        if row.implies_promise and row[3:5] > self.promised:
             self.promised = row.ballot
 
     @property
     def records(self) -> int:
         return self.sequence - self.anchor.sequence
 
-    def mark(self, identity: Identity) -> Mark:
+    def high_water_mark(self, identity: Identity) -> HighWaterMark:
         """What the witness is told of the log of ``identity``."""
-        return Mark(
+        return HighWaterMark(
             node_id=identity.node_id,
-            birth_id=identity.birth_id,
+            storage_id=identity.storage_id,
             incarnation=identity.incarnation,
             cluster_id=identity.cluster_id,
             sequence=self.sequence,
@@ -117,21 +117,21 @@ class Contents:
 
     # Reading
 
-    def recover(self, *, from_slot: Slot, read: Read) -> RecoveredLog:
+    def recover(self, *, from_slot: Slot, read: RowReader) -> RecoveredLog:
         """As ``AcceptorLog.recover``. Raises Lost- or CorruptRecord."""
         accepted = {}
         for slot, sequence in self.slots.items(from_slot=from_slot):
-            row, value = _verified(read(sequence), sequence, slot)
+            row, value = _verify_slot_record(read(sequence), sequence, slot)
             accepted[slot] = AcceptedValue(row.ballot, decode_value(value), learned=row.kind == LEARN)
         return RecoveredLog(
             promised=self.promised,
             accepted=accepted,
             first_slot=self.anchor.first_slot,
             log_end=self.slots.end,
-            is_amnesiac=self.is_amnesiac,
+            is_recovering=self.is_recovering,
         )
 
-    def read_decided(self, start: Slot, end: Slot, *, bytes_max: int, read: Read) -> tuple[DecidedEntry, ...]:
+    def read_decided(self, start: Slot, end: Slot, *, bytes_max: int, read: RowReader) -> tuple[DecidedEntry, ...]:
         """As ``AcceptorLog.read_decided``. Raises Lost- or CorruptRecord."""
         entries: list[DecidedEntry] = []
         size = 0
@@ -139,7 +139,7 @@ class Contents:
             sequence = self.slots.get(slot)
             if not sequence:
                 break
-            row, value = _verified(read(sequence), sequence, slot)
+            row, value = _verify_slot_record(read(sequence), sequence, slot)
             size += len(value)
             if entries and size > bytes_max:
                 break
@@ -148,16 +148,16 @@ class Contents:
 
     # Cutting
 
-    def cut_end(self, *, first_slot: Slot, witnessed: int) -> int:
+    def truncation_point(self, *, first_slot: Slot, durable_mark_sequence: int) -> int:
         """The last sequence that can go where the log shall begin at ``first_slot``: a prefix of the append order goes.
 
         What a slot from there on still needs may keep older records. So does the witness: a loss of power may take it
         back to its mark at the sequence ``witnessed``, and the log must reach back to that.
         """
         assert first_slot >= self.anchor.first_slot, f"the log begins at {self.anchor.first_slot}, not at {first_slot}"
-        oldest = self.slots.oldest(from_slot=first_slot)
+        oldest = self.slots.oldest_sequence(from_slot=first_slot)
         end = self.sequence if oldest is None else oldest - 1
-        return max(self.anchor.sequence, min(end, witnessed))
+        return max(self.anchor.sequence, min(end, durable_mark_sequence))
 
     def anchor_at(self, sequence: int, *, chain: bytes, first_slot: Slot) -> Anchor:
         """What takes the place of the records up to ``sequence``, the last of which has the hash ``chain``."""
@@ -166,19 +166,19 @@ class Contents:
             chain=chain,
             promised=self.promised,
             first_slot=first_slot,
-            is_amnesiac=self.is_amnesiac,
+            is_recovering=self.is_recovering,
         )
 
-    def cut(self, anchor: Anchor) -> None:
+    def truncate(self, anchor: Anchor) -> None:
         """The log begins behind ``anchor`` now."""
         self.anchor = anchor
-        self.slots.forget_before(anchor.first_slot)
+        self.slots.truncate(anchor.first_slot)
 
 
-def _verified(row: Row | None, sequence: int, slot: Slot) -> tuple[Row, bytes]:
+def _verify_slot_record(row: Row | None, sequence: int, slot: Slot) -> tuple[Row, bytes]:
     """The record ``sequence``, which is the newest of ``slot``, and its value."""
     if row is None:
-        raise LostRecord(sequence, found=None)
+        raise MissingRecord(sequence, found=None)
     verify_checksum(row)
     assert row.slot == slot, f"record {sequence} is of slot {row.slot}, the index says {slot}"
     assert row.value is not None, f"record {sequence} of slot {slot} has no value"

@@ -16,19 +16,19 @@ from kvstore.paxos.types import Ballot, NodeId, Slot
 from kvstore.storage.errors import WrongCluster
 
 __all__ = [
-    "BIRTH_ID_BYTES",
-    "BIRTH_TIME_BYTES",
+    "STORAGE_ID_BYTES",
+    "STORAGE_ID_TIME_BYTES",
     "AcceptorLog",
-    "Formation",
+    "ClusterInfo",
     "Identity",
     "LogStats",
     "RecoveredLog",
-    "agree",
+    "validate_cluster_info",
 ]
 
-BIRTH_TIME_BYTES = 6
+STORAGE_ID_TIME_BYTES = 6
 """Like a ULID, a birth id starts with its Unix creation time in milliseconds; the other bytes are random."""
-BIRTH_ID_BYTES = 16
+STORAGE_ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,13 +39,13 @@ class Identity:
     """
 
     node_id: NodeId
-    birth_id: bytes
+    storage_id: bytes
     incarnation: int
     cluster_id: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Formation:
+class ClusterInfo:
     """What all initial members agreed on when the cluster formed.
 
     ``births`` (birth ids) and ``peers`` (``host:port``) are by node, in the order of the node ids. ``alpha`` is in
@@ -53,18 +53,18 @@ class Formation:
     """
 
     cluster_id: bytes
-    births: Mapping[NodeId, bytes]
+    storage_ids: Mapping[NodeId, bytes]
     peers: Mapping[NodeId, str]
     alpha: int
     lease_ms: int = 0
 
     @property
-    def formed_at_ms(self) -> int:
+    def created_at_ms(self) -> int:
         """Unix time at which the last initial member first started; equal on all nodes.
 
         Meaningless for clusters formed by versions whose birth ids were entirely random.
         """
-        return int.from_bytes(max(self.births.values())[:BIRTH_TIME_BYTES], "big")
+        return int.from_bytes(max(self.storage_ids.values())[:STORAGE_ID_TIME_BYTES], "big")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,7 +79,7 @@ class RecoveredLog:
     accepted: dict[Slot, AcceptedValue]
     first_slot: Slot
     log_end: Slot
-    is_amnesiac: bool = False
+    is_recovering: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,7 +98,7 @@ class AcceptorLog(Protocol):
     def identity(self) -> Identity: ...
 
     @property
-    def formation(self) -> Formation | None:
+    def cluster_info(self) -> ClusterInfo | None:
         """What ``form`` stored; None as long as the cluster has not formed."""
 
     @property
@@ -120,17 +120,17 @@ class AcceptorLog(Protocol):
         The first entry is returned however large it is. That the slots are decided is the caller's knowledge.
         """
 
-    def cut(self, *, first_slot: Slot) -> None:
+    def truncate(self, *, first_slot: Slot) -> None:
         """The log begins at ``first_slot`` from now on, durably. Raises like ``append``.
 
         A state that is durable contains every slot below (L10). What was promised stays.
         """
 
-    def form(
+    def store_cluster_info(
         self,
         *,
         cluster_id: bytes,
-        births: Mapping[NodeId, bytes],
+        storage_ids: Mapping[NodeId, bytes],
         peers: Mapping[NodeId, str],
         alpha: int,
         lease_ms: int = 0,
@@ -140,7 +140,7 @@ class AcceptorLog(Protocol):
         Raises ``WrongCluster`` if another cluster id is stored.
         """
 
-    def remember_peer(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         """``node_id`` said that its log is durable up to this sequence.
 
         That is written to the disk together with a later ``append``, or at ``close``.
@@ -158,7 +158,7 @@ class AcceptorLog(Protocol):
         """Lets go of the files. A second call does nothing."""
 
 
-def agree(stored: Formation | None, given: Formation, identity: Identity) -> bool:
+def validate_cluster_info(stored: ClusterInfo | None, given: ClusterInfo, identity: Identity) -> bool:
     """Whether ``given`` is news. Raises WrongCluster where it contradicts what is stored, or this node's own birth."""
     assert given.alpha > 0, f"alpha must be positive, not {given.alpha}"
     assert given.cluster_id, "a cluster id has at least one byte"
@@ -168,11 +168,11 @@ def agree(stored: Formation | None, given: Formation, identity: Identity) -> boo
         if stored != given:
             raise WrongCluster("formation", stored=str(stored), given=str(given))
         return False
-    birth = given.births.get(identity.node_id)
-    if birth != identity.birth_id:
+    storage_id = given.storage_ids.get(identity.node_id)
+    if storage_id != identity.storage_id:
         raise WrongCluster(
             f"birth id of node {identity.node_id}",
-            stored=identity.birth_id.hex(),
-            given=birth.hex() if birth is not None else "missing",
+            stored=identity.storage_id.hex(),
+            given=storage_id.hex() if storage_id is not None else "missing",
         )
     return True

@@ -13,12 +13,12 @@ from typing import Any
 
 from kvstore.paxos.types import Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
-from kvstore.storage.interface import Formation, Identity
+from kvstore.storage.interface import ClusterInfo, Identity
 from kvstore.storage.records import Anchor
 
-__all__ = ["Meta", "read_meta", "write_anchor", "write_formation", "write_identity", "write_peer_sequences"]
+__all__ = ["Meta", "read_meta", "write_anchor", "write_cluster_info", "write_identity", "write_peer_sequences"]
 
-_IDENTITY, _ANCHOR, _FORMATION, _PEERS = "identity", "anchor", "formation", "peer_sequences"
+_IDENTITY, _ANCHOR, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +27,7 @@ class Meta:
 
     identity: Identity
     anchor: Anchor
-    formation: Formation | None
+    cluster_info: ClusterInfo | None
     peer_sequences: dict[NodeId, int]
 
 
@@ -43,23 +43,23 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
         return None
     if _ANCHOR not in rows:
         raise CorruptMeta(_ANCHOR, stored="missing", computed="nothing")
-    formation = _formation(rows[_FORMATION]) if _FORMATION in rows else None
+    cluster_info = _decode_cluster_info(rows[_CLUSTER_INFO]) if _CLUSTER_INFO in rows else None
     identity, anchor = rows[_IDENTITY], rows[_ANCHOR]
     return Meta(
         identity=Identity(
             node_id=NodeId(identity["node_id"]),
-            birth_id=bytes.fromhex(identity["birth_id"]),
+            storage_id=bytes.fromhex(identity["birth_id"]),
             incarnation=identity["incarnation"],
-            cluster_id=formation.cluster_id if formation else None,
+            cluster_id=cluster_info.cluster_id if cluster_info else None,
         ),
         anchor=Anchor(
             sequence=anchor["sequence"],
             chain=bytes.fromhex(anchor["chain"]),
             promised=Ballot(anchor["promised"][0], NodeId(anchor["promised"][1])),
             first_slot=Slot(anchor["first_slot"]),
-            is_amnesiac=anchor.get("is_amnesiac", False),
+            is_recovering=anchor.get("is_amnesiac", False),
         ),
-        formation=formation,
+        cluster_info=cluster_info,
         peer_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
     )
 
@@ -68,7 +68,7 @@ def write_identity(connection: sqlite3.Connection, identity: Identity) -> None:
     _write(
         connection,
         _IDENTITY,
-        {"node_id": identity.node_id, "birth_id": identity.birth_id.hex(), "incarnation": identity.incarnation},
+        {"node_id": identity.node_id, "birth_id": identity.storage_id.hex(), "incarnation": identity.incarnation},
     )
 
 
@@ -81,21 +81,21 @@ def write_anchor(connection: sqlite3.Connection, anchor: Anchor) -> None:
             "chain": anchor.chain.hex(),
             "promised": anchor.promised,
             "first_slot": anchor.first_slot,
-            "is_amnesiac": anchor.is_amnesiac,
+            "is_amnesiac": anchor.is_recovering,
         },
     )
 
 
-def write_formation(connection: sqlite3.Connection, formation: Formation) -> None:
+def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo) -> None:
     _write(
         connection,
-        _FORMATION,
+        _CLUSTER_INFO,
         {
-            "cluster_id": formation.cluster_id.hex(),
-            "births": {str(node): birth.hex() for node, birth in formation.births.items()},
-            "peers": {str(node): address for node, address in formation.peers.items()},
-            "alpha": formation.alpha,
-            "lease_ms": formation.lease_ms,
+            "cluster_id": cluster_info.cluster_id.hex(),
+            "births": {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
+            "peers": {str(node): address for node, address in cluster_info.peers.items()},
+            "alpha": cluster_info.alpha,
+            "lease_ms": cluster_info.lease_ms,
         },
     )
 
@@ -104,10 +104,10 @@ def write_peer_sequences(connection: sqlite3.Connection, sequences: Mapping[Node
     _write(connection, _PEERS, {str(node): sequence for node, sequence in sequences.items()})
 
 
-def _formation(fields: dict[str, Any]) -> Formation:
-    return Formation(
+def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
+    return ClusterInfo(
         cluster_id=bytes.fromhex(fields["cluster_id"]),
-        births={NodeId(int(node)): bytes.fromhex(birth) for node, birth in fields["births"].items()},
+        storage_ids={NodeId(int(node)): bytes.fromhex(storage_id) for node, storage_id in fields["births"].items()},
         peers={NodeId(int(node)): address for node, address in fields["peers"].items()},
         alpha=fields["alpha"],
         lease_ms=fields["lease_ms"],

@@ -27,39 +27,39 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple, assert_never
 
-from kvstore.paxos.durability import AcceptRecord, HealedRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Noop, Slot, Value
-from kvstore.storage.errors import BrokenChain, CorruptRecord, LostRecord, UnknownFormat
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, RecoveryDoneRecord
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
+from kvstore.storage.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
 
 __all__ = [
     "ACCEPT",
     "CHAIN_BYTES",
-    "HEALED",
     "LEARN",
     "PROMISE",
+    "RECOVERY_DONE",
     "Anchor",
     "Row",
-    "checksum_of",
+    "_record_fields",
+    "build_rows",
+    "compute_checksum",
     "decode_value",
     "encode_value",
-    "fields_of",
-    "genesis",
-    "link",
+    "initial_anchor",
     "verify_checksum",
-    "verify_link",
+    "verify_row",
 ]
 
 _VERSION = 1
-_NOOP, _APPLICATION, _CONFIGURATION = 0, 1, 2
+_NOOP, _PAYLOAD, _CONFIGURATION = 0, 1, 2
 _NOOP_BYTES = bytes((_VERSION, _NOOP))
-_APPLICATION_HEADER = bytes((_VERSION, _APPLICATION))
+_PAYLOAD_HEADER = bytes((_VERSION, _PAYLOAD))
 _CONFIGURATION_HEADER = bytes((_VERSION, _CONFIGURATION))
 
 
 def encode_value(value: Value) -> bytes:
     match value:
-        case Application(data):
-            return _APPLICATION_HEADER + data
+        case Payload(data):
+            return _PAYLOAD_HEADER + data
         case Noop():
             return _NOOP_BYTES
         case Configuration():
@@ -72,9 +72,9 @@ def decode_value(encoded: bytes) -> Value:
     """The inverse. The bytes are trusted: their checksum was compared. Raises UnknownFormat."""
     version, kind = encoded[0], encoded[1]
     if version != _VERSION:
-        raise UnknownFormat("a value in the acceptor log", found=version, known=_VERSION)
-    if kind == _APPLICATION:
-        return Application(encoded[2:])
+        raise UnknownFormat("a value in the acceptor log", found=version, supported=_VERSION)
+    if kind == _PAYLOAD:
+        return Payload(encoded[2:])
     if kind == _NOOP:
         assert len(encoded) == len(_NOOP_BYTES), f"a no-op has no payload, not {len(encoded) - 2} bytes"
         return Noop()
@@ -104,10 +104,10 @@ def _decode_configuration(payload: bytes) -> Configuration:
     )
 
 
-PROMISE, ACCEPT, LEARN, HEALED = 1, 2, 3, 4
+PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4
 CHAIN_BYTES = 16
 
-_HEADER = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, length of the value or -1
+_CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, length of the value or -1
 
 
 class Row(NamedTuple):
@@ -127,12 +127,12 @@ class Row(NamedTuple):
         return Ballot(self.round, NodeId(self.node))
 
     @property
-    def is_vote(self) -> bool:
+    def implies_promise(self) -> bool:
         """A promise or an accept binds this acceptor to the ballot; a learned value does not."""
         return self.kind != LEARN
 
 
-def fields_of(record: Record) -> tuple[int, int | None, Ballot, bytes | None]:
+def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | None]:
     """Kind, slot, ballot and encoded value."""
     match record:
         case AcceptRecord(slot, ballot, value):
@@ -141,15 +141,15 @@ def fields_of(record: Record) -> tuple[int, int | None, Ballot, bytes | None]:
             return PROMISE, None, ballot, None
         case LearnRecord(slot, ballot, value):
             return LEARN, slot, ballot, encode_value(value)
-        case HealedRecord(ballot):
-            return HEALED, None, ballot, None
+        case RecoveryDoneRecord(ballot):
+            return RECOVERY_DONE, None, ballot, None
         case _:
             assert_never(record)
 
 
-def checksum_of(sequence: int, kind: int, slot: int | None, ballot: Ballot, value: bytes | None) -> int:
+def compute_checksum(sequence: int, kind: int, slot: int | None, ballot: Ballot, value: bytes | None) -> int:
     """Positional, being called for every record."""
-    header = _HEADER.pack(
+    header = _CHECKSUM_INPUT.pack(
         sequence,
         kind,
         -1 if slot is None else slot,
@@ -163,19 +163,19 @@ def checksum_of(sequence: int, kind: int, slot: int | None, ballot: Ballot, valu
 def verify_checksum(row: Row) -> None:
     """Raises CorruptRecord, or UnknownFormat for an intact record of a kind that only a newer program writes."""
     try:
-        computed = checksum_of(row.sequence, row.kind, row.slot, row.ballot, row.value)
+        computed = compute_checksum(row.sequence, row.kind, row.slot, row.ballot, row.value)
     except (struct.error, TypeError):  # a flipped bit in a row's header changes the types of its columns
         raise CorruptRecord(row.sequence, stored=row.checksum, computed=None) from None
     if computed != row.checksum:
         raise CorruptRecord(row.sequence, stored=row.checksum, computed=computed)
-    if row.kind not in (PROMISE, ACCEPT, LEARN, HEALED):
-        raise UnknownFormat(f"record {row.sequence} of the acceptor log", found=row.kind, known=HEALED)
-    speaks_of_all = row.kind in (PROMISE, HEALED)
-    assert (row.slot is None) == speaks_of_all, f"record {row.sequence}: slot {row.slot} in kind {row.kind}"
-    assert (row.value is None) == speaks_of_all, f"record {row.sequence}: a value in kind {row.kind}"
+    if row.kind not in (PROMISE, ACCEPT, LEARN, RECOVERY_DONE):
+        raise UnknownFormat(f"record {row.sequence} of the acceptor log", found=row.kind, supported=RECOVERY_DONE)
+    is_slotless = row.kind in (PROMISE, RECOVERY_DONE)
+    assert (row.slot is None) == is_slotless, f"record {row.sequence}: slot {row.slot} in kind {row.kind}"
+    assert (row.value is None) == is_slotless, f"record {row.sequence}: a value in kind {row.kind}"
 
 
-_LINK = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, node, checksum
+_CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, node, checksum
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -189,50 +189,50 @@ class Anchor:
     chain: bytes
     promised: Ballot
     first_slot: Slot
-    is_amnesiac: bool = False
+    is_recovering: bool = False
 
 
-def genesis(*, node_id: NodeId, birth_id: bytes, amnesiac_from: int | None = None) -> Anchor:
+def initial_anchor(*, node_id: NodeId, storage_id: bytes, reset_sequence: int | None = None) -> Anchor:
     """The anchor of a log without records; ``amnesiac_from``: after which sequence one begins whose past was lost."""
     chain = hashlib.blake2b(
-        birth_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_BYTES, person=b"kv-acceptor-log"
+        storage_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_BYTES, person=b"kv-acceptor-log"
     )
     return Anchor(
-        sequence=amnesiac_from or 0,
+        sequence=reset_sequence or 0,
         chain=chain.digest(),
         promised=ZERO_BALLOT,
         first_slot=Slot(0),
-        is_amnesiac=amnesiac_from is not None,
+        is_recovering=reset_sequence is not None,
     )
 
 
-def link(records: Iterable[Record], *, sequence: int, chain: bytes) -> list[Row]:
+def build_rows(records: Iterable[Record], *, sequence: int, chain: bytes) -> list[Row]:
     """The rows that append ``records`` to a log that ends with ``sequence`` and ``chain``."""
     assert len(chain) == CHAIN_BYTES, f"a chain hash has {CHAIN_BYTES} bytes, not {len(chain)}"
     rows = []
     for record in records:
         sequence += 1
-        kind, slot, ballot, value = fields_of(record)
+        kind, slot, ballot, value = _record_fields(record)
         assert slot is None or slot >= 0, f"slot {slot} is negative"
-        checksum = checksum_of(sequence, kind, slot, ballot, value)
-        chain = _next(chain, sequence, kind, slot, ballot, checksum)
+        checksum = compute_checksum(sequence, kind, slot, ballot, value)
+        chain = _chain_hash(chain, sequence, kind, slot, ballot, checksum)
         rows.append(Row(sequence, kind, slot, ballot[0], ballot[1], value, checksum, chain))
     return rows
 
 
-def verify_link(row: Row, *, sequence: int, chain: bytes) -> None:
+def verify_row(row: Row, *, sequence: int, chain: bytes) -> None:
     """That ``row`` is intact and follows the record ``sequence``. Raises CorruptRecord, LostRecord or BrokenChain."""
     if row.sequence != sequence + 1:
-        raise LostRecord(sequence + 1, found=row.sequence)
+        raise MissingRecord(sequence + 1, found=row.sequence)
     verify_checksum(row)
-    computed = _next(chain, row.sequence, row.kind, row.slot, row.ballot, row.checksum)
+    computed = _chain_hash(chain, row.sequence, row.kind, row.slot, row.ballot, row.checksum)
     if computed != row.chain:
         stored = row.chain.hex() if isinstance(row.chain, bytes) else repr(row.chain)
         raise BrokenChain(row.sequence, stored=stored, computed=computed.hex())
 
 
-def _next(  # noqa: PLR0917  called for every record
+def _chain_hash(  # noqa: PLR0917  called for every record
     previous: bytes, sequence: int, kind: int, slot: int | None, ballot: Ballot, checksum: int
 ) -> bytes:
-    content = _LINK.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], checksum)
+    content = _CHAIN_INPUT.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], checksum)
     return hashlib.blake2b(content, digest_size=CHAIN_BYTES, key=previous).digest()

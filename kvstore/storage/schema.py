@@ -18,23 +18,23 @@ from typing import Final
 
 from sqlite_utils import Database
 
-from kvstore.storage.directory import using
-from kvstore.storage.errors import DiskFull, SettingRefused, UnknownFormat, UnreadableLog
+from kvstore.storage.directory import translate_os_errors
+from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
 __all__ = [
     "CHECKPOINT_FRAMES",
     "FORMAT_VERSION",
     "FREE_PAGES_MAX",
     "PAGE_BYTES",
-    "UNREADABLE",
+    "SQLITE_READ_ERRORS",
     "allocate_wal",
     "connect",
-    "give_back_space",
-    "in_a_line",
-    "is_full",
+    "format_sqlite_error",
+    "is_disk_full",
     "is_new",
     "migrate",
-    "translated",
+    "release_free_pages",
+    "translate_errors",
 ]
 
 PAGE_BYTES = 4096
@@ -46,7 +46,7 @@ FREE_PAGES_MAX = 2048
 """More free pages than that are given back to the file system, some with each cut."""
 
 _VACUUM_PAGES = 1024
-_LOCKED_WAIT_S = 1.0
+_BUSY_TIMEOUT_S = 1.0
 
 
 def connect(path: Path) -> sqlite3.Connection:
@@ -55,7 +55,7 @@ def connect(path: Path) -> sqlite3.Connection:
     Checkpoints are asked for, never automatic: SQLite hides the errors of an automatic one, a failed sync among them.
     """
     is_empty = not path.exists() or path.stat().st_size == 0
-    connection = sqlite3.connect(path, timeout=_LOCKED_WAIT_S, isolation_level=None)
+    connection = sqlite3.connect(path, timeout=_BUSY_TIMEOUT_S, isolation_level=None)
     try:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
@@ -64,20 +64,20 @@ def connect(path: Path) -> sqlite3.Connection:
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         connection.execute("PRAGMA journal_size_limit = -1")
         connection.execute("PRAGMA secure_delete = OFF")
-        require(connection, "journal_mode", set_to="WAL", reads="wal")
-        require(connection, "synchronous", set_to="FULL", reads="2")
+        set_pragma(connection, "journal_mode", value="WAL", expected="wal")
+        set_pragma(connection, "synchronous", value="FULL", expected="2")
     except BaseException:
         connection.close()
         raise
     return connection
 
 
-def require(connection: sqlite3.Connection, setting: str, *, set_to: str, reads: str) -> None:
+def set_pragma(connection: sqlite3.Connection, setting: str, *, value: str, expected: str) -> None:
     """Sets, reads back, and raises SettingRefused where the two differ: SQLite itself keeps silent."""
-    connection.execute(f"PRAGMA {setting} = {set_to}")
+    connection.execute(f"PRAGMA {setting} = {value}")
     found = str(connection.execute(f"PRAGMA {setting}").fetchone()[0])
-    if found != reads:
-        raise SettingRefused(setting, wanted=f"{set_to} ({reads})", found=found)
+    if found != expected:
+        raise PragmaRejected(setting, expected=f"{value} ({expected})", found=found)
 
 
 def is_new(connection: sqlite3.Connection) -> bool:
@@ -85,7 +85,7 @@ def is_new(connection: sqlite3.Connection) -> bool:
     version = _version(connection)
     empty = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0] == 0
     if version > FORMAT_VERSION or (version == 0 and not empty):
-        raise UnknownFormat("the acceptor log", found=version, known=FORMAT_VERSION)
+        raise UnknownFormat("the acceptor log", found=version, supported=FORMAT_VERSION)
     return version == 0
 
 
@@ -114,7 +114,7 @@ def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
             raise
 
 
-def give_back_space(connection: sqlite3.Connection) -> None:
+def release_free_pages(connection: sqlite3.Connection) -> None:
     """Returns some of the free pages to the file system, where there are more than the log soon needs again."""
     (free,) = connection.execute("PRAGMA freelist_count").fetchone()
     if free > FREE_PAGES_MAX:
@@ -150,31 +150,31 @@ _MIGRATIONS: tuple[Callable[[Database], None], ...] = (_create,)
 FORMAT_VERSION = len(_MIGRATIONS)
 
 
-UNREADABLE: Final = (sqlite3.Error, UnicodeDecodeError)
+SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 """What reading a damaged database raises: SQLite quotes what it finds, and Python's module cannot decode all of it."""
 
-_DAMAGE: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+_CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 """SQLITE_ERROR: a flipped bit in the schema makes a column unknown."""
 
 
 @contextmanager
-def translated(path: Path) -> Iterator[None]:
+def translate_errors(path: Path) -> Iterator[None]:
     """Raises DiskFull, UnreadableLog or DirectoryUnusable in their place."""
     try:
-        with using(path):
+        with translate_os_errors(path):
             yield
-    except UNREADABLE as error:
-        if is_full(error):
-            raise DiskFull(path, why=str(error)) from error
+    except SQLITE_READ_ERRORS as error:
+        if is_disk_full(error):
+            raise DiskFull(path, reason=str(error)) from error
         code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT) & 0xFF
-        raise UnreadableLog(path, why=in_a_line(error), damaged=code in _DAMAGE) from error
+        raise UnreadableLog(path, reason=format_sqlite_error(error), is_corruption=code in _CORRUPTION_CODES) from error
 
 
-def in_a_line(error: sqlite3.Error | UnicodeDecodeError) -> str:
+def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
     """What SQLite said, without the line breaks of what it quotes."""
-    said = error.object.decode(errors="replace") if isinstance(error, UnicodeDecodeError) else str(error)
-    return " ".join(said.split())
+    message = error.object.decode(errors="replace") if isinstance(error, UnicodeDecodeError) else str(error)
+    return " ".join(message.split())
 
 
-def is_full(error: Exception) -> bool:
+def is_disk_full(error: Exception) -> bool:
     return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL

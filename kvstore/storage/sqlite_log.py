@@ -23,34 +23,42 @@ from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage import schema
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.errors import Amnesia, DiskFull, LogWriteFailed, StorageError, WrongNode, WrongPeers, WrongReadMode
-from kvstore.storage.high_water import HighWaterFile, read_mark
-from kvstore.storage.index import Contents
-from kvstore.storage.interface import Formation, Identity, LogStats, RecoveredLog, agree
-from kvstore.storage.meta import Meta, write_anchor, write_formation, write_identity, write_peer_sequences
-from kvstore.storage.records import Anchor, Row, link
-from kvstore.storage.recovery import (
-    SEQUENCES_APART,
-    finish_birth,
-    prove_identity,
-    prove_whole,
-    read_or_bear,
-    read_rows,
-    refuse_mixed_files,
-    refuse_other_node,
+from kvstore.storage.errors import (
+    DiskFull,
+    LogIntegrityError,
+    LogWriteFailed,
+    StorageError,
+    WrongNode,
+    WrongPeers,
+    WrongReadMode,
 )
-from kvstore.storage.schema import is_full, translated
+from kvstore.storage.high_water import HighWaterFile, read_mark
+from kvstore.storage.index import LogIndex
+from kvstore.storage.interface import ClusterInfo, Identity, LogStats, RecoveredLog, validate_cluster_info
+from kvstore.storage.meta import Meta, write_anchor, write_cluster_info, write_identity, write_peer_sequences
+from kvstore.storage.records import Anchor, Row, build_rows
+from kvstore.storage.recovery import (
+    RESET_SEQUENCE_GAP,
+    check_owner,
+    check_same_owner,
+    create_high_water_file,
+    load_or_create,
+    read_rows,
+    verify_identity,
+    verify_log,
+)
+from kvstore.storage.schema import is_disk_full, translate_errors
 
 __all__ = ["SqliteAcceptorLog", "cut_prefix"]
 
 
-def cut_prefix(connection: sqlite3.Connection, contents: Contents, *, end: int, first_slot: Slot) -> Anchor:
+def cut_prefix(connection: sqlite3.Connection, index: LogIndex, *, end: int, first_slot: Slot) -> Anchor:
     """Deletes the records up to the sequence ``end``, in the caller's transaction; returns what takes their place."""
-    chain = contents.anchor.chain
-    if end > contents.anchor.sequence:
+    chain = index.anchor.chain
+    if end > index.anchor.sequence:
         (chain,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
         connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
-    anchor = contents.anchor_at(end, chain=chain, first_slot=first_slot)
+    anchor = index.anchor_at(end, chain=chain, first_slot=first_slot)
     write_anchor(connection, anchor)
     return anchor
 
@@ -60,7 +68,7 @@ _INSERT = (
 )
 _SELECT = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
-_PEERS_EVERY_COMMITS = 64  # they change with every answer of a peer, and storing them makes a commit a sixth slower
+_PEER_SEQUENCE_INTERVAL = 64  # they change with every answer of a peer, and storing them makes a commit a sixth slower
 
 
 class SqliteAcceptorLog:
@@ -82,30 +90,32 @@ class SqliteAcceptorLog:
         """
         with ExitStack() as undo:
             data = DataDirectory(directory)
-            refuse_other_node(data, read_mark(data.high_water), node_id)  # before even the lock is touched
+            check_owner(data, read_mark(data.high_water), node_id)  # before even the lock is touched
             data.lock()
             undo.callback(data.unlock)
             mark = read_mark(data.high_water)
             if mark is not None and not data.database.exists():
-                raise Amnesia("the database is missing", in_file=f"sequence {mark.sequence}", in_database="nothing")
-            with translated(data.database):
+                raise LogIntegrityError(
+                    "the database is missing", in_file=f"sequence {mark.sequence}", in_database="nothing"
+                )
+            with translate_errors(data.database):
                 connection = schema.connect(data.database)
                 undo.callback(connection.close)
-                meta = read_or_bear(connection, data, mark, node_id)
-                refuse_mixed_files(directory, mark, meta.identity)
+                meta = load_or_create(connection, data, mark, node_id)
+                check_same_owner(directory, mark, meta.identity)
                 if meta.identity.node_id != node_id:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
-                if peers is not None and meta.formation is not None and meta.formation.peers != peers:
-                    raise WrongPeers(directory, stored=meta.formation.peers, given=peers)
-                if lease_ms is not None and meta.formation is not None and meta.formation.lease_ms != lease_ms:
-                    raise WrongReadMode(directory, stored_lease_ms=meta.formation.lease_ms, given_lease_ms=lease_ms)
-                mark = mark or finish_birth(data, meta)
-                prove_identity(meta.identity, mark)
+                if peers is not None and meta.cluster_info is not None and meta.cluster_info.peers != peers:
+                    raise WrongPeers(directory, stored=meta.cluster_info.peers, given=peers)
+                if lease_ms is not None and meta.cluster_info is not None and meta.cluster_info.lease_ms != lease_ms:
+                    raise WrongReadMode(directory, stored_lease_ms=meta.cluster_info.lease_ms, given_lease_ms=lease_ms)
+                mark = mark or create_high_water_file(data, meta)
+                verify_identity(meta.identity, mark)
                 rows = read_rows(connection, anchor=meta.anchor, path=data.database)
-                contents = prove_whole(rows, anchor=meta.anchor, mark=mark)
+                index = verify_log(rows, anchor=meta.anchor, mark=mark)
                 high_water = HighWaterFile(data.high_water)
                 undo.callback(high_water.close)
-                log = cls(data, connection, high_water, meta, contents)
+                log = cls(data, connection, high_water, meta, index)
                 log._begin_incarnation()
             undo.pop_all()
             return log
@@ -116,21 +126,21 @@ class SqliteAcceptorLog:
         connection: sqlite3.Connection,
         high_water: HighWaterFile,
         meta: Meta,
-        contents: Contents,
+        index: LogIndex,
     ) -> None:
         """Use ``open``."""
         self.directory = data
         self._connection = connection
         self._high_water = high_water
         self._identity = meta.identity
-        self._formation = meta.formation
-        self._contents = contents
+        self._cluster_info = meta.cluster_info
+        self._index = index
         self._peer_sequences = dict(meta.peer_sequences)
         self._peers_changed = False
         self._peers_due = 0
         self._commits = 0
         self._wal_frames = 0
-        self._failed: str | None = None
+        self._failure: str | None = None
         self._closed = False
 
     @property
@@ -138,72 +148,74 @@ class SqliteAcceptorLog:
         return self._identity
 
     @property
-    def formation(self) -> Formation | None:
-        return self._formation
+    def cluster_info(self) -> ClusterInfo | None:
+        return self._cluster_info
 
     @property
     def sequence(self) -> int:
-        return self._contents.sequence
+        return self._index.sequence
 
     @property
-    def extent(self) -> tuple[Slot, Slot]:
+    def slot_range(self) -> tuple[Slot, Slot]:
         """Where the log begins, and one past the highest slot that has a record."""
-        return self._contents.anchor.first_slot, self._contents.slots.end
+        return self._index.anchor.first_slot, self._index.slots.end
 
     def append(self, write: Write) -> None:
-        contents = self._contents
-        rows = link(write.records, sequence=contents.sequence, chain=contents.chain)
+        index = self._index
+        rows = build_rows(write.records, sequence=index.sequence, chain=index.chain)
         assert rows, f"write {write.write_id} has no records"
         with self._transaction():
             self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
         size = 0
         for row in rows:
-            contents.add(row)
+            index.add(row)
             size += _ROW_OVERHEAD_BYTES + (0 if row.value is None else len(row.value))
-        self._witness()
+        self._write_high_water_mark()
         self._wal_frames += 3 + size // schema.PAGE_BYTES
         if self._wal_frames >= schema.CHECKPOINT_FRAMES:
             self._checkpoint()
 
     def recover(self, *, from_slot: Slot) -> RecoveredLog:
-        return self._contents.recover(from_slot=from_slot, read=self._read)
+        return self._index.recover(from_slot=from_slot, read=self._read)
 
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
-        return self._contents.read_decided(start, end, bytes_max=bytes_max, read=self._read)
+        return self._index.read_decided(start, end, bytes_max=bytes_max, read=self._read)
 
-    def cut(self, *, first_slot: Slot) -> None:
-        end = self._contents.cut_end(first_slot=first_slot, witnessed=self._high_water.durable_sequence)
+    def truncate(self, *, first_slot: Slot) -> None:
+        end = self._index.truncation_point(
+            first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence
+        )
         with self._transaction():
-            anchor = cut_prefix(self._connection, self._contents, end=end, first_slot=first_slot)
-        self._contents.cut(anchor)
-        self._witness()
-        with translated(self.directory.database):
-            schema.give_back_space(self._connection)
+            anchor = cut_prefix(self._connection, self._index, end=end, first_slot=first_slot)
+        self._index.truncate(anchor)
+        self._write_high_water_mark()
+        with translate_errors(self.directory.database):
+            schema.release_free_pages(self._connection)
         self._checkpoint()
 
-    def form(
+    def store_cluster_info(
         self,
         *,
         cluster_id: bytes,
-        births: Mapping[NodeId, bytes],
+        storage_ids: Mapping[NodeId, bytes],
         peers: Mapping[NodeId, str],
         alpha: int,
         lease_ms: int = 0,
     ) -> None:
-        formation = Formation(
-            cluster_id=cluster_id, births=dict(births), peers=dict(peers), alpha=alpha, lease_ms=lease_ms
+        cluster_info = ClusterInfo(
+            cluster_id=cluster_id, storage_ids=dict(storage_ids), peers=dict(peers), alpha=alpha, lease_ms=lease_ms
         )
-        if not agree(self._formation, formation, self._identity):
+        if not validate_cluster_info(self._cluster_info, cluster_info, self._identity):
             return
         with self._transaction():
-            write_formation(self._connection, formation)
-        self._formation = formation
+            write_cluster_info(self._connection, cluster_info)
+        self._cluster_info = cluster_info
         self._identity = replace(self._identity, cluster_id=cluster_id)
-        self._witness()
+        self._write_high_water_mark()
 
-    def remember_peer(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         if log_sequence > self.peer_sequence(node_id):
-            if log_sequence - self.peer_sequence(node_id) >= SEQUENCES_APART:
+            if log_sequence - self.peer_sequence(node_id) >= RESET_SEQUENCE_GAP:
                 self._peers_due = self._commits  # its log was begun anew: with the next promise to it this is durable
             self._peer_sequences[node_id] = log_sequence
             self._peers_changed = True
@@ -213,7 +225,7 @@ class SqliteAcceptorLog:
 
     def stats(self) -> LogStats:
         return LogStats(
-            commits=self._commits, records=self._contents.records, bytes_on_disk=self.directory.bytes_on_disk()
+            commits=self._commits, records=self._index.records, bytes_on_disk=self.directory.bytes_on_disk()
         )
 
     def close(self) -> None:
@@ -224,7 +236,7 @@ class SqliteAcceptorLog:
             steps.callback(self.directory.unlock)
             steps.callback(self._connection.close)
             steps.callback(self._high_water.close)
-            if self._peers_changed and self._failed is None:
+            if self._peers_changed and self._failure is None:
                 self._peers_due = self._commits
                 with suppress(DiskFull), self._transaction():
                     pass  # what peers said of themselves may be older after a restart
@@ -245,14 +257,14 @@ class SqliteAcceptorLog:
         with self._transaction():
             schema.migrate(self._connection)
             write_identity(self._connection, self._identity)
-        self._high_water.settle(self._contents.mark(self._identity))
+        self._high_water.write_durably(self._index.high_water_mark(self._identity))
         self._high_water.start()
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         """One commit. Raises DiskFull, nothing changed, or LogWriteFailed, after which every further write does too."""
-        if self._failed is not None:
-            raise LogWriteFailed(self.directory.database, why=f"an earlier write failed: {self._failed}")
+        if self._failure is not None:
+            raise LogWriteFailed(self.directory.database, reason=f"an earlier write failed: {self._failure}")
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             yield
@@ -265,25 +277,25 @@ class SqliteAcceptorLog:
         self._commits += 1
         if peers_due:
             self._peers_changed = False
-            self._peers_due = self._commits + _PEERS_EVERY_COMMITS
+            self._peers_due = self._commits + _PEER_SEQUENCE_INTERVAL
 
     def _write_error(self, error: sqlite3.Error) -> StorageError:
         try:
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
-        except sqlite3.Error as second:
-            error = second
-        if is_full(error):
-            return DiskFull(self.directory.database, why=str(error))
-        self._failed = str(error)
-        return LogWriteFailed(self.directory.database, why=self._failed)
+        except sqlite3.Error as rollback_error:
+            error = rollback_error
+        if is_disk_full(error):
+            return DiskFull(self.directory.database, reason=str(error))
+        self._failure = str(error)
+        return LogWriteFailed(self.directory.database, reason=self._failure)
 
-    def _witness(self) -> None:
+    def _write_high_water_mark(self) -> None:
         """Tells the high-water file what is durable now."""
         try:
-            self._high_water.write(self._contents.mark(self._identity))
+            self._high_water.write(self._index.high_water_mark(self._identity))
         except LogWriteFailed as error:
-            self._failed = str(error)
+            self._failure = str(error)
             raise
 
     def _checkpoint(self) -> None:
@@ -291,13 +303,13 @@ class SqliteAcceptorLog:
         try:
             busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.Error as error:
-            if is_full(error):
+            if is_disk_full(error):
                 return  # the commit stands, the WAL goes on growing, the next write may say DiskFull
             raise self._write_error(error) from error
         assert not busy, "somebody else reads the database of the one owner"
 
     def _read(self, sequence: int) -> Row | None:
         """Raises UnreadableLog."""
-        with translated(self.directory.database):
+        with translate_errors(self.directory.database):
             found = self._connection.execute(_SELECT, (sequence,)).fetchall()
         return Row._make(found[0]) if found else None

@@ -25,10 +25,10 @@ from kvstore.paxos.messages import (
     Message,
     Nack,
     Prepare,
+    PreVote,
+    PreVoteReply,
     Promise,
     SnapshotOffer,
-    Suspect,
-    SuspectReply,
     Transfer,
 )
 from kvstore.replica.messages import (
@@ -130,7 +130,7 @@ def _put_heartbeat(out: pb.Heartbeat, message: Heartbeat) -> None:
     out.decided_end = message.decided_end
     out.read_round = message.read_round
     out.sent_at = message.sent_at
-    out.answer_s = message.answer_s
+    out.answer_s = message.quorum_rto_s
 
 
 def _heartbeat(wire: pb.Heartbeat) -> Heartbeat:
@@ -164,31 +164,31 @@ def _heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
 # Elections
 
 
-def _put_suspect(out: pb.Suspect, message: Suspect) -> None:
-    out.suspicion = message.suspicion
+def _put_suspect(out: pb.Suspect, message: PreVote) -> None:
+    out.suspicion = message.pre_vote_id
 
 
-def _suspect(wire: pb.Suspect) -> Suspect:
-    return Suspect(wire.suspicion)
+def _suspect(wire: pb.Suspect) -> PreVote:
+    return PreVote(wire.suspicion)
 
 
-def _put_suspect_reply(out: pb.SuspectReply, message: SuspectReply) -> None:
-    out.suspicion = message.suspicion
-    out.hears_leader = message.hears_leader
+def _put_suspect_reply(out: pb.SuspectReply, message: PreVoteReply) -> None:
+    out.suspicion = message.pre_vote_id
+    out.hears_leader = message.has_live_leader
     put_ballot(out.promised, message.promised)
     out.decided_end = message.decided_end
 
 
-def _suspect_reply(wire: pb.SuspectReply) -> SuspectReply:
+def _suspect_reply(wire: pb.SuspectReply) -> PreVoteReply:
     promised = ballot_or_none_yet(wire, "promised")
-    return SuspectReply(wire.suspicion, wire.hears_leader, promised, slot_in(wire, "decided_end"))
+    return PreVoteReply(wire.suspicion, wire.hears_leader, promised, slot_in(wire, "decided_end"))
 
 
 def _put_prepare(out: pb.Prepare, message: Prepare) -> None:
     put_ballot(out.ballot, message.ballot)
     out.from_slot = message.from_slot
-    if message.released is not None:
-        put_ballot(out.released, message.released)
+    if message.transferred_from is not None:
+        put_ballot(out.released, message.transferred_from)
 
 
 def _prepare(wire: pb.Prepare) -> Prepare:
@@ -352,8 +352,8 @@ _KINDS: Final[tuple[tuple[type[PeerMessage], str, Callable[[Any, Any], None], Ca
     (Nack, "nack", _put_nack, _nack),
     (Heartbeat, "heartbeat", _put_heartbeat, _heartbeat),
     (HeartbeatReply, "heartbeat_reply", _put_heartbeat_reply, _heartbeat_reply),
-    (Suspect, "suspect", _put_suspect, _suspect),
-    (SuspectReply, "suspect_reply", _put_suspect_reply, _suspect_reply),
+    (PreVote, "suspect", _put_suspect, _suspect),
+    (PreVoteReply, "suspect_reply", _put_suspect_reply, _suspect_reply),
     (Prepare, "prepare", _put_prepare, _prepare),
     (Promise, "promise", _put_promise, _promise),
     (Transfer, "transfer", _put_transfer, _transfer),

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.messages import AcceptedEntry, DecidedEntry
-from kvstore.paxos.types import Application, Ballot, Configuration, NodeId, Noop, Slot, Value
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 
 __all__ = [
     "CHANNEL_OPTIONS",
@@ -99,7 +99,7 @@ def put_entry(out: pb.AcceptedValue | pb.DecidedValue, entry: AcceptedEntry | De
 
 def put_value(out: pb.Value, value: Value) -> None:
     match value:
-        case Application(data):
+        case Payload(data):
             out.application = data
         case Noop():
             out.noop.SetInParent()
@@ -177,7 +177,7 @@ def value_in(wire: Any) -> Value:
     value: pb.Value = wire.value
     match value.WhichOneof("kind"):
         case "application":
-            return Application(value.application)
+            return Payload(value.application)
         case "noop":
             return Noop()
         case "configuration":

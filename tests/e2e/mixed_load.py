@@ -17,7 +17,7 @@ from kvclient import Put as PutKey
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.paxos.types import Application, Value
+from kvstore.paxos.types import Payload, Value
 from kvstore.sim import linearizability
 from kvstore.sim.linearizability import (
     Action,
@@ -156,7 +156,7 @@ def logged(decided: list[Value]) -> list[LoggedSlot]:
     slots = []
     seen: set[tuple[int, int]] = set()
     for slot, value in enumerate(decided):
-        if isinstance(value, Application):
+        if isinstance(value, Payload):
             batch = CommandBatch.FromString(value.data)
             commands = tuple(_command(entry, seen) for one in batch.entries for entry in _singly(one))
         else:

@@ -19,7 +19,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.state import wait_until
-from kvstore.paxos.types import Application, NodeId, Slot, Value
+from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state import Store, open_state
 from kvstore.state.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
@@ -138,7 +138,7 @@ def _replayed(decided: Sequence[Value]) -> bytes:
         store = Store(connection)
         store.begin()
         for slot, value in enumerate(decided):
-            store.apply(slot, CommandBatch.FromString(value.data) if isinstance(value, Application) else None)
+            store.apply(slot, CommandBatch.FromString(value.data) if isinstance(value, Payload) else None)
         store.commit()
         return store.state_hash
     finally:

@@ -3,10 +3,10 @@
 from typing import Final
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.configurations import Configurations
+from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.leader import Leadership, PhaseOne
-from kvstore.paxos.learner import CatchUpState, Learner
+from kvstore.paxos.leader import LeaderState, PhaseOne
+from kvstore.paxos.learner import CatchUpScheduler, Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.types import Configuration
 from tests.mutants.mutant import Edit, Mutant
@@ -53,7 +53,7 @@ _ACCEPTORS: Final = (
     ),
     Mutant(
         "a page of a promise goes on one slot too late",
-        Edit(Acceptor.page, "return tuple(entries), slot", "return tuple(entries), Slot(slot + 1)"),
+        Edit(Acceptor.read_page, "return tuple(entries), slot", "return tuple(entries), Slot(slot + 1)"),
         test="tests/paxos/test_acceptor.py::test_pages_cover_everything_once_in_slot_order",
     ),
 )
@@ -82,17 +82,17 @@ _PROPOSERS: Final = (
     Mutant(
         "ends phase 1 one promise short of a majority",
         Edit(
-            Proposer._is_promised,
+            Proposer._has_enough_promises,
             "self._configurations.quorum_everywhere(self._learner.decided_end, phase_one.promised_by)",
             "len(phase_one.promised_by) >= self._configurations.at(self._learner.decided_end).quorum_size - 1",
         ),
         Edit(
-            Leadership.may_propose,
+            LeaderState.may_propose,
             "is_quorum(self._configurations.at(slot), self.phase_one.promised_by)",
             "len(self.phase_one.promised_by) >= self._configurations.at(slot).quorum_size - 1",
         ),
         Edit(
-            Leadership.__init__,
+            LeaderState.__init__,
             "dict.fromkeys(phase_one.promised_by, now)",
             "dict.fromkeys(configurations.voters(decided_end), now)",
         ),
@@ -100,7 +100,7 @@ _PROPOSERS: Final = (
     Mutant(
         "leaves a gap below an adopted value open",
         Edit(
-            Leadership.inherited,
+            LeaderState.next_recovered_value,
             "entry = self.phase_one.adopted.get(self.next_slot)",
             "while self.next_slot < self.phase_one.end_slot and self.next_slot not in self.phase_one.adopted:\n"
             "        self._next_slot = Slot(self.next_slot + 1)\n"
@@ -111,7 +111,7 @@ _PROPOSERS: Final = (
     Mutant(
         "stands again in the ballot that it recovered",
         Edit(
-            Follower._stand,
+            Follower._campaign,
             "ballot = Ballot(highest.round + 1, self._me)",
             "ballot = highest if highest.node_id == self._me else Ballot(highest.round + 1, self._me)",
         ),
@@ -120,28 +120,28 @@ _PROPOSERS: Final = (
     ),
     Mutant(
         "stands in the round that it has seen already",
-        Edit(Follower._stand, "Ballot(highest.round + 1, self._me)", "Ballot(max(1, highest.round), self._me)"),
+        Edit(Follower._campaign, "Ballot(highest.round + 1, self._me)", "Ballot(max(1, highest.round), self._me)"),
         test="tests/paxos/test_paxos_made_simple.py"
         "::test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk",
     ),
     Mutant(
         "counts a vote as often as it comes",
-        Edit(Leadership.accepted, "flight.accepted_by[sender]", "flight.accepted_by[len(flight.accepted_by)]"),
+        Edit(LeaderState.record_votes, "flight.accepted_by[sender]", "flight.accepted_by[len(flight.accepted_by)]"),
         Edit(
-            Leadership.accepted,
+            LeaderState.record_votes,
             "is_quorum(self._configurations.at(slot), flight.accepted_by)",
             "len(flight.accepted_by) >= self._configurations.at(slot).quorum_size",
         ),
     ),
     Mutant(
         "counts the leader's own vote before it is durable",
-        Edit(Leadership.accepted, "slot), flight.accepted_by)", "slot), (self._node_id, *flight.accepted_by))"),
+        Edit(LeaderState.record_votes, "slot), flight.accepted_by)", "slot), (self._node_id, *flight.accepted_by))"),
         test="tests/paxos/stories/test_writes.py::test_the_leaders_own_acceptance_counts_only_once_it_is_durable",
     ),
     Mutant(
         "counts the end of a run of votes as voted for",
-        Edit(Leadership.accepted, "if start <= slot < end", "if start <= slot <= end"),
-        Edit(Leadership.accepted, "range(start, end)", "range(start, end + 1)"),
+        Edit(LeaderState.record_votes, "if start <= slot < end", "if start <= slot <= end"),
+        Edit(LeaderState.record_votes, "range(start, end)", "range(start, end + 1)"),
     ),
     Mutant(
         "does not send a lost Accept again",
@@ -158,7 +158,7 @@ _PROPOSERS: Final = (
     Mutant(
         "proposes all that it inherits at once",
         Edit(
-            Proposer.propose_inherited,
+            Proposer.propose_recovered_values,
             "leadership.next_slot >= self._learner.decided_end + self._config.inflight_slots_max",
             "False",
         ),
@@ -166,7 +166,7 @@ _PROPOSERS: Final = (
     ),
     Mutant(
         "does not step down when it promises a higher ballot",
-        Edit(Proposer.yield_to, "ballot > phase_one.ballot", "False"),
+        Edit(Proposer.step_down_if_preempted, "ballot > phase_one.ballot", "False"),
     ),
 )
 
@@ -181,7 +181,7 @@ _LEARNERS: Final = (
     ),
     Mutant(
         "answers a replica that is behind with what is accepted only",
-        Edit(Learner.answer, "min(self.decided_end, start + self._config.page_entries_max)", "start + 256"),
+        Edit(Learner.serve_catch_up, "min(self.decided_end, start + self._config.page_entries_max)", "start + 256"),
     ),
     Mutant(
         "decides the first slot that is chosen, not the next one",
@@ -198,7 +198,9 @@ _LEARNERS: Final = (
     Mutant(
         "asks the same source for ever",
         Edit(
-            CatchUpState.turn_elsewhere, "(others.index(self._source) + 1) % len(others)", "others.index(self._source)"
+            CatchUpScheduler._rotate_source,
+            "(others.index(self._source) + 1) % len(others)",
+            "others.index(self._source)",
         ),
         test="tests/paxos/test_catch_up.py::test_a_silent_source_is_passed_over",
     ),
@@ -213,7 +215,7 @@ _CONFIGURATIONS: Final = (
     Mutant(
         "counts the votes of learners",
         Edit(
-            Leadership.accepted,
+            LeaderState.record_votes,
             "is_quorum(self._configurations.at(slot), flight.accepted_by)",
             "len(flight.accepted_by) >= self._configurations.at(slot).quorum_size",
         ),
@@ -221,17 +223,21 @@ _CONFIGURATIONS: Final = (
     ),
     Mutant(
         "counts a majority of the newest configuration before it governs",
-        Edit(Leadership.accepted, "self._configurations.at(slot)", "self._configurations.snapshot()[-1].configuration"),
+        Edit(
+            LeaderState.record_votes,
+            "self._configurations.at(slot)",
+            "self._configurations.snapshot()[-1].configuration",
+        ),
         test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
     ),
     Mutant(
         "lets a configuration govern from the next slot on",
-        Edit(Configurations.decide, "slot + self._alpha", "slot + 1"),
+        Edit(ConfigurationSchedule.decide, "slot + self._alpha", "slot + 1"),
         test="tests/paxos/test_configurations.py::test_what_is_decided_in_a_slot_governs_alpha_slots_later",
     ),
     Mutant(
         "proposes before the new configuration's voters have promised",
-        Edit(Leadership.may_propose, "at(slot)", "snapshot()[0].configuration"),
+        Edit(LeaderState.may_propose, "at(slot)", "snapshot()[0].configuration"),
         test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
     ),
 )
@@ -239,21 +245,23 @@ _CONFIGURATIONS: Final = (
 _READS: Final = (
     Mutant(
         "confirms a read by one answer short of a majority",
-        Edit(Configurations.quorum_floor, "configuration.quorum_size - 1", "max(0, configuration.quorum_size - 2)"),
+        Edit(
+            ConfigurationSchedule.quorum_floor, "configuration.quorum_size - 1", "max(0, configuration.quorum_size - 2)"
+        ),
     ),
     Mutant(
         "confirms a read by a round begun before it",
-        Edit(Leadership.add_read, "self.read_round + 1", "self.read_round"),
+        Edit(LeaderState.add_read, "self.read_round + 1", "self.read_round"),
     ),
     Mutant(
         "reads before what phase 1 found is decided",
-        Edit(Leadership.take_confirmed_reads, "decided_end < self.phase_one.end_slot or ", ""),
-        Edit(Leadership.take_confirmed_reads, "max(self.phase_one.end_slot, ", "(0 or "),
+        Edit(LeaderState.take_confirmed_reads, "decided_end < self.phase_one.end_slot or ", ""),
+        Edit(LeaderState.take_confirmed_reads, "max(self.phase_one.end_slot, ", "(0 or "),
         test="tests/paxos/stories/test_reads.py::test_a_new_leaders_reads_wait_for_the_slots_of_its_phase_1",
     ),
     Mutant(
         "forgets what was decided when the read came",
-        Edit(Leadership.take_confirmed_reads, "max(r.index, end)", "end"),
+        Edit(LeaderState.take_confirmed_reads, "max(r.index, end)", "end"),
     ),
 )
 

@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import Gate
+from kvstore.paxos.durability import DurabilityBarrier
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
@@ -12,7 +12,7 @@ from kvstore.replica.applier import Applier
 from kvstore.replica.maintenance import Housekeeping
 from kvstore.replica.replica import Replica
 from kvstore.state.store import Store
-from kvstore.storage.index import Contents
+from kvstore.storage.index import LogIndex
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["DURABILITY"]
@@ -32,25 +32,25 @@ _WHAT_LEAVES: Final = (
     ),
     Mutant(
         "asks for promises before its own is durable",
-        Edit(Proposer.ask_for_promises, "self._outbox.send_when_durable(", "self._outbox.send("),
+        Edit(Proposer.send_prepares, "self._outbox.send_when_durable(", "self._outbox.send("),
     ),
     Mutant(
         "waits for the write before the one that carries the record",
-        Edit(Gate.horizon, "self._next_write_id if self._records else ", ""),
+        Edit(DurabilityBarrier.latest_write_id, "self._next_write_id if self._records else ", ""),
     ),
     Mutant(
         "takes all writes that were handed out for durable when the first of them is",
-        Edit(Gate.persisted, "max(self._persisted, write_id)", "WriteId(self._next_write_id - 1)"),
+        Edit(DurabilityBarrier.on_persisted, "max(self._persisted, write_id)", "WriteId(self._next_write_id - 1)"),
     ),
     Mutant(
         "merges neighbouring votes over a hole",
-        Edit(Gate._extend_last_run, "run.end != new.start", "new.start < run.start"),
+        Edit(DurabilityBarrier._coalesce_accepted, "run.end != new.start", "new.start < run.start"),
         test="tests/paxos/test_gate.py::test_a_message_waits_for_the_write_that_carries_its_records",
     ),
     Mutant(
         "merges a vote into a run that waits for an earlier write",
-        Edit(Gate._extend_last_run, "last_horizon != horizon\n        or ", ""),
-        Edit(Gate._extend_last_run, "(horizon, Envelope(", "(last_horizon, Envelope("),
+        Edit(DurabilityBarrier._coalesce_accepted, "last_horizon != horizon\n        or ", ""),
+        Edit(DurabilityBarrier._coalesce_accepted, "(horizon, Envelope(", "(last_horizon, Envelope("),
     ),
     Mutant(
         "takes a write for durable when it hands it to the disk",
@@ -62,34 +62,34 @@ _WHAT_LEAVES: Final = (
     ),
     Mutant(
         "gives a slot out as decided while its log may come back with another value",
-        Edit(Acceptor.is_settled, "return write_id is None", "return True"),
+        Edit(Acceptor.is_safe_to_decide, "return write_id is None", "return True"),
     ),
 )
 
 _WHAT_A_RESTART_FINDS: Final = (
     Mutant(
         "does not find its promises in the log again",
-        Edit(Contents.add, "if row.is_vote and", "if row.is_vote and row.slot is not None and"),
+        Edit(LogIndex.add, "if row.is_vote and", "if row.is_vote and row.slot is not None and"),
         test="tests/paxos/scenarios/test_agreement.py::test_a_promise_without_any_vote_survives_a_restart",
     ),
     Mutant(
         "takes the ballot of what it learned for a promise",
-        Edit(Contents.add, "if row.is_vote and", "if"),
+        Edit(LogIndex.add, "if row.is_vote and", "if"),
         test="tests/storage/test_contract.py::test_accepting_promises_and_learning_does_not",
     ),
     Mutant(
         "finds the oldest record of a slot instead of the newest",
-        Edit(Contents.add, "self.slots.set(", "self.slots.get(row.slot) or self.slots.set("),
+        Edit(LogIndex.add, "self.slots.set(", "self.slots.get(row.slot) or self.slots.set("),
         test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
     ),
     Mutant(
         "finds what it accepted and takes it for decided",
-        Edit(Contents.recover, "learned=row.kind == LEARN", "learned=True"),
+        Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=True"),
         test="tests/storage/test_contract.py::test_what_was_appended_is_there_after_a_restart",
     ),
     Mutant(
         "finds what it learned and takes it for a vote",
-        Edit(Contents.recover, "learned=row.kind == LEARN", "learned=False"),
+        Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=False"),
         test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
     ),
     Mutant(

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from kvstore.paxos.acceptor_recovery import Healing
+from kvstore.paxos.acceptor_recovery import AcceptorRecovery
 from kvstore.paxos.follower import Follower
-from kvstore.storage.index import Contents
+from kvstore.storage.index import LogIndex
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["HEALING"]
@@ -12,13 +12,13 @@ __all__ = ["HEALING"]
 HEALING: Final = (
     Mutant(
         "votes again once a quorum has told it what it promised and voted",
-        Edit(Healing.may_end, "all(voter in phase_one.promised_by for voter in voters)", "True"),
-        Edit(Healing.may_end, "len(voters) > 1", "2 * len(phase_one.promised_by) > len(voters)"),
+        Edit(AcceptorRecovery.can_finish, "all(voter in phase_one.promised_by for voter in voters)", "True"),
+        Edit(AcceptorRecovery.can_finish, "len(voters) > 1", "2 * len(phase_one.promised_by) > len(voters)"),
     ),
     Mutant(
         "votes again and leaves out what the others have in flight",
         Edit(
-            Healing.end,
+            AcceptorRecovery.finish,
             "for slot in sorted(phase_one.adopted):",
             "phase_one.adopted.clear()\n    for slot in sorted(phase_one.adopted):",
         ),
@@ -26,7 +26,7 @@ HEALING: Final = (
     ),
     Mutant(
         "votes again before it has learned what the others have decided",
-        Edit(Healing.may_end, "decided_end >= phase_one.start_slot", "True"),
+        Edit(AcceptorRecovery.can_finish, "decided_end >= phase_one.start_slot", "True"),
         test="tests/paxos/stories/test_healing.py::test_voting_resumes_only_after_catch_up",
     ),
     Mutant(
@@ -43,10 +43,14 @@ HEALING: Final = (
     ),
     Mutant(
         "votes again before the record that lets it is durable",
-        Edit(Healing.persisted, "self._recorded_in is not None and self._gate.is_durable(self._recorded_in)", "True"),
+        Edit(
+            AcceptorRecovery.on_persisted,
+            "self._recorded_in is not None and self._gate.is_durable(self._recorded_in)",
+            "True",
+        ),
     ),
     Mutant(
         "does not remember after a restart that its log was lost",
-        Edit(Contents.recover, "is_amnesiac=self.is_amnesiac", "is_amnesiac=False"),
+        Edit(LogIndex.recover, "is_amnesiac=self.is_amnesiac", "is_amnesiac=False"),
     ),
 )

@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.leader import Leadership
+from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.read_lease import LeaseGrants
 from tests.mutants.mutant import Edit, Mutant
@@ -27,7 +27,7 @@ LEASES: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         "stands while its own grant runs",
-        Edit(Follower._stand, "if self._lease_grants.forbids(", "if False and self._lease_grants.forbids("),
+        Edit(Follower._campaign, "if self._lease_grants.forbids(", "if False and self._lease_grants.forbids("),
         Edit(
             Follower.on_prepare,
             "if self._lease_grants.forbids(",
@@ -42,13 +42,13 @@ LEASES: Final[tuple[Mutant, ...]] = (
     ),
     Mutant(
         "reads by its lease while it hands over",
-        Edit(Leadership.holds_lease, "if self.transferring is not None:", "if False:"),
+        Edit(LeaderState.holds_lease, "if self.transferring is not None:", "if False:"),
         test="tests/paxos/leases/test_handing_over.py::test_who_hands_over_reads_by_its_lease_no_more",
     ),
     Mutant(
         "reads by the lease of a single follower",
         Edit(
-            Leadership.holds_lease,
+            LeaderState.holds_lease,
             'self._configurations.quorum_floor(decided_end, self._leases | {self._node_id: float("inf")})',
             'max(self._leases.values(), default=float("-inf"))',
         ),

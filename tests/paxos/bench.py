@@ -3,7 +3,7 @@
 from random import Random
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import AcceptedValue, DurableState, GoverningConfiguration
+from kvstore.paxos.durability import AcceptedValue, DurableState, EffectiveConfiguration
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import (
     Accepted,
@@ -14,11 +14,11 @@ from kvstore.paxos.messages import (
     HeartbeatReply,
     Message,
     Prepare,
+    PreVote,
+    PreVoteReply,
     Promise,
-    Suspect,
-    SuspectReply,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, PaxosConfig, Slot, WriteId
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, PaxosConfig, Payload, Slot, WriteId
 
 __all__ = [
     "Bench",
@@ -47,8 +47,8 @@ def ballot(round_: int, node_id: int) -> Ballot:
     return Ballot(round_, NodeId(node_id))
 
 
-def app(text: str) -> Application:
-    return Application(text.encode())
+def app(text: str) -> Payload:
+    return Payload(text.encode())
 
 
 def accepted(number: int, at: tuple[int, int], text: str) -> AcceptedEntry:
@@ -75,7 +75,7 @@ class Bench:
         accepted: dict[int, AcceptedValue] | None = None,
         first_slot: int = 0,
         decided_end: int = 0,
-        governing: tuple[GoverningConfiguration, ...] = (),
+        governing: tuple[EffectiveConfiguration, ...] = (),
         **settings: float,
     ) -> None:
         self.now = 0.0
@@ -83,7 +83,7 @@ class Bench:
         self.core = Paxos(
             PaxosConfig(node_id=NodeId(node_id), **settings),  # type: ignore[arg-type]
             DurableState(
-                configurations=governing or (GoverningConfiguration(Slot(0), config_of(*voters)),),
+                configurations=governing or (EffectiveConfiguration(Slot(0), config_of(*voters)),),
                 promised=promised,
                 accepted={Slot(s): known for s, known in (accepted or {}).items()},
                 first_slot=Slot(first_slot),
@@ -107,7 +107,7 @@ class Bench:
         return self.drain()
 
     def sync(self) -> Effects:
-        self.core.persisted(self.write_id, self.now)
+        self.core.on_persisted(self.write_id, self.now)
         return self.drain()
 
     def propose(self, text: str) -> Effects:
@@ -130,10 +130,10 @@ class Bench:
     def stand(self) -> Ballot:
         """Everyone doubts with this node; it stands, and its own promise is durable."""
         effects = self.tick()
-        suspicions = [e.message for e in effects.messages if isinstance(e.message, Suspect)]
+        suspicions = [e.message for e in effects.messages if isinstance(e.message, PreVote)]
         assert len(suspicions) == len(self.others)
         for other in self.others:
-            self.say(other, SuspectReply(suspicions[0].suspicion, False, ZERO_BALLOT, Slot(0)))
+            self.say(other, PreVoteReply(suspicions[0].pre_vote_id, False, ZERO_BALLOT, Slot(0)))
         prepares = [e.message for e in self.sync().messages if isinstance(e.message, Prepare)]
         assert len(prepares) == len(self.others)
         return prepares[0].ballot

@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.paxos.acceptor import Acceptor, size_of
-from kvstore.paxos.durability import AcceptedValue, AcceptRecord, Gate, LearnRecord, PromiseRecord, Record
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Noop, Slot
 from tests.paxos.bench import app, ballot, config_of, slot
@@ -13,7 +13,7 @@ class Stand:
     """An acceptor with a gate of its own."""
 
     def __init__(self, promised: Ballot = ZERO_BALLOT, accepted: dict[Slot, AcceptedValue] | None = None) -> None:
-        self.gate = Gate(durable_promise=promised)
+        self.gate = DurabilityBarrier(durable_promise=promised)
         self.acceptor = Acceptor(self.gate, promised=promised, accepted=accepted or {}, first_slot=Slot(0))
 
     def written(self) -> tuple[Record, ...]:
@@ -23,7 +23,7 @@ class Stand:
     def sync(self) -> None:
         write = self.gate.take_write()
         assert write is not None
-        self.gate.persisted(write.write_id)
+        self.gate.on_persisted(write.write_id)
 
 
 @pytest.mark.parametrize(
@@ -129,13 +129,13 @@ def test_two_chosen_values_are_impossible() -> None:
 def test_a_slot_is_unsettled_while_the_log_could_be_read_as_another_value() -> None:
     """Only a change of the value matters, and only until it is on the disk."""
     stand = Stand(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), app("old"))})
-    assert stand.acceptor.is_settled(slot(0))
+    assert stand.acceptor.is_safe_to_decide(slot(0))
     stand.acceptor.accept(ballot(2, 2), slot(0), app("new"))
     stand.acceptor.accept(ballot(2, 2), slot(1), app("first"))
-    assert not stand.acceptor.is_settled(slot(0))
-    assert stand.acceptor.is_settled(slot(1))
+    assert not stand.acceptor.is_safe_to_decide(slot(0))
+    assert stand.acceptor.is_safe_to_decide(slot(1))
     stand.sync()
-    assert stand.acceptor.is_settled(slot(0))
+    assert stand.acceptor.is_safe_to_decide(slot(0))
 
 
 def test_a_slot_that_changes_twice_waits_for_the_second_write() -> None:
@@ -146,8 +146,8 @@ def test_a_slot_that_changes_twice_waits_for_the_second_write() -> None:
     assert first is not None
     stand.acceptor.accept(ballot(3, 3), slot(0), app("a"))
     stand.gate.take_write()
-    stand.gate.persisted(first.write_id)
-    assert not stand.acceptor.is_settled(slot(0))
+    stand.gate.on_persisted(first.write_id)
+    assert not stand.acceptor.is_safe_to_decide(slot(0))
 
 
 def test_pages_cover_everything_once_in_slot_order() -> None:
@@ -157,7 +157,7 @@ def test_pages_cover_everything_once_in_slot_order() -> None:
     seen: list[int] = []
     start: Slot | None = slot(0)
     while start is not None:
-        entries, start = stand.acceptor.page(start, entries_max=2, bytes_max=1000)
+        entries, start = stand.acceptor.read_page(start, entries_max=2, bytes_max=1000)
         seen += [entry.slot for entry in entries]
         assert 1 <= len(entries) <= 2
     assert seen == [3, 4, 7, 9]
@@ -167,7 +167,7 @@ def test_a_page_has_at_least_one_entry_however_large() -> None:
     stand = Stand(ballot(1, 1))
     for number in range(2):
         stand.acceptor.accept(ballot(1, 1), slot(number), app("x" * 100))
-    entries, following = stand.acceptor.page(slot(0), entries_max=10, bytes_max=1)
+    entries, following = stand.acceptor.read_page(slot(0), entries_max=10, bytes_max=1)
     assert [entry.slot for entry in entries] == [0]
     assert following == 1
 

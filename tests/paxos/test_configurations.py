@@ -4,16 +4,16 @@ import itertools
 
 import pytest
 
-from kvstore.paxos.configurations import Configurations, is_quorum
-from kvstore.paxos.durability import GoverningConfiguration
+from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
+from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.types import Configuration
 from tests.paxos.bench import config_of, node, slot
 
 ALPHA = 4
 
 
-def configurations(*governing: tuple[int, Configuration]) -> Configurations:
-    return Configurations(tuple(GoverningConfiguration(slot(s), c) for s, c in governing), alpha=ALPHA)
+def configurations(*governing: tuple[int, Configuration]) -> ConfigurationSchedule:
+    return ConfigurationSchedule(tuple(EffectiveConfiguration(slot(s), c) for s, c in governing), alpha=ALPHA)
 
 
 @pytest.mark.parametrize(
@@ -53,11 +53,11 @@ def test_what_is_decided_in_a_slot_governs_alpha_slots_later() -> None:
 def test_all_configurations_of_undecided_slots_count() -> None:
     """Also those that govern only later ones: phase 1 speaks for all of them."""
     known = configurations((0, config_of(1, 2, 3)), (6, config_of(3, 4, 5, epoch=2)))
-    assert [c.epoch for c in known.undecided(slot(5))] == [1, 2]
-    assert [c.epoch for c in known.undecided(slot(6))] == [2]
-    assert not known.quorum_everywhere(slot(5), [node(1), node(2)])
-    assert known.quorum_everywhere(slot(6), [node(4), node(5)])
-    assert known.quorum_everywhere(slot(5), [node(2), node(3), node(4)])
+    assert [c.epoch for c in known.active(slot(5))] == [1, 2]
+    assert [c.epoch for c in known.active(slot(6))] == [2]
+    assert not known.is_joint_quorum(slot(5), [node(1), node(2)])
+    assert known.is_joint_quorum(slot(6), [node(4), node(5)])
+    assert known.is_joint_quorum(slot(5), [node(2), node(3), node(4)])
     assert known.members(slot(5)) == (1, 2, 3, 4, 5)
     assert known.members(slot(6)) == (3, 4, 5)
 
@@ -74,7 +74,7 @@ def test_the_quorum_floor_is_what_a_quorum_of_each_has_reached() -> None:
 
 def test_what_governs_only_decided_slots_is_forgotten() -> None:
     known = configurations((0, config_of(1)), (4, config_of(2, epoch=2)), (8, config_of(3, epoch=3)))
-    known.forget_before(slot(7))
+    known.prune(slot(7))
     assert [g.from_slot for g in known.snapshot()] == [4, 8]
     with pytest.raises(AssertionError, match="before the first known"):
         known.at(slot(3))

@@ -9,7 +9,7 @@ import pytest
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, PromiseRecord, Write
 from kvstore.paxos.effects import DecidedValue, Role
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Envelope, Nack, Prepare, Promise
-from kvstore.paxos.types import ZERO_BALLOT, Application, Noop, NotLeader, WriteId
+from kvstore.paxos.types import ZERO_BALLOT, Noop, NotLeader, Payload, WriteId
 from tests.paxos.bench import Bench, app, ballot, node, slot, to_all
 from tests.paxos.world import World
 
@@ -24,7 +24,7 @@ def test_2_1_only_a_proposed_value_is_chosen_one_per_slot_and_learned_only_when_
         world.propose(1, b"%d" % number)
         world.run(0.02)
     world.run(0.5)
-    assert [v.data for v in world.log(3) if isinstance(v, Application)] == [b"%d" % n for n in range(20)]
+    assert [v.data for v in world.log(3) if isinstance(v, Payload)] == [b"%d" % n for n in range(20)]
     assert world.log(1) == world.log(2) == world.log(3) == list(world.checker.chosen.values())
 
 
@@ -238,9 +238,9 @@ def test_2_5_a_proposer_remembers_its_highest_number_and_begins_with_a_higher_on
 def test_2_5_no_prepare_leaves_before_its_number_is_stable() -> None:
     candidate = Bench(1, (1, 2, 3))
     candidate.tick()
-    from kvstore.paxos.messages import SuspectReply
+    from kvstore.paxos.messages import PreVoteReply
 
-    effects = candidate.say(2, SuspectReply(1, False, ZERO_BALLOT, slot(0)))
+    effects = candidate.say(2, PreVoteReply(1, False, ZERO_BALLOT, slot(0)))
     assert effects.write == Write(WriteId(1), (PromiseRecord(ballot(1, 1)),))
     assert effects.messages == ()
     assert candidate.sync().messages == to_all(candidate.others, Prepare(ballot(1, 1), slot(0)))

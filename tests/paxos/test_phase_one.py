@@ -62,14 +62,14 @@ def test_proposing_begins_where_nobody_has_decided(decided_end: int, first_slot:
 
 def test_a_promise_counts_only_with_its_last_page() -> None:
     phase_one = PhaseOne(B, slot(0))
-    assert phase_one.wanted(node(2)) == 0
+    assert phase_one.next_page(node(2)) == 0
     assert phase_one.receive(node(2), promise({0: (1, "a"), 1: (1, "b")}, next_slot=2))
     assert phase_one.promised_by == {}
     assert phase_one.adopted == {}
-    assert phase_one.wanted(node(2)) == 2
+    assert phase_one.next_page(node(2)) == 2
     assert phase_one.receive(node(2), promise({2: (1, "c")}, from_slot=2))
     assert list(phase_one.promised_by) == [2]
-    assert phase_one.wanted(node(2)) is None
+    assert phase_one.next_page(node(2)) is None
     assert sorted(phase_one.adopted) == [0, 1, 2]
 
 
@@ -91,7 +91,7 @@ def test_pages_of_two_nodes_do_not_mix() -> None:
     phase_one.receive(node(2), promise({0: (1, "a")}, next_slot=1))
     phase_one.receive(node(3), promise({}))
     assert list(phase_one.promised_by) == [3]
-    assert phase_one.wanted(node(2)) == 1
+    assert phase_one.next_page(node(2)) == 1
 
 
 def test_two_values_at_one_ballot_are_impossible() -> None:

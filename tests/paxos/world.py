@@ -11,7 +11,7 @@ from random import Random
 from typing import TypeVar
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import AcceptRecord, DurableState, GoverningConfiguration, Write
+from kvstore.paxos.durability import AcceptRecord, DurableState, EffectiveConfiguration, Write
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
@@ -146,7 +146,7 @@ class World:
         node.log = MemoryAcceptorLog.open(node.disk, node_id=node_id, rng=Random(node_id))
         end = node.applied_end = node.checkpoint_end
         if node_id in self.amnesiacs:
-            node.log.cut(first_slot=end)
+            node.log.truncate(first_slot=end)
         found = node.log.recover(from_slot=end)
         state = DurableState(
             configurations=self._stored_configurations(node),
@@ -154,7 +154,7 @@ class World:
             accepted=found.accepted,
             first_slot=found.first_slot,
             decided_end=end,
-            is_amnesiac=found.is_amnesiac,
+            is_recovering=found.is_recovering,
         )
         node.reads_ready, node.reads_failed, node.log_reads = {}, [], []
         self.checker.process_started(node_id, promised=found.promised, decided_end=end)
@@ -180,7 +180,7 @@ class World:
         """A node that is down has lost all that it promised and voted. Its state machine is as it was."""
         node = self.nodes[node_id]
         assert node.paxos is None
-        node.disk.begin_anew(node_id, now_s=int(self.now))
+        node.disk.reset_log(node_id, now_s=int(self.now))
         self.checker.amnesia.is_damaged(node_id)
         self.checker.begins_log_anew(node_id)
 
@@ -198,8 +198,8 @@ class World:
         assert end <= node.checkpoint_end
         if end <= node.first_slot:
             return
-        node.log.cut(first_slot=end)
-        node.core.compacted(first_slot=end)
+        node.log.truncate(first_slot=end)
+        node.core.on_log_truncated(first_slot=end)
         self.drain(node_id)
 
     def persist(self, node_id: NodeId) -> bool:
@@ -208,7 +208,7 @@ class World:
         if not node.pending:
             return False
         write_id = self._sync(node_id)
-        self.call(node_id, lambda core: core.persisted(write_id, self.clock(node_id)))
+        self.call(node_id, lambda core: core.on_persisted(write_id, self.clock(node_id)))
         return True
 
     def persist_everywhere(self, *, among: Collection[NodeId] | None = None) -> bool:
@@ -246,12 +246,12 @@ class World:
         if end <= node.applied_end:
             return
         node.checkpoint_end = end
-        node.log.cut(first_slot=end)
+        node.log.truncate(first_slot=end)
         node.applied_end = end
         self.checker.installs(target, end)
         configurations = self._stored_configurations(node)
-        node.core.installed(decided_end=end, configurations=configurations, now=self.clock(target))
-        node.core.compacted(first_slot=end)
+        node.core.on_snapshot_installed(decided_end=end, configurations=configurations, now=self.clock(target))
+        node.core.on_log_truncated(first_slot=end)
         self.drain(target)
 
     def pass_time(self, seconds: float) -> None:
@@ -276,10 +276,10 @@ class World:
         return self.call(NodeId(node_id), lambda core: core.confirm_leadership(self.clock(node_id)))
 
     def transfer(self, node_id: int, target: int) -> None:
-        self.call(NodeId(node_id), lambda core: core.transfer(NodeId(target), self.clock(node_id)))
+        self.call(NodeId(node_id), lambda core: core.transfer_leadership(NodeId(target), self.clock(node_id)))
 
     def link_lost(self, node_id: int, lost: int) -> None:
-        self.call(NodeId(node_id), lambda core: core.link_lost(NodeId(lost), self.clock(node_id)))
+        self.call(NodeId(node_id), lambda core: core.on_link_lost(NodeId(lost), self.clock(node_id)))
 
     def block(self, one: int, other: int) -> None:
         """Cuts both directions between two nodes."""
@@ -384,7 +384,7 @@ class World:
         self.nodes[node_id].log.append(write)
         return write.write_id
 
-    def _stored_configurations(self, node: Node) -> tuple[GoverningConfiguration, ...]:
+    def _stored_configurations(self, node: Node) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that the node's state machine would hold."""
         known = [g for g in self.checker.configurations if g.from_slot - node.config.alpha < node.applied_end]
         while len(known) > 1 and known[1].from_slot <= node.applied_end:

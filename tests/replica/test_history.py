@@ -9,7 +9,7 @@ import pytest
 from kvstore.replica.maintenance import EVERYTHING, History, HistoryKept, Upkeep
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
-from kvstore.storage.directory import open_to_read
+from kvstore.storage.directory import open_state_read_only
 from tests.replica.cluster import Cluster, put
 from tests.state.helpers import batch, compact, entry, new_store, run, turn, txn
 from tests.state.helpers import put as mvcc_put
@@ -89,7 +89,7 @@ def test_a_sweep_ends_though_more_is_written_than_a_step_looks_at() -> None:
 def test_in_the_end_the_file_is_small(tmp_path: Path) -> None:
     """And its WAL no larger than it is between two checkpoints, whoever read while it grew."""
     store = Store(open_state(tmp_path / "state.db"))
-    with closing(open_to_read(tmp_path / "state.db")) as reader:
+    with closing(open_state_read_only(tmp_path / "state.db")) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT * FROM revisions").fetchall()
         for _ in range(100):

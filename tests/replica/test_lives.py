@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.paxos.durability import GoverningConfiguration
+from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import LogRead
 from kvstore.paxos.messages import CatchUp, Decided
 from kvstore.paxos.types import Configuration, NodeId, Noop, Slot
@@ -48,10 +48,10 @@ def test_only_a_leader_with_somebody_to_lead_hands_over() -> None:
 # Configurations
 
 
-def governing(store: Store) -> list[GoverningConfiguration]:
+def governing(store: Store) -> list[EffectiveConfiguration]:
     decoded = [(Slot(slot), decode_value(value)) for slot, value in store.configurations()]
     assert all(isinstance(configuration, Configuration) for _, configuration in decoded)
-    return [GoverningConfiguration(slot, configuration) for slot, configuration in decoded]  # type: ignore[arg-type]
+    return [EffectiveConfiguration(slot, configuration) for slot, configuration in decoded]  # type: ignore[arg-type]
 
 
 def change(cluster: Cluster, leader: Member, configuration: Configuration) -> Slot:
@@ -68,7 +68,7 @@ def test_what_the_log_decides_about_membership_is_in_the_state() -> None:
     leader, *_ = cluster.elect()
     second = Configuration(2, (NodeId(1), NodeId(2)), (NodeId(3),), {NodeId(1): "localhost:1"})
     slot = change(cluster, leader, second)
-    expected = [GoverningConfiguration(Slot(0), cluster.first), GoverningConfiguration(Slot(slot + 8), second)]
+    expected = [EffectiveConfiguration(Slot(0), cluster.first), EffectiveConfiguration(Slot(slot + 8), second)]
     for member in cluster.up:
         assert governing(member.store) == expected
         assert list(member.replica.configurations()) == expected

@@ -167,7 +167,7 @@ def test_reads_of_followers_fail_with_the_leadership_and_are_asked_again() -> No
     cluster.holds = lambda wire: isinstance(wire.message, HeartbeatReply)
     ticket = follower.replica.read()
     cluster.settle()
-    leader.replica._paxos.transfer(other.node_id, cluster.now)
+    leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
     cluster.settle()
     assert other.replica.status().role is Role.LEADER
     refused = [wire for wire in cluster.messages(ReadIndexReply) if wire.sender == leader.node_id]
@@ -184,7 +184,7 @@ def test_the_reads_of_a_deposed_leader_go_to_the_next_one() -> None:
     cluster.holds = lambda wire: isinstance(wire.message, HeartbeatReply)
     ticket = leader.replica.read()
     cluster.turn(leader.node_id)
-    leader.replica._paxos.transfer(other.node_id, cluster.now)
+    leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
     cluster.settle()
     assert leader.allowed == {}
     cluster.release()

@@ -160,7 +160,7 @@ def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> 
 @single_node
 def test_log_write_failure_stops_the_node_without_an_answer(cluster: InProcessCluster, monkeypatch) -> None:
     def fail(_write: object) -> None:
-        raise DiskFull("acceptor.db", why="injected")
+        raise DiskFull("acceptor.db", reason="injected")
 
     async def check(node: Node) -> None:
         monkeypatch.setattr(node._log, "append", fail)

@@ -16,11 +16,11 @@ from kvstore.paxos.follower import Follower
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
 from kvstore.paxos.types import (
     ZERO_BALLOT,
-    Application,
     Ballot,
     Configuration,
     NodeId,
     Noop,
+    Payload,
     ReadId,
     Slot,
     Value,
@@ -37,7 +37,7 @@ from kvstore.state.store import Store
 N1, N2, N3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
 B1, B2 = Ballot(1, N1), Ballot(2, N2)
 S0, S1 = Slot(0), Slot(1)
-V, W = Application(b""), Application(b"\x12\x02\x08\x01")
+V, W = Payload(b""), Payload(b"\x12\x02\x08\x01")
 
 
 class Told:
@@ -320,7 +320,7 @@ def _puts_do_not_tell_what_was_there(patch: pytest.MonkeyPatch) -> None:
 
 
 def _nobody_stands(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Follower, "_stand", lambda _self, _now: None)
+    patch.setattr(Follower, "_campaign", lambda _self, _now: None)
 
 
 def _a_slot_goes_wrong(patch: pytest.MonkeyPatch) -> None:

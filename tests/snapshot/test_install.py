@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.snapshot.install import IncomingState, put_in_place
-from kvstore.storage.errors import DamagedSnapshot
+from kvstore.storage.errors import CorruptSnapshot
 from tests.storage.helpers import flip
 
 
@@ -55,7 +55,7 @@ def test_a_bit_that_changed_on_the_way_to_the_disk_is_found(tmp_path: Path) -> N
     content = database(tmp_path / "sent", "new")
     arrive(incoming, content)
     flip(incoming.path, len(content) - 100)
-    with pytest.raises(DamagedSnapshot, match=r"its digest is .*; it is fetched anew"):
+    with pytest.raises(CorruptSnapshot, match=r"its digest is .*; it is fetched anew"):
         incoming.prove()
 
 
@@ -63,7 +63,7 @@ def test_what_is_no_sound_database_is_not_taken(tmp_path: Path) -> None:
     """However faithfully it was sent."""
     incoming = IncomingState(tmp_path / "state.db")
     arrive(incoming, b"no database" * 1000)
-    with pytest.raises(DamagedSnapshot, match="not a database"):
+    with pytest.raises(CorruptSnapshot, match="not a database"):
         incoming.prove()
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
-from kvstore.paxos.types import Application, Ballot, NodeId, Slot, WriteId
+from kvstore.paxos.types import Ballot, NodeId, Payload, Slot, WriteId
 from kvstore.storage.interface import AcceptorLog
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
 
@@ -33,11 +33,11 @@ def promise(round_: int) -> PromiseRecord:
 
 
 def accept(slot: int, round_: int, data: bytes) -> AcceptRecord:
-    return AcceptRecord(Slot(slot), ballot(round_), Application(data))
+    return AcceptRecord(Slot(slot), ballot(round_), Payload(data))
 
 
 def learn(slot: int, round_: int, data: bytes) -> LearnRecord:
-    return LearnRecord(Slot(slot), ballot(round_), Application(data))
+    return LearnRecord(Slot(slot), ballot(round_), Payload(data))
 
 
 def write(*records: Record) -> Write:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.paxos.durability import HealedRecord
+from kvstore.paxos.durability import RecoveryDoneRecord
 from kvstore.paxos.types import Slot
 from kvstore.storage.errors import DirectoryUnusable, StorageError
-from kvstore.storage.recovery import begin_anew
+from kvstore.storage.recovery import reset_log
 from tests.storage.helpers import ME, accept, ballot, edit, open_sqlite, promise, write
 
 
@@ -19,7 +19,9 @@ def directory(tmp_path: Path) -> Path:
     """A stopped node that belongs to a cluster, and has promised and voted."""
     directory = tmp_path / "node"
     log = open_sqlite(directory)
-    log.form(cluster_id=b"cluster!", births={ME: log.identity.birth_id}, peers={ME: "here:1"}, alpha=64)
+    log.store_cluster_info(
+        cluster_id=b"cluster!", storage_ids={ME: log.identity.storage_id}, peers={ME: "here:1"}, alpha=64
+    )
     log.append(write(promise(1), accept(0, 1, b"a"), accept(1, 1, b"b")))
     log.close()
     return directory
@@ -73,14 +75,14 @@ def test_it_is_the_same_node_without_a_past(directory: Path, damage: Callable[[P
     damage(directory)
     with pytest.raises(StorageError) as refused:
         open_sqlite(directory)
-    assert refused.value.damaged
-    assert begin_anew(directory, node_id=ME)
+    assert refused.value.is_corruption
+    assert reset_log(directory, node_id=ME)
     log = open_sqlite(directory)
     found = log.recover(from_slot=Slot(0))
-    assert (log.identity.node_id, log.identity.birth_id) == (before.node_id, before.birth_id)
+    assert (log.identity.node_id, log.identity.storage_id) == (before.node_id, before.storage_id)
     assert log.identity.incarnation > before.incarnation + 1000
     assert log.sequence > sequence + 1_000_000
-    assert (found.is_amnesiac, found.accepted, found.promised) == (True, {}, ballot(0, 0))
+    assert (found.is_recovering, found.accepted, found.promised) == (True, {}, ballot(0, 0))
     log.close()
 
 
@@ -96,7 +98,7 @@ def test_the_numbers_of_a_log_that_was_begun_anew_are_never_used_again(
     for _ in range(2):
         shutil.rmtree(directory)
         shutil.copytree(tmp_path / "old", directory)
-        assert begin_anew(directory, node_id=ME)
+        assert reset_log(directory, node_id=ME)
         for _ in range(3):
             log = open_sqlite(directory)
             log.append(write(promise(1)))
@@ -113,7 +115,7 @@ def test_a_clock_that_has_gone_back_gives_no_lower_numbers(directory: Path, monk
     log = open_sqlite(directory)
     before, sequence = log.identity, log.sequence
     log.close()
-    assert begin_anew(directory, node_id=ME)
+    assert reset_log(directory, node_id=ME)
     log = open_sqlite(directory)
     assert log.identity.incarnation > before.incarnation + 1000
     assert log.sequence > sequence + 1_000_000
@@ -123,29 +125,29 @@ def test_a_clock_that_has_gone_back_gives_no_lower_numbers(directory: Path, monk
 def test_it_remembers_that_it_has_forgotten_until_it_is_healed(directory: Path) -> None:
     """Over restarts and cuts; and over these too that the others have vouched for it."""
     flip_a_record(directory)
-    assert begin_anew(directory, node_id=ME)
+    assert reset_log(directory, node_id=ME)
     log = open_sqlite(directory)
     log.append(write(promise(5)))
-    log.cut(first_slot=Slot(7))
+    log.truncate(first_slot=Slot(7))
     log.close()
     log = open_sqlite(directory)
-    assert log.recover(from_slot=Slot(7)).is_amnesiac
-    log.append(write(accept(7, 5, b"found"), HealedRecord(ballot(5))))
-    assert not log.recover(from_slot=Slot(7)).is_amnesiac
+    assert log.recover(from_slot=Slot(7)).is_recovering
+    log.append(write(accept(7, 5, b"found"), RecoveryDoneRecord(ballot(5))))
+    assert not log.recover(from_slot=Slot(7)).is_recovering
     log.close()
     log = open_sqlite(directory)
-    assert not log.recover(from_slot=Slot(7)).is_amnesiac
-    log.cut(first_slot=Slot(8))
+    assert not log.recover(from_slot=Slot(7)).is_recovering
+    log.truncate(first_slot=Slot(8))
     log.close()
     log = open_sqlite(directory)
     found = log.recover(from_slot=Slot(8))
-    assert (found.is_amnesiac, found.promised) == (False, ballot(5))
+    assert (found.is_recovering, found.promised) == (False, ballot(5))
     log.close()
 
 
 def test_the_old_files_are_kept(directory: Path) -> None:
     content = (directory / "acceptor.db").read_bytes()
-    assert begin_anew(directory, node_id=ME)
+    assert reset_log(directory, node_id=ME)
     assert (directory / "acceptor.db.damaged").read_bytes() == content
 
 
@@ -153,14 +155,14 @@ def test_the_old_files_are_kept(directory: Path) -> None:
 def test_a_crash_on_the_way_is_found_and_it_is_done_again(directory: Path, tmp_path: Path, lost: str) -> None:
     """Whichever of the two files is still the old one: they do not belong together."""
     shutil.copytree(directory, tmp_path / "old")
-    assert begin_anew(directory, node_id=ME)
+    assert reset_log(directory, node_id=ME)
     shutil.copy(tmp_path / "old" / lost, directory / lost)
     with pytest.raises(StorageError) as refused:
         open_sqlite(directory)
-    assert refused.value.damaged
-    assert begin_anew(directory, node_id=ME)
+    assert refused.value.is_corruption
+    assert reset_log(directory, node_id=ME)
     log = open_sqlite(directory)
-    assert log.recover(from_slot=Slot(0)).is_amnesiac
+    assert log.recover(from_slot=Slot(0)).is_recovering
     log.close()
 
 
@@ -186,17 +188,17 @@ def test_a_disk_that_fails_on_the_way_costs_nobody_his_name(
     while True:
         works = failures
         try:
-            assert begin_anew(directory, node_id=ME)
+            assert reset_log(directory, node_id=ME)
             break
         except DirectoryUnusable:
             failures += 1
         with pytest.raises(StorageError) as refused:
             open_sqlite(directory)
-        assert refused.value.damaged
+        assert refused.value.is_corruption
     assert failures >= 2
     log = open_sqlite(directory)
-    assert (log.identity.node_id, log.identity.birth_id) == (before.node_id, before.birth_id)
-    assert log.recover(from_slot=Slot(0)).is_amnesiac
+    assert (log.identity.node_id, log.identity.storage_id) == (before.node_id, before.storage_id)
+    assert log.recover(from_slot=Slot(0)).is_recovering
     log.close()
 
 
@@ -204,5 +206,5 @@ def test_who_does_not_know_who_it_is_begins_nothing(directory: Path) -> None:
     overwrite_the_database(directory)
     lose_the_witness(directory)
     before = {file.name: file.read_bytes() for file in directory.iterdir()}
-    assert not begin_anew(directory, node_id=ME)
+    assert not reset_log(directory, node_id=ME)
     assert {file.name: file.read_bytes() for file in directory.iterdir()} == before

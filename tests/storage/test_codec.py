@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.paxos.types import Application, Configuration, NodeId, Noop, Value
+from kvstore.paxos.types import Configuration, NodeId, Noop, Payload, Value
 from kvstore.storage.errors import UnknownFormat
 from kvstore.storage.records import decode_value, encode_value
 
@@ -13,8 +13,8 @@ CONFIGURATION = Configuration(7, (NodeId(1), NodeId(12)), (NodeId(3),), {NodeId(
     ("value", "encoded"),
     [
         (Noop(), b"\x01\x00"),
-        (Application(b""), b"\x01\x01"),
-        (Application(b"\x00\xff"), b"\x01\x01\x00\xff"),
+        (Payload(b""), b"\x01\x01"),
+        (Payload(b"\x00\xff"), b"\x01\x01\x00\xff"),
         (
             CONFIGURATION,
             b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"epoch":7,"learners":[3],"lease_ms":500,"voters":[1,12]}',

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import ZERO_BALLOT, Application, Configuration, NodeId, Noop, Slot, Value
+from kvstore.paxos.types import ZERO_BALLOT, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.storage.errors import DiskFull, WrongCluster, WrongNode
 from kvstore.storage.interface import AcceptorLog, RecoveredLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
@@ -42,10 +42,10 @@ def test_a_fresh_log_has_an_identity_and_nothing_else(disk: Restartable) -> None
     log = disk.open()
 
     assert log.identity.node_id == ME
-    assert len(log.identity.birth_id) == 16
+    assert len(log.identity.storage_id) == 16
     assert log.identity.incarnation == 1
     assert log.identity.cluster_id is None
-    assert log.formation is None
+    assert log.cluster_info is None
     assert log.sequence == 0
     assert log.recover(from_slot=Slot(0)) == RecoveredLog(
         promised=ZERO_BALLOT, accepted={}, first_slot=Slot(0), log_end=Slot(0)
@@ -58,7 +58,7 @@ def test_the_incarnation_grows_at_every_start_and_the_birth_id_stays(disk: Resta
     for incarnation in (1, 2, 3):
         log = disk.open()
         assert log.identity.incarnation == incarnation
-        births.add(log.identity.birth_id)
+        births.add(log.identity.storage_id)
         log.close()
     assert len(births) == 1
 
@@ -75,8 +75,8 @@ def test_what_was_appended_is_there_after_a_restart(disk: Restartable) -> None:
     assert log.recover(from_slot=Slot(1)) == RecoveredLog(
         promised=ballot(3),
         accepted={
-            Slot(1): AcceptedValue(ballot(3), Application(b"one")),
-            Slot(7): AcceptedValue(ballot(3), Application(b"seven")),
+            Slot(1): AcceptedValue(ballot(3), Payload(b"one")),
+            Slot(7): AcceptedValue(ballot(3), Payload(b"seven")),
         },
         first_slot=Slot(0),
         log_end=Slot(8),
@@ -86,7 +86,7 @@ def test_what_was_appended_is_there_after_a_restart(disk: Restartable) -> None:
 
 def test_every_kind_of_value_comes_back(disk: Restartable) -> None:
     configuration = Configuration(2, (NodeId(1), NodeId(10)), (NodeId(2),), {NodeId(10): "h:1", NodeId(2): "ü:2"})
-    values: tuple[Value, ...] = (Noop(), Application(b""), Application(bytes(range(256))), configuration)
+    values: tuple[Value, ...] = (Noop(), Payload(b""), Payload(bytes(range(256))), configuration)
     log = disk.open()
     log.append(write(*(AcceptRecord(Slot(slot), ballot(1), value) for slot, value in enumerate(values))))
     log.close()
@@ -104,11 +104,9 @@ def test_the_newest_record_of_a_slot_counts(disk: Restartable) -> None:
     log.close()
 
     log = disk.open()
-    chosen = {Slot(0): AcceptedValue(ballot(1), Application(b"chosen"), learned=True)}
+    chosen = {Slot(0): AcceptedValue(ballot(1), Payload(b"chosen"), learned=True)}
     assert log.recover(from_slot=Slot(0)).accepted == chosen
-    assert log.read_decided(Slot(0), Slot(1), bytes_max=1) == (
-        DecidedEntry(Slot(0), ballot(1), Application(b"chosen")),
-    )
+    assert log.read_decided(Slot(0), Slot(1), bytes_max=1) == (DecidedEntry(Slot(0), ballot(1), Payload(b"chosen")),)
     log.close()
 
 
@@ -160,7 +158,7 @@ def test_a_log_that_was_cut_begins_there_and_keeps_its_promises(disk: Restartabl
     log.close()  # all of it has reached the high-water file
     log = disk.open()
 
-    log.cut(first_slot=Slot(2))
+    log.truncate(first_slot=Slot(2))
     log.append(write(accept(4, 8, b"four")))
     log.close()
 
@@ -168,7 +166,7 @@ def test_a_log_that_was_cut_begins_there_and_keeps_its_promises(disk: Restartabl
     recovered = log.recover(from_slot=Slot(2))
     assert (recovered.promised, recovered.first_slot, recovered.log_end) == (ballot(8), 2, 5)
     assert [known.value for known in recovered.accepted.values()] == [
-        Application(value) for value in (b"two", b"three", b"four")
+        Payload(value) for value in (b"two", b"three", b"four")
     ]
     log.close()
 
@@ -179,7 +177,7 @@ def test_a_log_can_be_cut_behind_all_that_it_holds(disk: Restartable) -> None:
     log.append(write(promise(7), accept(0, 7, b"zero"), accept(9, 7, b"nine")))
     log.close()
     log = disk.open()
-    log.cut(first_slot=Slot(50))
+    log.truncate(first_slot=Slot(50))
     log.close()
 
     log = disk.open()
@@ -195,28 +193,32 @@ def test_a_log_can_be_cut_behind_all_that_it_holds(disk: Restartable) -> None:
 
 def test_a_cluster_forms_once(disk: Restartable) -> None:
     log = disk.open()
-    births = {NodeId(1): log.identity.birth_id, NodeId(2): b"2" * 16}
-    log.form(births=births, **FORMED)
-    log.form(births=births, **FORMED)
+    births = {NodeId(1): log.identity.storage_id, NodeId(2): b"2" * 16}
+    log.store_cluster_info(storage_ids=births, **FORMED)
+    log.store_cluster_info(storage_ids=births, **FORMED)
     with pytest.raises(WrongCluster, match=f"cluster id is {b'c'.hex() * 16}, the given one is {b'd'.hex() * 16}"):
-        log.form(births=births, **{**FORMED, "cluster_id": b"d" * 16})
+        log.store_cluster_info(storage_ids=births, **{**FORMED, "cluster_id": b"d" * 16})
     with pytest.raises(WrongCluster, match="alpha=65"):
-        log.form(births=births, **{**FORMED, "alpha": 65})
+        log.store_cluster_info(storage_ids=births, **{**FORMED, "alpha": 65})
     log.close()
 
     log = disk.open()
     assert log.identity.cluster_id == b"c" * 16
-    assert log.formation is not None
-    assert (log.formation.births, log.formation.peers, log.formation.alpha) == (births, FORMED["peers"], 64)
+    assert log.cluster_info is not None
+    assert (log.cluster_info.storage_ids, log.cluster_info.peers, log.cluster_info.alpha) == (
+        births,
+        FORMED["peers"],
+        64,
+    )
     log.close()
 
 
 def test_a_cluster_that_knows_this_node_by_another_birth_is_refused(disk: Restartable) -> None:
     log = disk.open()
     with pytest.raises(
-        WrongCluster, match=f"birth id of node 1 is {log.identity.birth_id.hex()}, .* {b'x'.hex() * 16}"
+        WrongCluster, match=f"birth id of node 1 is {log.identity.storage_id.hex()}, .* {b'x'.hex() * 16}"
     ):
-        log.form(births={NodeId(1): b"x" * 16}, **FORMED)
+        log.store_cluster_info(storage_ids={NodeId(1): b"x" * 16}, **FORMED)
     assert log.identity.cluster_id is None
     log.close()
 
@@ -224,10 +226,10 @@ def test_a_cluster_that_knows_this_node_by_another_birth_is_refused(disk: Restar
 def test_peers_are_remembered_and_never_go_down(disk: Restartable) -> None:
     log = disk.open()
     assert log.peer_sequence(NodeId(2)) == 0
-    log.remember_peer(NodeId(2), log_sequence=10)
+    log.record_peer_sequence(NodeId(2), log_sequence=10)
     log.append(write(promise(1)))
-    log.remember_peer(NodeId(2), log_sequence=9)
-    log.remember_peer(NodeId(3), log_sequence=4)
+    log.record_peer_sequence(NodeId(2), log_sequence=9)
+    log.record_peer_sequence(NodeId(3), log_sequence=4)
     assert log.peer_sequence(NodeId(2)) == 10
     log.close()
 
@@ -260,8 +262,8 @@ def test_a_full_disk_refuses_the_write_and_the_log_goes_on(disk: Restartable) ->
     log = disk.open()
     assert log.sequence == 2
     assert [entry.value for entry in log.read_decided(Slot(0), Slot(9), bytes_max=1 << 20)] == [
-        Application(b"before"),
-        Application(b"after"),
+        Payload(b"before"),
+        Payload(b"after"),
     ]
     log.close()
 

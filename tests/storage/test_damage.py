@@ -11,22 +11,22 @@ import pytest
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage import schema
 from kvstore.storage.errors import (
-    Amnesia,
     BrokenChain,
     CorruptMeta,
     CorruptRecord,
     DirectoryUnusable,
+    LogIntegrityError,
     LogWriteFailed,
-    LostRecord,
+    MissingRecord,
     MixedFiles,
-    SettingRefused,
+    PragmaRejected,
     StorageError,
     UnknownFormat,
     UnreadableLog,
     WrongNode,
 )
-from kvstore.storage.high_water import SLOT_BYTES, SLOTS, HighWaterFile
-from kvstore.storage.records import checksum_of
+from kvstore.storage.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile
+from kvstore.storage.records import compute_checksum
 from tests.storage.helpers import accept, ballot, contents, edit, flip, open_sqlite, photograph, promise, write
 
 
@@ -54,7 +54,7 @@ def test_a_flipped_bit_in_a_value_is_found_at_open(stopped: Path) -> None:
 
     assert caught.value.sequence == 3
     assert caught.value.stored == stored
-    assert caught.value.computed == checksum_of(3, 2, 1, ballot(1), damaged)
+    assert caught.value.computed == compute_checksum(3, 2, 1, ballot(1), damaged)
     assert str(caught.value).startswith(
         f"record 3 of the acceptor log is corrupt: its checksum is {stored:#010x}, "
         f"its content gives {caught.value.computed:#010x}; this node must not vote"
@@ -84,32 +84,34 @@ def test_a_changed_chain_hash_is_found(stopped: Path) -> None:
 
 def test_a_record_missing_in_the_middle_is_found(stopped: Path) -> None:
     edit(stopped, "DELETE FROM records WHERE sequence = 3")
-    with pytest.raises(LostRecord, match=r"record 3 .* is missing: record 4 was found"):
+    with pytest.raises(MissingRecord, match=r"record 3 .* is missing: record 4 was found"):
         open_sqlite(stopped)
 
 
 def test_a_lost_tail_is_found(stopped: Path) -> None:
     edit(stopped, "DELETE FROM records WHERE sequence = 5")
-    with pytest.raises(Amnesia, match="the high-water file says sequence 5, the database says sequence 4"):
+    with pytest.raises(LogIntegrityError, match="the high-water file says sequence 5, the database says sequence 4"):
         open_sqlite(stopped)
 
 
 def test_a_deleted_high_water_file_is_amnesia(stopped: Path) -> None:
     (stopped / "high-water").unlink()
-    with pytest.raises(Amnesia, match=r"high-water is missing: .* the database says node 1, incarnation 1;"):
+    with pytest.raises(LogIntegrityError, match=r"high-water is missing: .* the database says node 1, incarnation 1;"):
         open_sqlite(stopped)
 
 
 def test_a_deleted_database_is_amnesia(stopped: Path) -> None:
     (stopped / "acceptor.db").unlink()
-    with pytest.raises(Amnesia, match="the database is missing: the high-water file says sequence 5"):
+    with pytest.raises(LogIntegrityError, match="the database is missing: the high-water file says sequence 5"):
         open_sqlite(stopped)
     assert not (stopped / "acceptor.db").exists(), "nothing may look like a birth"
 
 
 def test_an_emptied_database_is_amnesia(stopped: Path) -> None:
     (stopped / "acceptor.db").write_bytes(b"")
-    with pytest.raises(Amnesia, match="the database knows no node: the high-water file says node 1, sequence 5"):
+    with pytest.raises(
+        LogIntegrityError, match="the database knows no node: the high-water file says node 1, sequence 5"
+    ):
         open_sqlite(stopped)
 
 
@@ -120,7 +122,7 @@ def test_a_deleted_wal_is_amnesia(tmp_path: Path) -> None:
     log.close()
     (killed / "acceptor.db-wal").unlink()
 
-    with pytest.raises(Amnesia, match="the database says"):
+    with pytest.raises(LogIntegrityError, match="the database says"):
         open_sqlite(killed)
 
 
@@ -136,7 +138,7 @@ def test_a_flipped_bit_in_the_wal_is_amnesia(tmp_path: Path) -> None:
     intact.close()
     flip(killed / "acceptor.db-wal", 32 + 3 * (24 + schema.PAGE_BYTES) + 2000)
 
-    with pytest.raises(Amnesia, match="sequence 5, the database says sequence"):
+    with pytest.raises(LogIntegrityError, match="sequence 5, the database says sequence"):
         open_sqlite(killed)
 
 
@@ -147,7 +149,9 @@ def test_an_older_copy_of_the_database_is_amnesia(stopped: Path, tmp_path: Path)
     log.close()
     shutil.copy(tmp_path / "backup.db", stopped / "acceptor.db")
 
-    with pytest.raises(Amnesia, match="the high-water file says incarnation 2, the database says incarnation 1"):
+    with pytest.raises(
+        LogIntegrityError, match="the high-water file says incarnation 2, the database says incarnation 1"
+    ):
         open_sqlite(stopped)
 
 
@@ -164,10 +168,10 @@ def test_a_file_from_elsewhere_is_named(stopped: Path, tmp_path: Path, file: str
         open_sqlite(stopped)
     said = re.escape(f"acceptor.db is that of {database}") + r"\w+\)" + re.escape(f", high-water that of {witness}")
     assert re.search(said, str(refused.value))
-    assert not refused.value.damaged
+    assert not refused.value.is_corruption
     assert contents(stopped) == before
     (stopped / file).unlink()
-    with pytest.raises(Amnesia, match="is missing"):
+    with pytest.raises(LogIntegrityError, match="is missing"):
         open_sqlite(stopped)
 
 
@@ -180,7 +184,7 @@ def test_another_history_of_the_same_length_is_amnesia(tmp_path: Path) -> None:
         log.append(write(accept(0, 1, name.encode())))
         log.close()
     shutil.copy(tmp_path / "two" / "acceptor.db", tmp_path / "one" / "acceptor.db")
-    with pytest.raises(Amnesia, match="the records up to 1 are not those that were written"):
+    with pytest.raises(LogIntegrityError, match="the records up to 1 are not those that were written"):
         open_sqlite(tmp_path / "one")
 
 
@@ -211,15 +215,15 @@ def test_the_tail_ahead_of_the_file_is_verified_too(stopped: Path, tmp_path: Pat
 
 
 def test_one_damaged_slot_of_the_high_water_file_is_survived(stopped: Path) -> None:
-    for slot in range(SLOTS):
-        flip(stopped / "high-water", slot * SLOT_BYTES + 40)
+    for slot in range(BLOCKS):
+        flip(stopped / "high-water", slot * BLOCK_BYTES + 40)
         open_sqlite(stopped).close()
 
 
 def test_a_high_water_file_without_an_intact_slot_is_amnesia(stopped: Path) -> None:
-    for slot in range(SLOTS):
-        flip(stopped / "high-water", slot * SLOT_BYTES + 40)
-    with pytest.raises(Amnesia, match=r"no slot of .*high-water is intact"):
+    for slot in range(BLOCKS):
+        flip(stopped / "high-water", slot * BLOCK_BYTES + 40)
+    with pytest.raises(LogIntegrityError, match=r"no slot of .*high-water is intact"):
         open_sqlite(stopped)
 
 
@@ -231,8 +235,8 @@ def test_unknown_formats_stop_the_node(stopped: Path, tmp_path: Path) -> None:
     with pytest.raises(UnknownFormat, match="the acceptor log has format version 9, this program knows version 1"):
         open_sqlite(newer)
 
-    for slot in range(SLOTS):
-        flip(stopped / "high-water", slot * SLOT_BYTES + 8, bit=1)
+    for slot in range(BLOCKS):
+        flip(stopped / "high-water", slot * BLOCK_BYTES + 8, bit=1)
     with pytest.raises(UnknownFormat, match="high-water has format version 3, this program knows version 1"):
         open_sqlite(stopped)
 
@@ -257,7 +261,7 @@ def test_a_schema_that_is_damaged_is_told_in_one_line(stopped: Path) -> None:
         log.write_bytes(intact.replace(b'CREATE TABLE "meta"', damage))
         with pytest.raises(UnreadableLog, match=r"malformed database schema .*; this node must not") as refused:
             open_sqlite(stopped)
-        assert refused.value.damaged
+        assert refused.value.is_corruption
         assert "\n" not in str(refused.value)
 
 
@@ -328,7 +332,7 @@ def test_a_record_that_is_damaged_while_the_node_runs_is_never_handed_out(stoppe
     with pytest.raises(CorruptRecord, match="record 3 "):
         log.read_decided(Slot(0), Slot(4), bytes_max=1 << 20)
     log._connection.execute("DELETE FROM records WHERE sequence = 3")
-    with pytest.raises(LostRecord, match=r"record 3 .* nothing was found"):
+    with pytest.raises(MissingRecord, match=r"record 3 .* nothing was found"):
         log.recover(from_slot=Slot(0))
     log.close()
 
@@ -336,8 +340,8 @@ def test_a_record_that_is_damaged_while_the_node_runs_is_never_handed_out(stoppe
 def test_a_setting_that_sqlite_does_not_take_is_refused() -> None:
     """A database in memory has no WAL: SQLite says so only to those who read the setting back."""
     connection = sqlite3.connect(":memory:")
-    with pytest.raises(SettingRefused, match=r"journal_mode = WAL \(wal\): it is memory"):
-        schema.require(connection, "journal_mode", set_to="WAL", reads="wal")
+    with pytest.raises(PragmaRejected, match=r"journal_mode = WAL \(wal\): it is memory"):
+        schema.set_pragma(connection, "journal_mode", value="WAL", expected="wal")
     connection.close()
 
 
@@ -356,9 +360,9 @@ def test_the_settings_of_the_one_owner(stopped: Path) -> None:
 
 def test_peers_survive_a_kill_soon_after(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    log.remember_peer(NodeId(2), log_sequence=1)
+    log.record_peer_sequence(NodeId(2), log_sequence=1)
     log.append(write(promise(1)))
-    log.remember_peer(NodeId(2), log_sequence=2)
+    log.record_peer_sequence(NodeId(2), log_sequence=2)
     for round_ in range(2, 100):
         log.append(write(promise(round_)))
     killed = photograph(tmp_path / "data", tmp_path / "killed")

@@ -8,14 +8,14 @@ import pytest
 
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage.errors import LogWriteFailed
-from kvstore.storage.high_water import SLOT_BYTES, SLOTS, HighWaterFile, Mark, read_mark
+from kvstore.storage.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile, HighWaterMark, read_mark
 from tests.storage.helpers import ballot
 
 
-def mark(sequence: int) -> Mark:
-    return Mark(
+def mark(sequence: int) -> HighWaterMark:
+    return HighWaterMark(
         node_id=NodeId(1),
-        birth_id=b"b" * 16,
+        storage_id=b"b" * 16,
         incarnation=3,
         cluster_id=b"cluster",
         sequence=sequence,
@@ -34,13 +34,13 @@ def path(tmp_path: Path) -> Path:
 
 def slot_blocks(path: Path) -> list[bytes]:
     content = path.read_bytes()
-    return [content[slot * SLOT_BYTES :][:SLOT_BYTES] for slot in range(SLOTS)]
+    return [content[slot * BLOCK_BYTES :][:BLOCK_BYTES] for slot in range(BLOCKS)]
 
 
 def test_a_mark_is_readable_as_soon_as_it_is_written(path: Path) -> None:
     """What SIGKILL would leave; no sync has happened."""
     file = HighWaterFile(path)
-    file.settle(mark(1))
+    file.write_durably(mark(1))
     for sequence in range(2, 9):
         file.write(mark(sequence))
         assert read_mark(path) == mark(sequence)
@@ -50,14 +50,14 @@ def test_a_mark_is_readable_as_soon_as_it_is_written(path: Path) -> None:
 
 def test_a_settled_mark_is_in_every_slot(path: Path) -> None:
     file = HighWaterFile(path)
-    file.settle(mark(1))
+    file.write_durably(mark(1))
     file.write(mark(2))
     file.close()
-    for spared in range(SLOTS):
+    for spared in range(BLOCKS):
         content = bytearray(path.read_bytes())
-        for slot in range(SLOTS):
+        for slot in range(BLOCKS):
             if slot != spared:
-                content[slot * SLOT_BYTES : (slot + 1) * SLOT_BYTES] = bytes(SLOT_BYTES)
+                content[slot * BLOCK_BYTES : (slot + 1) * BLOCK_BYTES] = bytes(BLOCK_BYTES)
         copy = path.with_name(f"only-{spared}")
         copy.write_bytes(content)
         assert read_mark(copy) == mark(2)
@@ -66,7 +66,7 @@ def test_a_settled_mark_is_in_every_slot(path: Path) -> None:
 def test_the_durable_slot_is_never_touched(path: Path) -> None:
     """Writes before, during and after a sync: whatever was durable when they began stays as it was."""
     durable: list[bytes] = []
-    during: list[Mark] = []
+    during: list[HighWaterMark] = []
     touched: list[int] = []
 
     def fdatasync(fd: int) -> None:
@@ -76,7 +76,7 @@ def test_the_durable_slot_is_never_touched(path: Path) -> None:
         os.fdatasync(fd)
 
     file = HighWaterFile(path, fdatasync=fdatasync)
-    file.settle(mark(1))
+    file.write_durably(mark(1))
     sequence = 1
     for _ in range(7):
         before = slot_blocks(path)
@@ -93,7 +93,7 @@ def test_the_durable_slot_is_never_touched(path: Path) -> None:
         assert durable[0] in after, "the slot that was durable before"
         assert under_sync in after, "the slot that was being synced"
         assert read_mark(path) == mark(sequence)
-    assert set(touched) == set(range(SLOTS)), "all slots take their turn"
+    assert set(touched) == set(range(BLOCKS)), "all slots take their turn"
     file.close()
 
 
@@ -106,7 +106,7 @@ def test_the_thread_syncs_without_being_asked(path: Path) -> None:
             synced.set()
 
     file = HighWaterFile(path, fdatasync=fdatasync)
-    file.settle(mark(1))
+    file.write_durably(mark(1))
     file.start()
     file.write(mark(2))
     assert synced.wait(timeout=30)
@@ -123,7 +123,7 @@ def test_a_failed_sync_fails_the_next_write_and_is_not_repeated(path: Path) -> N
         raise OSError(5, "Input/output error")
 
     file = HighWaterFile(path, fdatasync=fdatasync)
-    file.settle(mark(1))
+    file.write_durably(mark(1))
     file.start()
     file.write(mark(2))
     file._thread.join()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.snapshot.install import put_in_place
-from kvstore.storage.directory import exchanging, open_to_read
+from kvstore.storage.directory import open_state_read_only, state_swap_lock
 
 EXCHANGES = 100
 
@@ -31,7 +31,7 @@ def exchange_often(state: Path) -> None:
         with closing(own(new)) as connection:
             connection.executemany("INSERT INTO facts VALUES (?)", [(version,)] * 50)
         while True:
-            with exchanging():
+            with state_swap_lock():
                 if owner.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
                     continue  # somebody reads
                 owner.close()
@@ -49,7 +49,7 @@ def read_meanwhile(state: Path) -> None:
     exchanging_thread = threading.Thread(target=exchange_often, args=(state,))
     exchanging_thread.start()
     while exchanging_thread.is_alive():
-        with closing(open_to_read(state)) as connection:
+        with closing(open_state_read_only(state)) as connection:
             versions = connection.execute("SELECT DISTINCT version FROM facts").fetchall()
             assert len(versions) <= 1, versions
             assert connection.execute("PRAGMA quick_check(1)").fetchone() == ("ok",)

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Noop, Slot
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot
 from kvstore.storage.interface import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 from tests.storage.helpers import ME, open_sqlite, write
@@ -22,7 +22,7 @@ configurations = st.builds(
     voters=st.sets(nodes, min_size=1).map(lambda voters: tuple(sorted(voters))),
     addresses=st.dictionaries(nodes, st.text(max_size=20)),
 )
-values = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Application), configurations)
+values = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), configurations)
 records = st.one_of(
     st.builds(PromiseRecord, ballots),
     st.builds(AcceptRecord, slots, ballots, values),

@@ -17,13 +17,13 @@ from kvstore.paxos.messages import (
     HeartbeatReply,
     Nack,
     Prepare,
+    PreVote,
+    PreVoteReply,
     Promise,
     SnapshotOffer,
-    Suspect,
-    SuspectReply,
     Transfer,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Noop, Slot
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot
 from kvstore.replica.messages import (
     Forward,
     ForwardRefused,
@@ -62,7 +62,7 @@ def _configurations(draw: st.DrawFn) -> Configuration:
     )
 
 
-VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Application), _configurations())
+VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), _configurations())
 
 
 @st.composite
@@ -105,8 +105,8 @@ def _batches(draw: st.DrawFn) -> CommandBatch:
 BATCHES = _batches()
 
 BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
-    Suspect: st.builds(Suspect, NUMBERS),
-    SuspectReply: st.builds(SuspectReply, NUMBERS, st.booleans(), BALLOTS | st.just(ZERO_BALLOT), SLOTS),
+    PreVote: st.builds(PreVote, NUMBERS),
+    PreVoteReply: st.builds(PreVoteReply, NUMBERS, st.booleans(), BALLOTS | st.just(ZERO_BALLOT), SLOTS),
     Prepare: st.builds(Prepare, BALLOTS, SLOTS, st.none() | BALLOTS),
     Promise: _promises(),
     Accept: st.builds(Accept, BALLOTS, st.integers(0, NUMBER_MAX - 1).map(Slot), VALUES, SLOTS),

@@ -11,7 +11,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.paxos.types import Application, Ballot, Configuration, NodeId, Slot
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, Slot
 from kvstore.transport.codec import PeerMessage, decode, decode_messages, encode
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import ADDRESSES, BATCHES, BY_TYPE, EXAMPLES, MESSAGES
@@ -106,7 +106,7 @@ def test_a_frame_keeps_its_messages_in_order(messages: list[PeerMessage], introd
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 300_000])
 def test_messages_of_every_length_find_their_end(size: int) -> None:
     """The length prefix takes one to three bytes here; what follows the message is found again."""
-    large = Accept(Ballot(1, NodeId(1)), Slot(0), Application(b"x" * size), Slot(0))
+    large = Accept(Ballot(1, NodeId(1)), Slot(0), Payload(b"x" * size), Slot(0))
     small = Heartbeat(Ballot(1, NodeId(1)), Slot(0), 0, 0.0)
 
     assert decode_messages(parse_frame(encode_frame([encode(large), encode(small)]))) == [large, small]

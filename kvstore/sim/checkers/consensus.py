@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 
 from kvstore.paxos.durability import (
     AcceptRecord,
-    GoverningConfiguration,
-    HealedRecord,
+    EffectiveConfiguration,
     LearnRecord,
     PromiseRecord,
+    RecoveryDoneRecord,
     Write,
 )
 from kvstore.paxos.effects import DecidedValue, ReadReady
@@ -31,8 +31,8 @@ from kvstore.paxos.messages import (
     Heartbeat,
     HeartbeatReply,
     Prepare,
+    PreVoteReply,
     Promise,
-    SuspectReply,
 )
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, ReadId, Slot, Value
 from kvstore.sim.checkers.invariants import Ledger
@@ -110,7 +110,7 @@ class AmnesiaJudge:
         if node_id not in self._forgetful:
             return
         votes = {record.slot: record for record in write.records if isinstance(record, AcceptRecord)}
-        healed = next((record for record in write.records if isinstance(record, HealedRecord)), None)
+        healed = next((record for record in write.records if isinstance(record, RecoveryDoneRecord)), None)
         if healed is None:
             if votes:
                 self._ledger.broken("L11", f"node {node_id} has forgotten its promises and votes: {votes}")
@@ -181,7 +181,7 @@ class ConsensusJudge:
         self._reports: dict[Ballot, dict[NodeId, Report]] = {}
         self._whole: dict[Ballot, list[NodeId]] = {}
         """Whose promise of a ballot has come whole, in that order."""
-        self.configurations = [GoverningConfiguration(Slot(0), first)]
+        self.configurations = [EffectiveConfiguration(Slot(0), first)]
         self.chosen: dict[Slot, Value] = {}
         self.chosen_end = Slot(0)
         """Every slot below is chosen."""
@@ -272,7 +272,7 @@ class ConsensusJudge:
                             "L5", f"node {node_id} learned {_words(value)} in slot {slot}; chosen is {_words(chosen)}"
                         )
                     self._overwrites(node_id, node, slot, value)
-                case HealedRecord():
+                case RecoveryDoneRecord():
                     pass
 
     def _overwrites(self, node_id: NodeId, node: _Node, slot: Slot, value: Value) -> None:
@@ -387,7 +387,7 @@ class ConsensusJudge:
                 self._own_ballot(node_id, node, ballot)
                 self._claims(node_id, message.decided_end)
                 node.newest_round = max(node.newest_round, (ballot, message.read_round))
-            case HeartbeatReply() | SuspectReply():
+            case HeartbeatReply() | PreVoteReply():
                 self._claims(node_id, message.decided_end)
             case Prepare(ballot=ballot):
                 self._own_ballot(node_id, node, ballot)
@@ -531,7 +531,7 @@ class ConsensusJudge:
             while self.chosen_end in self.chosen:
                 self.chosen_end = Slot(self.chosen_end + 1)
         if isinstance(value, Configuration):
-            governing = GoverningConfiguration(Slot(slot + self._alpha), value)
+            governing = EffectiveConfiguration(Slot(slot + self._alpha), value)
             if governing not in self.configurations:
                 self.configurations.append(governing)
                 self.configurations.sort(key=lambda g: g.from_slot)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.paxos.types import Application, NodeId, ReadId, Slot, Value
+from kvstore.paxos.types import NodeId, Payload, ReadId, Slot, Value
 from kvstore.sim.checkers.consensus import ConsensusJudge
 from kvstore.sim.checkers.invariants import Ledger
 from kvstore.sim.checkers.leases import LeaseBooks, Readings
@@ -369,6 +369,6 @@ class StateJudge:
 
 
 def _is_same(decided: Value | None, batch: CommandBatch | None) -> bool:
-    if isinstance(decided, Application):
+    if isinstance(decided, Payload):
         return batch is not None and batch.SerializeToString() == decided.data
     return decided is not None and batch is None

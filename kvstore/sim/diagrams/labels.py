@@ -19,13 +19,13 @@ from kvstore.paxos.messages import (
     HeartbeatReply,
     Nack,
     Prepare,
+    PreVote,
+    PreVoteReply,
     Promise,
     SnapshotOffer,
-    Suspect,
-    SuspectReply,
     Transfer,
 )
-from kvstore.paxos.types import Application, Configuration, Noop, Slot, Value
+from kvstore.paxos.types import Configuration, Noop, Payload, Slot, Value
 from kvstore.replica.messages import (
     Forward,
     ForwardRefused,
@@ -58,7 +58,7 @@ class Kind(enum.Enum):
     ACCEPT = "Accept"
     ACCEPTED = "Accepted"
     NACK = "Nack"
-    SUSPECT = "Suspect, SuspectReply"
+    SUSPECT = "PreVote, PreVoteReply"
     HEARTBEAT = "Heartbeat, HeartbeatReply"
     CATCH_UP = "CatchUp, Decided"
     FORWARD = "Forward, ReadIndex"
@@ -78,7 +78,7 @@ def kind_of(message: AnyMessage) -> Kind:
             return Kind.ACCEPTED
         case Nack():
             return Kind.NACK
-        case Suspect() | SuspectReply():
+        case PreVote() | PreVoteReply():
             return Kind.SUSPECT
         case Heartbeat() | HeartbeatReply():
             return Kind.HEARTBEAT
@@ -94,10 +94,10 @@ def kind_of(message: AnyMessage) -> Kind:
 
 def message_words(message: AnyMessage) -> str:
     match message:
-        case Suspect():
+        case PreVote():
             return "Suspect: I hear no leader, do you?"
-        case SuspectReply():
-            return "SuspectReply: " + ("I hear a leader" if message.hears_leader else "neither do I")
+        case PreVoteReply():
+            return "SuspectReply: " + ("I hear a leader" if message.has_live_leader else "neither do I")
         case Prepare(ballot, from_slot):
             return f"Prepare {ballot} from slot {from_slot}"
         case Promise():
@@ -146,7 +146,7 @@ def value_words(value: Value) -> str:
             return "no-op"
         case Configuration():
             return f"configuration {value.epoch}"
-        case Application(data):
+        case Payload(data):
             return _batch(CommandBatch.FromString(data))
         case _:
             assert_never(value)

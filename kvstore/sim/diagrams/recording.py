@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.paxos.configurations import is_quorum
-from kvstore.paxos.durability import AcceptRecord, HealedRecord, LearnRecord, PromiseRecord, Record
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, RecoveryDoneRecord
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, Promise, SuspectReply, Transfer
+from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Slot
 from kvstore.sim.diagrams.labels import (
     Kind,
@@ -353,7 +353,7 @@ class Recorder:
 
 _CAUSES: Final[dict[Role, tuple[type, ...]]] = {
     Role.LEADER: (Promise,),
-    Role.CANDIDATE: (SuspectReply, Transfer),
+    Role.CANDIDATE: (PreVoteReply, Transfer),
     Role.FOLLOWER: (Heartbeat, Accept),
 }
 
@@ -372,5 +372,5 @@ def _record_words(record: Record) -> str:
             return f"slot {slot} at {ballot} {value_words(value)}"
         case LearnRecord(slot):
             return f"slot {slot}, learned"
-        case HealedRecord(ballot):
+        case RecoveryDoneRecord(ballot):
             return f"that every other voter has promised {ballot}"

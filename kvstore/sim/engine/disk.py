@@ -25,11 +25,11 @@ from kvstore.paxos.types import NodeId, Slot
 from kvstore.sim.checkers.consensus import ConsensusJudge
 from kvstore.sim.engine.events import CommitLost, CommitPersisted, CommitStarted, LogBegunAnew, Trace
 from kvstore.sim.engine.scheduler import Scheduler
-from kvstore.storage.errors import LogPutBack, StorageError
-from kvstore.storage.high_water import Mark
-from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryWitness
+from kvstore.storage.errors import LogRollbackDetected, StorageError
+from kvstore.storage.high_water import HighWaterMark
+from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
 from kvstore.storage.meta import Meta
-from kvstore.storage.records import Row, link
+from kvstore.storage.records import Row, build_rows
 
 __all__ = ["Medium", "SimulatedDisk"]
 
@@ -38,13 +38,13 @@ _COPIES_MAX: Final = 4
 _MARKS_SYNCED_WITHIN_S: Final = 0.01
 
 
-class _Witness(MemoryWitness):
+class _Witness(MemoryHighWater):
     """A mark is written at once and durable a little later: until then a loss of power may leave an older one."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__()
         self._scheduler = scheduler
-        self._written: deque[tuple[float, Mark]] = deque()
+        self._written: deque[tuple[float, HighWaterMark]] = deque()
         """The newest durable mark and those behind it, with their times."""
 
     @property
@@ -52,11 +52,11 @@ class _Witness(MemoryWitness):
         self._sync()
         return self._written[0][1].sequence
 
-    def settle(self, mark: Mark) -> None:
+    def write_durably(self, mark: HighWaterMark) -> None:
         self._written.clear()
         self.write(mark)
 
-    def write(self, mark: Mark) -> None:
+    def write(self, mark: HighWaterMark) -> None:
         self.mark = mark
         self._written.append((self._scheduler.now, mark))
         self._sync()
@@ -74,7 +74,7 @@ class _Witness(MemoryWitness):
 class _Copy(NamedTuple):
     meta: Meta
     records: dict[int, Row]
-    mark: Mark
+    mark: HighWaterMark
 
     @property
     def age(self) -> tuple[int, int]:
@@ -89,7 +89,7 @@ class Medium:
         self._node_id = node_id
         self._scheduler = scheduler
         self._witness = _Witness(scheduler)
-        self._disk = MemoryDisk(witness=self._witness)
+        self._disk = MemoryDisk(high_water=self._witness)
         self._wal: list[int] = []
         """Where each commit since the last checkpoint begins."""
         self._copies: deque[_Copy] = deque(maxlen=_COPIES_MAX)
@@ -115,7 +115,7 @@ class Medium:
 
     def begin_anew(self) -> None:
         """Nodes live fast here: what is a second elsewhere is a millisecond."""
-        self._disk.begin_anew(self._node_id, now_s=int(1000 * self._scheduler.now))
+        self._disk.reset_log(self._node_id, now_s=int(1000 * self._scheduler.now))
 
     def append(self, log: MemoryAcceptorLog, write: Write) -> None:
         self._wal.append(log.sequence + 1)
@@ -124,14 +124,14 @@ class Medium:
             self._wal.clear()
 
     def cut(self, log: MemoryAcceptorLog, first_slot: Slot) -> None:
-        log.cut(first_slot=first_slot)
+        log.truncate(first_slot=first_slot)
         self._wal.clear()
 
     def append_untold(self, write: Write) -> None:
         """The process has died, and its witness has not heard of this one."""
         end = next(reversed(self._disk.records.values()), self._meta.anchor)
         self._wal.append(end.sequence + 1)
-        rows = link(write.records, sequence=end.sequence, chain=end.chain)
+        rows = build_rows(write.records, sequence=end.sequence, chain=end.chain)
         self._disk.records.update({row.sequence: row for row in rows})
 
     def lose_power(self, rng: Random) -> None:
@@ -193,7 +193,7 @@ class Medium:
             return False
         copy = rng.choice(older)
         self._put_back(copy)
-        self._witness.settle(copy.mark)
+        self._witness.write_durably(copy.mark)
         return True
 
     def _put_back(self, copy: _Copy) -> None:
@@ -279,17 +279,17 @@ class SimulatedDisk:
         refused, self._refused = self._refused, ""
         try:
             if refused:
-                raise LogPutBack(refused)
+                raise LogRollbackDetected(refused)
             log = self._medium.open(self._rng)
         except StorageError as error:
-            if not error.damaged:
+            if not error.is_corruption:
                 raise
             self._trace.emit(LogBegunAnew(self._scheduler.now, self._node_id, str(error)))
             self._judge.begins_log_anew(self._node_id)
             self._medium.begin_anew()
             log = self._medium.open(self._rng)
-        births = {node_id: bytes([node_id]) * 16 for node_id in self._peers} | {self._node_id: log.identity.birth_id}
-        log.form(cluster_id=_CLUSTER_ID, births=births, peers=self._peers, alpha=self._alpha)
+        births = {node_id: bytes([node_id]) * 16 for node_id in self._peers} | {self._node_id: log.identity.storage_id}
+        log.store_cluster_info(cluster_id=_CLUSTER_ID, storage_ids=births, peers=self._peers, alpha=self._alpha)
         self._log = log
         return log
 

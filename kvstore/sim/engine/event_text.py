@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeResponse,
 )
 
-from kvstore.paxos.durability import AcceptRecord, HealedRecord, LearnRecord, PromiseRecord, Record
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, RecoveryDoneRecord
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -26,14 +26,14 @@ from kvstore.paxos.messages import (
     HeartbeatReply,
     Nack,
     Prepare,
+    PreVote,
+    PreVoteReply,
     Promise,
     SnapshotOffer,
-    Suspect,
-    SuspectReply,
     Transfer,
 )
 from kvstore.paxos.messages import Decided as DecidedMessage
-from kvstore.paxos.types import Application, Configuration, Noop, Value
+from kvstore.paxos.types import Configuration, Noop, Payload, Value
 from kvstore.replica.messages import (
     Forward,
     ForwardRefused,
@@ -149,11 +149,11 @@ def _what(event: Event) -> str:
 def describe_message(message: AnyMessage) -> str:
     """A message with its ballot and slots."""
     match message:
-        case Suspect(suspicion):
+        case PreVote(suspicion):
             return f"Suspect {suspicion}"
-        case SuspectReply():
-            hears = "hears a leader" if message.hears_leader else "hears no leader"
-            return f"SuspectReply {message.suspicion}: {hears}, promised {message.promised}"
+        case PreVoteReply():
+            hears = "hears a leader" if message.has_live_leader else "hears no leader"
+            return f"SuspectReply {message.pre_vote_id}: {hears}, promised {message.promised}"
         case Prepare(ballot, from_slot):
             return f"Prepare {ballot} from slot {from_slot}"
         case Promise():
@@ -209,7 +209,7 @@ def describe_value(value: Value) -> str:
             return "no-op"
         case Configuration():
             return f"configuration {value.epoch} of voters {' '.join(map(str, value.voters))}"
-        case Application(data):
+        case Payload(data):
             try:
                 batch = CommandBatch.FromString(data)
             except DecodeError:  # bare cores are tested with arbitrary bytes
@@ -287,7 +287,7 @@ def _record(record: Record) -> str:
             return f"accept slot {slot} {ballot}"
         case LearnRecord(slot, ballot):
             return f"learn slot {slot} {ballot}"
-        case HealedRecord(ballot):
+        case RecoveryDoneRecord(ballot):
             return f"healed {ballot}"
         case _:
             assert_never(record)

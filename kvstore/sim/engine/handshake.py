@@ -18,7 +18,7 @@ class Greetings:
         self._log = log
         self._memory = PeerMemory(
             stored_sequence=log.peer_sequence,
-            store_sequence=lambda node_id, sequence: log.remember_peer(node_id, log_sequence=sequence),
+            store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
 
     def introduction(self, to: NodeId) -> Handshake:
@@ -27,7 +27,7 @@ class Greetings:
         return Handshake(
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,
-            birth_id=identity.birth_id,
+            birth_id=identity.storage_id,
             incarnation=identity.incarnation,
             configuration_epoch=0,
             log_sequence=self._log.sequence,

@@ -23,7 +23,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.etcd.rpc_pb2 import KeyValue as WireKeyValue
 
-from kvstore.paxos.types import Application, Value
+from kvstore.paxos.types import Payload, Value
 from kvstore.sim.engine.events import LOCK, Reply
 from kvstore.sim.linearizability.decided_log import Command, Opaque
 from kvstore.sim.linearizability.model import (
@@ -127,7 +127,7 @@ def commands_of(
     first copy counts as one of no session (``is_internal``), another of a request (``is_repeated``) as nothing at all.
     That leases end, and what the services write for locks, no client has asked for in so many words.
     """
-    if not isinstance(value, Application):
+    if not isinstance(value, Payload):
         return (Command(Opaque(repr(value).encode())),)
     batch = CommandBatch.FromString(value.data)
     commands = []

@@ -1,8 +1,8 @@
 """A world whose node 1 leads by a lease, and what all stories of leases do with it."""
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.leader import Leadership
-from kvstore.paxos.types import Application, NodeId
+from kvstore.paxos.leader import LeaderState
+from kvstore.paxos.types import NodeId, Payload
 from tests.paxos.world import World
 
 __all__ = ["DRIFT", "LEASE_S", "beat", "hurry", "is_answered", "leadership", "leased", "run_until_another_writes"]
@@ -25,8 +25,8 @@ def leased(voters: int = 3, *, lease_s: float = LEASE_S, **settings: object) -> 
     return world
 
 
-def leadership(world: World, node_id: int) -> Leadership:
-    found = world.core(node_id)._proposer._leadership
+def leadership(world: World, node_id: int) -> LeaderState:
+    found = world.core(node_id)._proposer._leader_state
     assert found is not None
     return found
 
@@ -63,6 +63,6 @@ def run_until_another_writes(world: World, *, within_s: float = 0.95) -> float:
     (other,) = others
     world.propose(other, b"elsewhere")
     world.flush()
-    assert Application(b"elsewhere") in world.checker.decided.values()
+    assert Payload(b"elsewhere") in world.checker.decided.values()
     assert world.core(1).status().role is Role.LEADER, "it has not noticed"
     return world.now - begun

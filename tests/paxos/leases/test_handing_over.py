@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.paxos.durability import Gate
+from kvstore.paxos.durability import DurabilityBarrier
 from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Promise, Transfer
 from kvstore.paxos.read_lease import LeaseGrants
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, Slot
@@ -22,7 +22,7 @@ def test_a_hand_over_does_not_wait_for_the_lease(voters: int) -> None:
     assert world.now == begun
     assert world.leaders() == [NodeId(2)]
     prepares = [e.message for h in world.nodes[NodeId(2)].history for e in h.messages if isinstance(e.message, Prepare)]
-    assert {prepare.released for prepare in prepares} == {ballot}
+    assert {prepare.transferred_from for prepare in prepares} == {ballot}
     beat_of_two = world.time_at(2, leadership(world, 2).heartbeat_at)
     world.now = beat_of_two + 1e-9
     world.tick(2)
@@ -65,11 +65,11 @@ def test_a_late_heartbeat_of_an_older_leader_does_not_take_a_lease_over() -> Non
     """Node 4 promised nothing to the new leader, yet granted it a lease. The old one's late heartbeat comes, and then
     it hands over to 4: what it releases is not the new leader's.
     """
-    grants = LeaseGrants(Gate(durable_promise=ZERO_BALLOT), restarted_until=0.0)
+    grants = LeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), restart_hold_until=0.0)
     old, new = Ballot(1, NodeId(5)), Ballot(2, NodeId(1))
     assert grants.grant(new, now=9.5, until=10.0)
     assert not grants.grant(old, now=9.9, until=10.4)
-    assert grants.forbids(released=old, now=9.9)
+    assert grants.blocks_candidate(transferred_from=old, now=9.9)
     assert grants.until == 10.0
 
     world = leased(5)

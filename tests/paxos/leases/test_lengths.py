@@ -41,14 +41,14 @@ def test_a_longer_lease_is_granted_once_its_configuration_alone_governs() -> Non
     world = leased(alpha=4, inflight_slots_max=4)
     switch(world, 2000)
     beat(world)
-    granted = leadership(world, 1)._leases[NodeId(2)] - world.clock(1)
+    granted = leadership(world, 1)._lease_expiries[NodeId(2)] - world.clock(1)
     assert granted == pytest.approx(LEASE_S * (1 - DRIFT), abs=0.01)
     for number in range(6):
         world.propose(1, b"%d" % number)
         world.flush()
     beat(world)
     beat(world)
-    granted = leadership(world, 1)._leases[NodeId(2)] - world.clock(1)
+    granted = leadership(world, 1)._lease_expiries[NodeId(2)] - world.clock(1)
     assert granted == pytest.approx(2.0 * (1 - DRIFT), abs=0.11)
 
 
@@ -74,4 +74,4 @@ def test_no_lease_is_granted_that_a_restart_would_not_know_of() -> None:
     assert reply.lease_s == 0.0
     world.flush()
     beat(world)
-    assert leadership(world, 1)._leases[lagging] > world.clock(1) + 1.0
+    assert leadership(world, 1)._lease_expiries[lagging] > world.clock(1) + 1.0

@@ -1,7 +1,7 @@
 """Where voters have come and gone, another leader may have been elected by others; a lease binds it all the same."""
 
 from kvstore.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatReply, Message, Prepare, Promise
-from kvstore.paxos.types import Application, Ballot, Configuration, NodeId, Slot
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, Slot
 from tests.paxos.leases.leased import DRIFT, LEASE_S, beat, is_answered, leased, run_until_another_writes
 from tests.paxos.world import World
 
@@ -46,7 +46,7 @@ def test_who_is_bound_by_an_accept_answers_no_prepare_before_the_lease_has_ended
     """An Accept speaks for one slot, whose voters have promised; a Prepare asks for all of them."""
     world = leased()
     newer = Ballot(world.core(1).status().ballot.round + 1, NodeId(3))
-    accept = Accept(newer, Slot(0), Application(b"theirs"), Slot(0))
+    accept = Accept(newer, Slot(0), Payload(b"theirs"), Slot(0))
     world.checker.proposals[accept.slot, newer] = accept.value  # forged: node 3 never ran phase 1
     assert heard_by_two(world, accept) == [Accepted(newer, Slot(0), Slot(1))]
     assert world.core(2).status().promised == newer

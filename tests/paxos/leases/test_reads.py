@@ -1,7 +1,7 @@
 """What leases are for: a leader that has one answers reads at once, and asks nobody."""
 
 from kvstore.paxos.messages import Accept
-from kvstore.paxos.types import Application, NodeId
+from kvstore.paxos.types import NodeId, Payload
 from tests.paxos.leases.leased import DRIFT, LEASE_S, beat, hurry, is_answered, leased
 
 
@@ -67,4 +67,4 @@ def test_a_new_leader_reads_by_its_lease_only_what_it_has_decided() -> None:
     read_id = world.read(leader)
     world.run(0.3)
     assert world.nodes[leader].reads_ready[read_id] >= 1
-    assert Application(b"found") in world.checker.decided.values()
+    assert Payload(b"found") in world.checker.decided.values()

@@ -2,9 +2,9 @@
 
 import pytest
 
-from kvstore.paxos.durability import AcceptedValue, DurableState, Gate, GoverningConfiguration
+from kvstore.paxos.durability import AcceptedValue, DurabilityBarrier, DurableState, EffectiveConfiguration
 from kvstore.paxos.read_lease import LeaseGrants
-from kvstore.paxos.types import ZERO_BALLOT, Application, Ballot, Configuration, NodeId, Slot
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Payload, Slot
 from tests.paxos.leases.leased import LEASE_S, beat, hurry, is_answered, leased, run_until_another_writes
 
 
@@ -30,29 +30,29 @@ def test_a_restarted_acceptor_hears_nobody_for_a_whole_lease(after: float) -> No
 
 def test_a_grant_after_a_restart_does_not_end_the_holding_back() -> None:
     """What was granted before is nobody's to release: it is not known whose it was."""
-    grants = LeaseGrants(Gate(durable_promise=ZERO_BALLOT), restarted_until=10.0)
-    assert grants.forbids(released=None, now=9.9)
+    grants = LeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), restart_hold_until=10.0)
+    assert grants.blocks_candidate(transferred_from=None, now=9.9)
     assert grants.grant(Ballot(3, NodeId(1)), now=9.0, until=9.5)
-    assert grants.forbids(released=Ballot(3, NodeId(1)), now=9.9)
+    assert grants.blocks_candidate(transferred_from=Ballot(3, NodeId(1)), now=9.9)
     assert grants.until == 10.0
-    assert not grants.forbids(released=None, now=10.0)
+    assert not grants.blocks_candidate(transferred_from=None, now=10.0)
 
 
 def test_without_leases_a_restarted_node_holds_nothing_back() -> None:
     world = leased(lease_s=0.0)
     world.crash(NodeId(2))
     world.restart(NodeId(2))
-    assert not world.core(2)._lease_grants.forbids(released=None, now=world.clock(2))
+    assert not world.core(2)._lease_grants.blocks_candidate(transferred_from=None, now=world.clock(2))
 
 
 def test_a_restarted_node_holds_back_for_the_longest_lease_that_it_may_have_granted() -> None:
     """In the state are the configurations of its slots; a later one is in the log, decided or not."""
     first = Configuration(1, (NodeId(1),), lease_ms=200)
     second = Configuration(2, (NodeId(1),), lease_ms=700)
-    in_state = (GoverningConfiguration(Slot(0), first),)
+    in_state = (EffectiveConfiguration(Slot(0), first),)
     accepted = {
         Slot(4): AcceptedValue(Ballot(1, NodeId(1)), second),
-        Slot(5): AcceptedValue(Ballot(1, NodeId(1)), Application(b"x")),
+        Slot(5): AcceptedValue(Ballot(1, NodeId(1)), Payload(b"x")),
     }
     assert DurableState(configurations=in_state).lease_s == 0.2
     assert DurableState(configurations=in_state, accepted=accepted).lease_s == 0.7

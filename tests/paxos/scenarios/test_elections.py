@@ -1,7 +1,7 @@
 """Faults of elections: nobody came to lead, or it took too long, or a leader stayed that could decide nothing."""
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import Accept, CatchUp, Decided, Heartbeat, Prepare, Promise, Suspect, SuspectReply
+from kvstore.paxos.messages import Accept, CatchUp, Decided, Heartbeat, Prepare, PreVote, PreVoteReply, Promise
 from kvstore.paxos.types import ZERO_BALLOT
 from tests.paxos.bench import Bench, accepted, ballot, slot
 from tests.paxos.world import World
@@ -13,28 +13,28 @@ def test_a_candidate_whose_time_is_up_asks_again_at_once() -> None:
     candidate.stand()
     while candidate.core.status().role is Role.CANDIDATE:
         effects = candidate.tick()
-    assert [e.message for e in effects.messages] == [Suspect(2), Suspect(2)]
+    assert [e.message for e in effects.messages] == [PreVote(2), PreVote(2)]
 
 
 def test_who_asks_whether_there_is_a_leader_is_none() -> None:
     """A leader that was deposed by a Nack finds its followers still faithful to it; they need not wait a timeout."""
     follower = Bench(2)
     follower.say(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
-    (other,) = [e.message for e in follower.say(3, Suspect(1)).messages]
-    (leader,) = [e.message for e in follower.say(1, Suspect(1)).messages]
-    assert isinstance(other, SuspectReply)
-    assert isinstance(leader, SuspectReply)
-    assert (other.hears_leader, leader.hears_leader) == (True, False)
+    (other,) = [e.message for e in follower.say(3, PreVote(1)).messages]
+    (leader,) = [e.message for e in follower.say(1, PreVote(1)).messages]
+    assert isinstance(other, PreVoteReply)
+    assert isinstance(leader, PreVoteReply)
+    assert (other.has_live_leader, leader.has_live_leader) == (True, False)
 
 
 def test_a_node_that_promised_somebody_gives_up_its_own_suspicion() -> None:
     """Late answers to it must not start a duel."""
     follower = Bench(2)
     (asked, _) = [e.message for e in follower.tick().messages]
-    assert isinstance(asked, Suspect)
+    assert isinstance(asked, PreVote)
     follower.say(1, Prepare(ballot(1, 1), slot(0)))
     follower.sync()
-    follower.say(3, SuspectReply(asked.suspicion, False, ZERO_BALLOT, slot(0)))
+    follower.say(3, PreVoteReply(asked.pre_vote_id, False, ZERO_BALLOT, slot(0)))
     assert follower.core.status().role is Role.FOLLOWER
 
 

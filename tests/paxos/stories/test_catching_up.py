@@ -30,7 +30,7 @@ def test_it_catches_up_from_the_log_where_the_cache_is_too_short() -> None:
     assert world.log(3) == world.log(1)
     reads = world.nodes[node(1)].log_reads
     assert reads[0] == LogRead(node(3), slot(0), slot(40))
-    learned = [r for r in world.nodes[node(3)].disk.records.values() if not r.is_vote]
+    learned = [r for r in world.nodes[node(3)].disk.records.values() if not r.implies_promise]
     assert [r.slot for r in learned] == list(range(40)), "and keeps what it learned in its own log"
 
 
@@ -72,7 +72,7 @@ def test_questions_are_answered_with_what_there_is() -> None:
     teacher = Bench(1, cached_slots_max=2, decided_end=3)
     entries = tuple(DecidedEntry(slot(s), ballot(1, 2), app(str(s))) for s in range(3, 7))
     teacher.say(2, Decided(entries, slot(7)))
-    teacher.core.compacted(first_slot=slot(2))
+    teacher.core.on_log_truncated(first_slot=slot(2))
     assert teacher.say(3, CatchUp(slot(5))).messages == (Envelope(node(3), Decided(entries[2:], slot(7))),)
     assert teacher.say(3, CatchUp(slot(2))).log_reads == (LogRead(node(3), slot(2), slot(7)),)
     assert teacher.say(3, CatchUp(slot(1))).messages == (Envelope(node(3), SnapshotOffer(slot(2), slot(7))),)

@@ -11,9 +11,9 @@ from kvstore.paxos.messages import (
     Heartbeat,
     Nack,
     Prepare,
+    PreVote,
+    PreVoteReply,
     Promise,
-    Suspect,
-    SuspectReply,
 )
 from kvstore.paxos.types import ZERO_BALLOT, NotLeader
 from tests.paxos.bench import Bench, app, ballot, node, slot, to_all
@@ -82,9 +82,9 @@ def test_a_lost_link_to_anyone_but_the_leader_means_nothing() -> None:
     follower = Bench(2)
     follower.say(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
     before = follower.core.next_deadline()
-    follower.core.link_lost(node(3), 0.0)
+    follower.core.on_link_lost(node(3), 0.0)
     assert follower.core.next_deadline() == before
-    follower.core.link_lost(node(1), 0.0)
+    follower.core.on_link_lost(node(1), 0.0)
     after = follower.core.next_deadline()
     assert after is not None
     assert after <= 0.1
@@ -101,7 +101,7 @@ def test_a_leader_that_hears_no_quorum_steps_down_after_one_election_timeout() -
     world.run(5.0)
     sent = [envelope.message for effects in world.nodes[node(1)].history for envelope in effects.messages]
     assert sent, "it asks whether the others hear a leader"
-    assert {type(message) for message in sent} <= {Suspect, CatchUp}, "and beats no more"
+    assert {type(message) for message in sent} <= {PreVote, CatchUp}, "and beats no more"
 
 
 def test_a_leader_of_five_keeps_going_with_two_followers() -> None:
@@ -114,21 +114,21 @@ def test_a_leader_of_five_keeps_going_with_two_followers() -> None:
 
 def test_a_suspicion_is_answered_from_memory_and_grants_nothing() -> None:
     follower = Bench(2, promised=ballot(3, 1), decided_end=4)
-    effects = follower.say(3, Suspect(7))
-    assert effects.messages == (Envelope(node(3), SuspectReply(7, False, ballot(3, 1), slot(4))),)
+    effects = follower.say(3, PreVote(7))
+    assert effects.messages == (Envelope(node(3), PreVoteReply(7, False, ballot(3, 1), slot(4))),)
     assert effects.write is None
     follower.say(1, Heartbeat(ballot(3, 1), slot(4), 1, 0.0))
-    assert follower.say(3, Suspect(8)).messages == (Envelope(node(3), SuspectReply(8, True, ballot(3, 1), slot(4))),)
+    assert follower.say(3, PreVote(8)).messages == (Envelope(node(3), PreVoteReply(8, True, ballot(3, 1), slot(4))),)
 
 
 def test_only_a_quorum_of_doubters_raises_a_round_and_only_for_the_running_suspicion() -> None:
     candidate = Bench(1, (1, 2, 3, 4, 5))
     (first, *_) = [e.message for e in candidate.tick().messages]
-    assert first == Suspect(1)
+    assert first == PreVote(1)
     candidate.tick()
-    doubt = SuspectReply(2, False, ballot(6, 4), slot(0))
-    assert candidate.say(2, SuspectReply(1, False, ZERO_BALLOT, slot(0))).write is None, "of the first suspicion"
-    assert candidate.say(2, SuspectReply(2, True, ZERO_BALLOT, slot(0))).write is None, "hears a leader"
+    doubt = PreVoteReply(2, False, ballot(6, 4), slot(0))
+    assert candidate.say(2, PreVoteReply(1, False, ZERO_BALLOT, slot(0))).write is None, "of the first suspicion"
+    assert candidate.say(2, PreVoteReply(2, True, ZERO_BALLOT, slot(0))).write is None, "hears a leader"
     assert candidate.say(3, doubt).write is None, "two of five"
     assert candidate.say(3, doubt).write is None, "twice the same"
     assert candidate.say(4, doubt).write is not None
@@ -154,8 +154,8 @@ def test_a_nack_ends_a_candidacy_and_the_next_try_outranks_it() -> None:
     at = candidate.stand()
     effects = candidate.say(2, Nack(ballot(8, 3)))
     assert effects.messages == ()
-    assert effects.leadership is not None
-    assert effects.leadership.role is Role.FOLLOWER
+    assert effects.leadership_change is not None
+    assert effects.leadership_change.role is Role.FOLLOWER
     candidate.say(2, Promise(at, slot(0), (), None, slot(0), slot(0)))
     assert candidate.core.status().role is Role.FOLLOWER, "a promise for an abandoned ballot leads nowhere"
     assert candidate.stand() == ballot(9, 1)
@@ -172,12 +172,12 @@ def test_a_nack_that_is_older_than_the_ballot_means_nothing() -> None:
 def test_a_candidate_that_vanishes_holds_nobody_up_for_longer_than_an_election_may_take_there() -> None:
     """Twice the election timeout in force, which is up to ten times the configured one after a slow network."""
     voter = Bench(2)
-    voter.say(1, Heartbeat(ballot(3, 1), slot(0), 1, 0.0, answer_s=5.0))
+    voter.say(1, Heartbeat(ballot(3, 1), slot(0), 1, 0.0, quorum_rto_s=5.0))
     voter.say(3, Prepare(ballot(4, 3), slot(0)))
     (promise,) = voter.sync().messages
     assert isinstance(promise.message, Promise)
     assert voter.tick(after_s=9.9).messages == (), "an election takes ten seconds where an answer takes five"
-    assert voter.tick().messages == to_all((node(1), node(3)), Suspect(1))
+    assert voter.tick().messages == to_all((node(1), node(3)), PreVote(1))
     assert voter.now <= 20.0
 
 
@@ -185,7 +185,7 @@ def test_prepares_that_went_unanswered_are_sent_again() -> None:
     candidate = Bench(1, (1, 2, 3, 4, 5))
     at = candidate.stand()
     candidate.say(2, Promise(at, slot(0), (), None, slot(0), slot(0)))
-    effects = candidate.tick(after_s=candidate.core._waits.resend_s)
+    effects = candidate.tick(after_s=candidate.core._timeouts.resend_s)
     assert effects.messages == to_all((node(3), node(4), node(5)), Prepare(at, slot(0)))
 
 
@@ -200,10 +200,10 @@ def test_a_leader_beats_at_once_and_then_at_its_interval() -> None:
 
 def test_leadership_is_reported_once_per_change() -> None:
     follower = Bench(2)
-    change = follower.say(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0)).leadership
+    change = follower.say(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0)).leadership_change
     assert change is not None
     assert (change.leader, change.ballot, change.role) == (1, ballot(1, 1), Role.FOLLOWER)
-    assert follower.say(1, Heartbeat(ballot(1, 1), slot(0), 2, 0.0)).leadership is None
+    assert follower.say(1, Heartbeat(ballot(1, 1), slot(0), 2, 0.0)).leadership_change is None
 
 
 # Promises in pages

@@ -13,7 +13,7 @@ def test_a_transfer_finishes_what_is_in_flight_and_proposes_nothing_more() -> No
     leader = Bench(1)
     at = leader.lead()
     leader.propose("v")
-    leader.core.transfer(node(2), leader.now)
+    leader.core.transfer_leadership(node(2), leader.now)
     with pytest.raises(NotLeader) as refused:
         leader.core.propose(b"w", leader.now)
     assert refused.value.hint == 2
@@ -54,5 +54,5 @@ def test_the_successor_is_a_live_voter() -> None:
     world = cluster()
     world.isolate(2)
     world.run(1.0 + 0.1)
-    assert world.core(1).successor() == 3
-    assert world.core(2).successor() is None
+    assert world.core(1).best_successor() == 3
+    assert world.core(2).best_successor() is None

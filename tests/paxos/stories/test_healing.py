@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from kvstore.paxos.messages import Decided
-from kvstore.paxos.types import Application, NodeId, Slot
+from kvstore.paxos.types import NodeId, Payload, Slot
 from tests.paxos.world import World, cluster
 
 N1, N2, N3 = map(NodeId, (1, 2, 3))
@@ -29,7 +29,7 @@ def test_it_heals_soon_where_all_others_are_there() -> None:
     assert world.leaders() == [N3]
     world.propose(3, b"b")
     world.run(0.2)
-    assert [world.log(node_id) for node_id in (1, 2, 3)] == [[Application(b"a"), Application(b"b")]] * 3
+    assert [world.log(node_id) for node_id in (1, 2, 3)] == [[Payload(b"a"), Payload(b"b")]] * 3
 
 
 def test_it_learns_without_a_vote_while_one_is_away() -> None:
@@ -58,7 +58,7 @@ def test_a_vote_that_it_forgot_is_not_lost() -> None:
     world.isolate(1)
     world.run_until(lambda: bool({N2, N3} & set(world.leaders())), within_s=6.0)
     world.run(0.5)
-    assert world.log(3)[:2] == [Application(b"chosen"), Application(b"chosen too")]
+    assert world.log(3)[:2] == [Payload(b"chosen"), Payload(b"chosen too")]
 
 
 def test_it_has_a_vote_in_every_slot_at_once_however_narrow_its_window() -> None:
@@ -81,7 +81,7 @@ def test_it_has_a_vote_in_every_slot_at_once_however_narrow_its_window() -> None
     forget(world, N3)
     world.run_until(lambda: world.core(3).status().may_vote, within_s=6.0)
     votes = world.nodes[N3].log.recover(from_slot=Slot(0)).accepted
-    assert [votes[Slot(slot)].value for slot in range(3)] == [Application(data) for data in (b"a", b"b", b"c")]
+    assert [votes[Slot(slot)].value for slot in range(3)] == [Payload(data) for data in (b"a", b"b", b"c")]
 
 
 def test_two_that_have_forgotten_wait_for_each_other() -> None:
@@ -114,7 +114,7 @@ def test_two_voters_are_enough(lost: NodeId) -> None:
     world.run_until(lambda: bool(world.leaders()), within_s=3.0)
     world.propose(world.leader(), b"b")
     world.run(0.2)
-    assert world.log(1) == world.log(2) == [Application(b"a"), Application(b"b")]
+    assert world.log(1) == world.log(2) == [Payload(b"a"), Payload(b"b")]
 
 
 def test_voting_resumes_only_after_catch_up() -> None:

@@ -2,24 +2,24 @@
 
 import pytest
 
-from kvstore.paxos.durability import GoverningConfiguration
+from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import ReadReady, Role
-from kvstore.paxos.messages import Accept, Prepare, Promise, SuspectReply
-from kvstore.paxos.types import ZERO_BALLOT, Application, WindowFull
+from kvstore.paxos.messages import Accept, Prepare, PreVoteReply, Promise
+from kvstore.paxos.types import ZERO_BALLOT, Payload, WindowFull
 from tests.paxos.bench import Bench, ballot, config_of, confirm, node, slot, to_all
 from tests.paxos.world import World
 
 
 def test_phase_1_needs_a_quorum_of_every_configuration_that_governs_an_undecided_slot() -> None:
     governing = (
-        GoverningConfiguration(slot(0), config_of(1, 2, 3)),
-        GoverningConfiguration(slot(20), config_of(1, 4, 5, epoch=2)),
+        EffectiveConfiguration(slot(0), config_of(1, 2, 3)),
+        EffectiveConfiguration(slot(20), config_of(1, 4, 5, epoch=2)),
     )
     candidate = Bench(1, (1, 2, 3, 4, 5), governing=governing, decided_end=10, promised=ballot(1, 1))
     candidate.tick()
     for doubter in (2, 3):
-        assert candidate.say(doubter, SuspectReply(1, False, ZERO_BALLOT, slot(10))).write is None
-    assert candidate.say(4, SuspectReply(1, False, ZERO_BALLOT, slot(10))).write is not None
+        assert candidate.say(doubter, PreVoteReply(1, False, ZERO_BALLOT, slot(10))).write is None
+    assert candidate.say(4, PreVoteReply(1, False, ZERO_BALLOT, slot(10))).write is not None
     candidate.sync()
     at = candidate.core.status().ballot
     for promiser in (2, 3):
@@ -31,8 +31,8 @@ def test_phase_1_needs_a_quorum_of_every_configuration_that_governs_an_undecided
 
 def test_a_read_too_is_confirmed_by_every_configuration() -> None:
     governing = (
-        GoverningConfiguration(slot(0), config_of(1, 2, 3)),
-        GoverningConfiguration(slot(20), config_of(1, 4, 5, epoch=2)),
+        EffectiveConfiguration(slot(0), config_of(1, 2, 3)),
+        EffectiveConfiguration(slot(20), config_of(1, 4, 5, epoch=2)),
     )
     leader = Bench(1, (1, 2, 3, 4, 5), governing=governing, decided_end=10, promised=ballot(1, 1))
     leader.lead_at(10)
@@ -91,5 +91,5 @@ def test_a_cluster_moves_to_new_nodes_under_load() -> None:
     world.run_until(lambda: any(world.core(n).window_free for n in world.leaders()), within_s=4.0)
     load(3)
     assert world.leader() in {4, 5, 6}
-    applied = [v.data for v in world.log(4) if isinstance(v, Application)]
+    applied = [v.data for v in world.log(4) if isinstance(v, Payload)]
     assert applied == [b"%d" % n for n in range(count)]

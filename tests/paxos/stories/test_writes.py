@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.paxos.durability import AcceptedValue, AcceptRecord, GoverningConfiguration
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue, Effects, Role
 from kvstore.paxos.messages import (
     Accept,
@@ -178,8 +178,8 @@ def test_a_proposal_below_a_snapshot_is_lost() -> None:
     old.lead()
     proposal_id = old.core.propose(b"v", old.now)
     old.drain()
-    configurations = (GoverningConfiguration(slot(0), config_of(1, 2, 3)),)
-    old.core.installed(decided_end=slot(50), configurations=configurations, now=old.now)
+    configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
+    old.core.on_snapshot_installed(decided_end=slot(50), configurations=configurations, now=old.now)
     effects = old.drain()
     assert effects.proposals_lost == (proposal_id,)
     assert effects.decided == ()
@@ -190,6 +190,6 @@ def test_a_proposal_below_a_snapshot_is_lost() -> None:
 def test_a_snapshot_that_is_older_than_the_state_changes_nothing() -> None:
     ahead = Bench(1, decided_end=60)
     before = ahead.core.status()
-    configurations = (GoverningConfiguration(slot(0), config_of(1, 2, 3)),)
-    ahead.core.installed(decided_end=slot(50), configurations=configurations, now=0.0)
+    configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
+    ahead.core.on_snapshot_installed(decided_end=slot(50), configurations=configurations, now=0.0)
     assert ahead.core.status() == before

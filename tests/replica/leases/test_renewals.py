@@ -7,8 +7,8 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import Accept, HeartbeatReply, Suspect
-from kvstore.paxos.types import Application
+from kvstore.paxos.messages import Accept, HeartbeatReply, PreVote
+from kvstore.paxos.types import Payload
 from kvstore.replica.messages import LeaseTimes, LeaseTimesReply
 from kvstore.replica.writes import Overloaded
 from tests.replica.cluster import RETRY_S, Cluster, Member, Wire, put
@@ -39,7 +39,7 @@ def gone(cluster: Cluster, lease_id: int) -> Callable[[], bool]:
 
 def expiries(wire: Wire) -> list[int] | None:
     """The leases that a slot on its way to an acceptor ends; None where it is about something else."""
-    if not isinstance(wire.message, Accept) or not isinstance(wire.message.value, Application):
+    if not isinstance(wire.message, Accept) or not isinstance(wire.message.value, Payload):
         return None
     (entry, *_) = CommandBatch.FromString(wire.message.value.data).entries
     return list(entry.expire_leases.ids) if entry.HasField("expire_leases") else None
@@ -194,7 +194,7 @@ def test_an_old_leaders_expiry_ends_no_lease_that_a_later_leader_renewed() -> No
 
     cluster.crash(second.node_id)
     cluster.heal()
-    cluster.holds = lambda wire: wire.sender == third.node_id and isinstance(wire.message, Suspect)
+    cluster.holds = lambda wire: wire.sender == third.node_id and isinstance(wire.message, PreVote)
     cluster.run_until(lambda: third.store.applied_end > slot)
     assert cluster.leader() is first
     assert len({wire.message.ballot for wire in cluster.sent if expiries(wire) == [7]}) == 2, "it was proposed again"

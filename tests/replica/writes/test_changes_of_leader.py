@@ -128,7 +128,7 @@ def test_a_proposal_below_a_snapshot_is_sent_again() -> None:
     cluster.turn(old.node_id)
     governing = old.replica.configurations()
     end = Slot(old.store.applied_end + 1)
-    old.replica._paxos.installed(decided_end=end, configurations=governing, now=cluster.now)
+    old.replica._paxos.on_snapshot_installed(decided_end=end, configurations=governing, now=cluster.now)
     cluster.turn(old.node_id)
     assert old.undone == {}
     assert old.replica._proposals.open == {}

@@ -33,7 +33,7 @@ def test_a_refusal_pauses_nothing_once_another_node_leads() -> None:
     cluster.turn(follower.node_id)
     lose_forwards(cluster)
     (forward,) = forwards_of(cluster, "k")
-    leader.replica._paxos.transfer(other.node_id, cluster.now)
+    leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
     follower.replica.receive(leader.node_id, ForwardRefused(forward.message.number), cluster.now)
     begun = cluster.now
     cluster.settle()

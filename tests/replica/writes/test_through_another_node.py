@@ -4,7 +4,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos.messages import Accept, Decided, DecidedEntry
-from kvstore.paxos.types import Application, Slot
+from kvstore.paxos.types import Payload, Slot
 from kvstore.replica.messages import Forward, ForwardRefused
 from tests.replica.cluster import Cluster, of_session, put
 from tests.replica.writes.wires import forwards_of, proposed
@@ -40,7 +40,7 @@ def test_a_value_learned_from_another_replica_is_answered_like_any_other() -> No
     cluster.cut.add((leader.node_id, follower.node_id))
     cluster.settle()
     assert other.value("k") == "v"
-    accept = [w.message for w in cluster.messages(Accept) if isinstance(w.message.value, Application)][-1]
+    accept = [w.message for w in cluster.messages(Accept) if isinstance(w.message.value, Payload)][-1]
     ballot = leader.replica.status().ballot
     page = Decided((DecidedEntry(accept.slot, ballot, accept.value),), Slot(accept.slot + 1))
     follower.replica.receive(other.node_id, page, cluster.now)

@@ -3,7 +3,7 @@
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.messages import Accept
-from kvstore.paxos.types import Application
+from kvstore.paxos.types import Payload
 from kvstore.replica.messages import Forward
 from kvstore.sim.workloads.actions import requests_of
 from tests.replica.cluster import Cluster, Wire
@@ -13,7 +13,7 @@ __all__ = ["forwards_of", "lose_forwards", "proposed", "times_proposed"]
 
 def proposed(cluster: Cluster) -> list[CommandBatch]:
     """Every batch that any leader sent out, each once."""
-    values = {w.message.value.data: None for w in cluster.messages(Accept) if isinstance(w.message.value, Application)}
+    values = {w.message.value.data: None for w in cluster.messages(Accept) if isinstance(w.message.value, Payload)}
     return [CommandBatch.FromString(data) for data in values]
 
 

@@ -60,7 +60,7 @@ def test_a_shape_of_a_partial_partition_costs_one_change_of_leader_at_most(name:
 
 def test_a_cluster_that_never_elects_anybody_again_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """A mistake is told with the graph and the command that repeats it; the status is 1."""
-    monkeypatch.setattr(Follower, "_stand_if_doubted", lambda _self, _now: None)
+    monkeypatch.setattr(Follower, "_campaign_if_pre_vote_won", lambda _self, _now: None)
     result = invoke("connectivity", "--graph", "quorum-loss")
     assert result.exit_code == 1
     assert "no progress" in result.output

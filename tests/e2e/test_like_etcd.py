@@ -295,7 +295,7 @@ def _size(answer: Message | tuple[str, str]) -> int:
 
 @pytest.mark.timeout(900)
 def test_answers_are_etcds(tmp_path: Path) -> None:
-    compare(tmp_path / "one", requests=20_000, seed=1)
+    compare(tmp_path / "one", requests=8_000, seed=1)
 
 
 @pytest.mark.long

@@ -31,7 +31,7 @@ from kvstore.frontend import Front
 from kvstore.membership.bootstrap import Formation, FormationRefused, Formed
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
@@ -323,7 +323,8 @@ class Server:
             outcome = await form(formation, rng=self._rng)
             if isinstance(outcome, FormationRefused):
                 raise FormationFailed(outcome.reason)
-            if store.members():  # a restore removes them
+            # A restore removes the members. A node that only lost its log keeps its identity and rejoins its cluster.
+            if store.members() and not log.recover(from_slot=Slot(store.applied_end)).is_amnesiac:
                 raise FormationFailed(
                     f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                     "kv-admin recover on this directory and kv-admin restore on the result"

@@ -30,22 +30,22 @@ from kvstore.storage.recovery import reset_log
 
 __all__ = [
     "SnapshotNeeded",
-    "is_marked_damaged",
-    "mark_damaged",
-    "mark_put_back",
+    "is_state_marked_corrupt",
+    "load_configurations",
+    "mark_log_rolled_back",
+    "mark_state_corrupt",
     "open_log",
     "open_store",
     "recover_replica",
-    "stored_governing",
 ]
 
 logger = logging.getLogger(__name__)
 
 
 _PAGE_BYTES: Final = 1 << 20
-_MARK: Final = "state-damaged"
+_CORRUPT_STATE_MARKER: Final = "state-damaged"
 """A file that says: do not use this state again."""
-_LOG_MARK: Final = "log-put-back"
+_LOG_ROLLBACK_MARKER: Final = "log-put-back"
 """The same of the log, and why."""
 
 
@@ -64,23 +64,23 @@ def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], l
 
     Raises StorageError: LogLost where there is nobody else to ask, or nothing says who this node is.
     """
-    mark = directory / _LOG_MARK
+    marker = directory / _LOG_ROLLBACK_MARKER
     try:
-        with translate_os_errors(mark):
-            if mark.exists():
-                raise LogRollbackDetected(mark.read_text(errors="replace"))
+        with translate_os_errors(marker):
+            if marker.exists():
+                raise LogRollbackDetected(marker.read_text(errors="replace"))
         return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
     except StorageError as error:
         if not error.is_corruption:
             raise
         if len(peers) == 1:
-            why, remedy = "nobody else knows what it voted for", "restore a backup: kv-admin restore"
-            raise UnrecoverableLog(error, reason=why, remedy=remedy) from error
+            reason, remedy = "nobody else knows what it voted for", "restore a backup: kv-admin restore"
+            raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
         if not reset_log(directory, node_id=node_id):
-            why, remedy = "nothing in it says who this node was", "let the others go on without it"
-            raise UnrecoverableLog(error, reason=why, remedy=remedy) from error
-        with translate_os_errors(mark):
-            mark.unlink(missing_ok=True)
+            reason, remedy = "nothing in it says who this node was", "let the others go on without it"
+            raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+        with translate_os_errors(marker):
+            marker.unlink(missing_ok=True)
         logger.error("%s", error)
         logger.error(
             "the log is begun anew, the old one is kept as acceptor.db.damaged: this node serves reads, and votes "
@@ -90,49 +90,49 @@ def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], l
     return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
 
 
-def mark_put_back(directory: Path, why: str) -> None:
+def mark_log_rolled_back(directory: Path, reason: str) -> None:
     """The log in there is an old copy (L11): the next start begins another one."""
-    with translate_os_errors(directory / _LOG_MARK):
-        (directory / _LOG_MARK).write_text(why)
+    with translate_os_errors(directory / _LOG_ROLLBACK_MARKER):
+        (directory / _LOG_ROLLBACK_MARKER).write_text(reason)
         sync_directory(directory)
 
 
-def mark_damaged(directory: Path) -> None:
+def mark_state_corrupt(directory: Path) -> None:
     """The state in there was found damaged: the next start makes it anew."""
-    with translate_os_errors(directory / _MARK):
-        (directory / _MARK).touch(mode=0o600)
+    with translate_os_errors(directory / _CORRUPT_STATE_MARKER):
+        (directory / _CORRUPT_STATE_MARKER).touch(mode=0o600)
         sync_directory(directory)
 
 
-def is_marked_damaged(directory: Path) -> bool:
+def is_state_marked_corrupt(directory: Path) -> bool:
     """Return whether the state in a data directory was quarantined and has not been rebuilt since."""
-    return (directory / _MARK).exists()
+    return (directory / _CORRUPT_STATE_MARKER).exists()
 
 
-def open_store(log: SqliteAcceptorLog, *, has_others: bool) -> tuple[sqlite3.Connection, Store]:
+def open_store(log: SqliteAcceptorLog, *, has_peers: bool) -> tuple[sqlite3.Connection, Store]:
     """The state beside ``log``; where it is damaged, an empty one, which the log or a snapshot fills.
 
     Raises StateFailed where nobody else has what is in it, neither the log from its first slot on nor another node;
     DirectoryUnusable.
     """
     state = log.directory.state
-    mark = state.with_name(_MARK)
+    marker = state.with_name(_CORRUPT_STATE_MARKER)
     first_slot, _ = log.slot_range
     try:
-        if not mark.exists():
+        if not marker.exists():
             return _load_store(state)
-        damage = StateDamaged("that was found before this start")
+        corruption = StateDamaged("that was found before this start")
     except StateDamaged as error:
-        damage = error
-    if first_slot > 0 and not has_others:
-        raise StateFailed(f"{damage}, and nobody else has it; restore a backup: kv-admin restore") from damage
-    logger.error("%s; it is made anew, the old one is kept as %s.damaged", damage, state.name)
+        corruption = error
+    if first_slot > 0 and not has_peers:
+        raise StateFailed(f"{corruption}, and nobody else has it; restore a backup: kv-admin restore") from corruption
+    logger.error("%s; it is made anew, the old one is kept as %s.damaged", corruption, state.name)
     with translate_os_errors(state):
         if state.exists():
             state.rename(state.with_name(f"{state.name}.damaged"))
-        for companion in ("-wal", "-shm"):
-            state.with_name(state.name + companion).unlink(missing_ok=True)
-        mark.unlink(missing_ok=True)
+        for suffix in ("-wal", "-shm"):
+            state.with_name(state.name + suffix).unlink(missing_ok=True)
+        marker.unlink(missing_ok=True)
         sync_directory(state.parent)
     return _load_store(state)
 
@@ -173,16 +173,16 @@ def recover_replica(
     Raises:
         SnapshotNeeded: If slots are missing between the state and the log. Install a snapshot and call again.
     """
-    identity, formation = log.identity, log.cluster_info
-    assert formation is not None, "a replica exists only in a formed cluster"
+    identity, cluster = log.identity, log.cluster_info
+    assert cluster is not None, "a replica exists only in a formed cluster"
     recovered = _reconcile(log, store)
     if not store.configurations():
-        first = EffectiveConfiguration(Slot(0), initial or _founding_configuration(formation))
+        first = EffectiveConfiguration(Slot(0), initial or _initial_configuration(cluster))
         store.begin()
         store.set_configurations(_encode_configurations([first]))
         store.commit()
     durable = DurableState(
-        configurations=stored_governing(store),
+        configurations=load_configurations(store),
         promised=recovered.promised,
         accepted=recovered.accepted,
         first_slot=recovered.first_slot,
@@ -191,21 +191,21 @@ def recover_replica(
     )
     return Replica(
         replace(replica_config, node_id=identity.node_id, incarnation=identity.incarnation),
-        make_paxos(replace(paxos_config, node_id=identity.node_id, alpha=formation.alpha), durable, rng=rng, now=now),
+        make_paxos(replace(paxos_config, node_id=identity.node_id, alpha=cluster.alpha), durable, rng=rng, now=now),
         store,
         encode_configurations=_encode_configurations,
         log_bytes=log.stats().bytes_on_disk,
     )
 
 
-def stored_governing(store: Store) -> tuple[EffectiveConfiguration, ...]:
+def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:
     """Return the membership configurations recorded in the state, in slot order."""
-    found = []
+    configurations = []
     for from_slot, encoded in store.configurations():
         configuration = decode_value(encoded)
         assert isinstance(configuration, Configuration), f"slot {from_slot} is governed by {configuration}"
-        found.append(EffectiveConfiguration(Slot(from_slot), configuration))
-    return tuple(found)
+        configurations.append(EffectiveConfiguration(Slot(from_slot), configuration))
+    return tuple(configurations)
 
 
 def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
@@ -235,9 +235,9 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
     return False
 
 
-def _founding_configuration(formation: ClusterInfo) -> Configuration:
-    peers = dict(formation.peers)
-    return Configuration(epoch=1, voters=tuple(sorted(peers)), addresses=peers, lease_ms=formation.lease_ms)
+def _initial_configuration(cluster: ClusterInfo) -> Configuration:
+    peers = dict(cluster.peers)
+    return Configuration(epoch=1, voters=tuple(sorted(peers)), addresses=peers, lease_ms=cluster.lease_ms)
 
 
 def _encode_configurations(configurations: Sequence[EffectiveConfiguration]) -> list[tuple[int, bytes]]:

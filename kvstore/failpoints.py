@@ -7,7 +7,7 @@ exactly this place. Without the variable a point costs one dictionary look-up.
 import os
 import signal
 
-__all__ = ["POINTS", "VARIABLE", "arm", "failpoint", "parse"]
+__all__ = ["ENV_VAR", "POINTS", "arm", "failpoint", "parse"]
 
 POINTS = (
     "commit.before",
@@ -22,7 +22,7 @@ POINTS = (
     "install.before",
     "install.after",
 )
-VARIABLE = "KV_FAILPOINTS"
+ENV_VAR = "KV_FAILPOINTS"
 
 
 def parse(text: str) -> dict[str, int]:
@@ -31,7 +31,7 @@ def parse(text: str) -> dict[str, int]:
     for part in filter(None, (p.strip() for p in text.split(","))):
         name, _, count = part.partition("=")
         if name not in POINTS or not count.isdigit() or int(count) < 1:
-            raise ValueError(f"{VARIABLE}: {part!r} is not NAME=COUNT with NAME one of {', '.join(POINTS)}")
+            raise ValueError(f"{ENV_VAR}: {part!r} is not NAME=COUNT with NAME one of {', '.join(POINTS)}")
         remaining[name] = int(count)
     return remaining
 

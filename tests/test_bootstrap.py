@@ -6,7 +6,14 @@ from random import Random
 
 import pytest
 
-from kvstore.bootstrap import SnapshotNeeded, mark_damaged, mark_put_back, open_log, open_store, recover_replica
+from kvstore.bootstrap import (
+    SnapshotNeeded,
+    mark_log_rolled_back,
+    mark_state_corrupt,
+    open_log,
+    open_store,
+    recover_replica,
+)
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
@@ -46,7 +53,7 @@ def test_a_state_that_is_none_is_made_anew(tmp_path: Path) -> None:
     """From the log, which reaches back to the first slot."""
     log = open_sqlite(tmp_path / "data")
     log.directory.state.write_bytes(NONSENSE)
-    connection, store = open_store(log, has_others=False)
+    connection, store = open_store(log, has_peers=False)
     assert store.applied_end == 0
     assert (tmp_path / "data" / "state.db.damaged").read_bytes() == NONSENSE
     connection.close()
@@ -55,14 +62,14 @@ def test_a_state_that_is_none_is_made_anew(tmp_path: Path) -> None:
 
 def test_a_state_that_was_found_damaged_is_not_used_again(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    connection, store = open_store(log, has_others=True)
+    connection, store = open_store(log, has_peers=True)
     store.begin()
     store.apply(0, None)
     store.commit()
     connection.close()
-    mark_damaged(tmp_path / "data")
+    mark_state_corrupt(tmp_path / "data")
     for _ in range(2):  # the second start uses what the first one made
-        connection, store = open_store(log, has_others=True)
+        connection, store = open_store(log, has_peers=True)
         assert store.applied_end == 0
         connection.close()
     log.close()
@@ -71,7 +78,7 @@ def test_a_state_that_was_found_damaged_is_not_used_again(tmp_path: Path) -> Non
 def test_a_log_that_was_put_back_is_begun_anew_once(tmp_path: Path) -> None:
     """L11: from inside nothing is wrong with it. The second start goes on with what the first one began."""
     open_sqlite(tmp_path / "data").close()
-    mark_put_back(tmp_path / "data", "node 2 has seen more of it")
+    mark_log_rolled_back(tmp_path / "data", "node 2 has seen more of it")
     sequences = []
     for _ in range(2):
         log = open_log(tmp_path / "data", node_id=NodeId(1), peers=PEERS, lease_ms=0)
@@ -87,7 +94,7 @@ def test_what_nobody_else_has_is_not_thrown_away(tmp_path: Path) -> None:
     log.truncate(first_slot=Slot(1))
     log.directory.state.write_bytes(NONSENSE)
     with pytest.raises(StateFailed, match=r"^the state is damaged: file is not a database, and nobody else"):
-        open_store(log, has_others=False)
+        open_store(log, has_peers=False)
     assert log.directory.state.read_bytes() == NONSENSE
     log.close()
 
@@ -98,7 +105,7 @@ def test_a_crash_between_a_snapshot_and_the_cut_of_the_log_leaves_nothing_to_mis
     """L5: slot 1 was accepted here and never chosen; the state that came contains what was."""
     log = open_sqlite(tmp_path / "data")
     log.append(write(accept(1, 1, b"never chosen"), accept(4, 2, b"voted for since")))
-    connection, store = open_store(log, has_others=True)
+    connection, store = open_store(log, has_peers=True)
     apply_no_ops(store, 3)
     mark_installed(connection)
     recover(log, store)
@@ -111,7 +118,7 @@ def test_a_crash_between_a_snapshot_and_the_cut_of_the_log_leaves_nothing_to_mis
 
 @pytest.mark.parametrize(("slots", "first_slot"), [((0,), 3), ((0, 2, 3), 3), ((0, 1, 2), 0)])
 def test_log_is_truncated_if_it_lacks_an_applied_slot(tmp_path: Path, slots: tuple[int, ...], first_slot: int) -> None:
-    with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log, has_others=True)[1]) as store:
+    with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log, has_peers=True)[1]) as store:
         log.append(write(*(accept(slot, 1, b"value") for slot in slots)))
         apply_no_ops(store, 3)
         status = recover(log, store).status()
@@ -122,7 +129,7 @@ def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_
     with closing(open_sqlite(tmp_path / "data")) as log:
         log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"never chosen"), accept(4, 2, b"voted for since")))
         log.truncate(first_slot=Slot(1))
-        connection, store = open_store(log, has_others=True)
+        connection, store = open_store(log, has_peers=True)
         with closing(store):
             with pytest.raises(SnapshotNeeded):
                 recover(log, store)
@@ -133,9 +140,9 @@ def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_
 
 def test_state_with_a_corrupt_membership_row_is_rebuilt(tmp_path: Path) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
-        connection, store = open_store(log, has_others=True)
+        connection, store = open_store(log, has_peers=True)
         recover(log, store)
         connection.execute("UPDATE configurations SET from_slot = 1")
         store.close()
-        with closing(open_store(log, has_others=True)[1]) as store:
+        with closing(open_store(log, has_peers=True)[1]) as store:
             assert recover(log, store).configurations()[0].from_slot == 0

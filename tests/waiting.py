@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from kvstore.devcluster.state import wait_until
 
-__all__ = ["WAIT_S", "underway", "until", "until_blocking"]
+__all__ = ["WAIT_S", "start_task", "until", "until_blocking"]
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ async def until(condition: Callable[[], object]) -> None:
         await came_true
 
 
-async def underway(call: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+async def start_task(call: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
     """A task for ``call``, once it has got as far as it gets without waiting for anything."""
     begun = asyncio.Event()
 

@@ -26,25 +26,25 @@ from kvstore.storage.meta import Meta, read_meta
 from kvstore.storage.recovery import check_same_owner, read_rows, verify_identity, verify_log
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
-__all__ = ["Finding", "check_log", "check_state", "copied_log", "reading_log"]
+__all__ = ["CheckResult", "check_log", "check_state", "copy_log", "open_verified_log"]
 
-_ATTEMPTS: Final = 10
-_ROWS: Final = 10_000
+_COPY_ATTEMPTS: Final = 10
+_ROWS_PER_STEP: Final = 10_000
 _LOG_FILES: Final = ("high-water", "acceptor.db", "acceptor.db-wal")
 """In this order: the log may be ahead of its witness, never behind it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class CheckResult:
     """What was looked at, whether it is as it should be, and what was found."""
 
-    what: str
+    name: str
     ok: bool
-    found: str
+    detail: str
 
 
 @contextmanager
-def copied_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | StorageError]]:
+def copy_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | StorageError]]:
     """A copy of the acceptor log of a node, running or not; what it says of itself, or why it cannot be proved whole.
 
     Raises AdminError where there is none.
@@ -52,89 +52,89 @@ def copied_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | Stora
     if not (data_dir / "acceptor.db").exists():
         raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
     with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
-        for attempt in range(1, _ATTEMPTS + 1):
+        for attempt in range(1, _COPY_ATTEMPTS + 1):
             copy = Path(scratch) / str(attempt)
             copy.mkdir()
             for name in _LOG_FILES:
                 if (data_dir / name).exists():
                     (copy / name).write_bytes((data_dir / name).read_bytes())
-            found = _proved(copy, data_dir)
-            if isinstance(found, Meta) or not _is_running(data_dir):
+            meta_or_error = _verify_copy(copy, data_dir)
+            if isinstance(meta_or_error, Meta) or not _is_running(data_dir):
                 break
-        yield copy / "acceptor.db", found
+        yield copy / "acceptor.db", meta_or_error
 
 
 @contextmanager
-def reading_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta]]:
+def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta]]:
     """The same, open for reading, where it is whole. Raises AdminError, StorageError."""
-    with copied_log(data_dir) as (log, found):
-        if not isinstance(found, Meta):
-            raise found
+    with copy_log(data_dir) as (log, meta_or_error):
+        if not isinstance(meta_or_error, Meta):
+            raise meta_or_error
         with closing(sqlite3.connect(log)) as connection:
-            yield connection, found
+            yield connection, meta_or_error
 
 
-def check_log(data_dir: Path) -> Finding:
+def check_log(data_dir: Path) -> CheckResult:
     """The log against its checksums, its chain and the high-water file (L11)."""
     try:
-        with reading_log(data_dir) as (connection, meta):
+        with open_verified_log(data_dir) as (connection, meta):
             count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
     except (AdminError, StorageError) as error:
-        return Finding(what="acceptor log", ok=False, found=str(error))
+        return CheckResult(name="acceptor log", ok=False, detail=str(error))
     identity = meta.identity
-    return Finding(
-        what="acceptor log",
+    return CheckResult(
+        name="acceptor log",
         ok=True,
-        found=f"node {identity.node_id}, {count} records up to {last or meta.anchor.sequence}, "
+        detail=f"node {identity.node_id}, {count} records up to {last or meta.anchor.sequence}, "
         f"slots from {meta.anchor.first_slot}: each checksum, the chain and the high-water file agree",
     )
 
 
 def check_state(
     data_dir: Path, *, progress: Callable[[int, int], None] = lambda _verified, _steps: None
-) -> list[Finding]:
+) -> list[CheckResult]:
     """The state as a database, the checksums of its rows, and whether its tables agree with each other.
 
     ``progress`` hears how many steps, of how many, have verified rows.
     """
     state = data_dir / "state.db"
     if not state.exists():
-        return [Finding(what="state", ok=False, found="there is none: the node makes it anew when it starts")]
+        return [CheckResult(name="state", ok=False, detail="there is none: the node makes it anew when it starts")]
     try:
         with closing(open_state_read_only(state)) as connection:
             check_format(connection)
-            verdict = " ".join(str(connection.execute("PRAGMA integrity_check(1)").fetchone()[0]).split())
-            as_database = Finding(what="state as a database", ok=verdict == "ok", found=verdict)
-            if not as_database.ok:
-                return [as_database]
-            verification, steps = Verification(), _steps(connection)
-            for verified in itertools.count(1):
-                is_whole = verification.step(connection, rows_max=_ROWS)
-                progress(verified, max(verified, steps))  # the node may write meanwhile
-                if is_whole:
+            message = " ".join(str(connection.execute("PRAGMA integrity_check(1)").fetchone()[0]).split())
+            integrity = CheckResult(name="state as a database", ok=message == "ok", detail=message)
+            if not integrity.ok:
+                return [integrity]
+            verification, steps = Verification(), _count_steps(connection)
+            for step in itertools.count(1):
+                is_done = verification.step(connection, rows_max=_ROWS_PER_STEP)
+                progress(step, max(step, steps))  # the node may write meanwhile
+                if is_done:
                     break
             end = read_progress(connection)
     except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
         cause = error if isinstance(error, StateUnusable) else unreadable(error)
         # What merely cannot be opened, on a disk that is read-only for instance, may be sound.
-        is_useless = isinstance(cause, StateDamaged | StateFormatError)
-        remedy = "; kv-admin rebuild lets the node get another one's" if is_useless else ""
-        return [Finding(what="state", ok=False, found=f"{cause}{remedy}")]
+        needs_rebuild = isinstance(cause, StateDamaged | StateFormatError)
+        remedy = "; kv-admin rebuild lets the node get another one's" if needs_rebuild else ""
+        return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
     summary = (
         f"slots below {end.applied_end}, revision {end.revision}, hash {end.state_hash[:16]}: each "
         "checksum is right, and the tables agree with each other"
     )
-    return [as_database, Finding(what="state", ok=True, found=summary)]
+    return [integrity, CheckResult(name="state", ok=True, detail=summary)]
 
 
-def _steps(connection: sqlite3.Connection) -> int:
+def _count_steps(connection: sqlite3.Connection) -> int:
     """In how many steps a state is verified: none has rows of two tables. Counting takes little beside it."""
     tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
     counts = [connection.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for (name,) in tables]  # noqa: S608 - our own
-    return sum(count // _ROWS + 1 for count in counts)
+    return sum(count // _ROWS_PER_STEP + 1 for count in counts)
 
 
-def _proved(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:
+def _verify_copy(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:
     """What the log in ``copy`` says beside its records, or why it is not the whole one of ``data_dir``."""
     try:
         with closing(sqlite3.connect(copy / "acceptor.db", isolation_level=None)) as connection:

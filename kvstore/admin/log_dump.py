@@ -34,7 +34,7 @@ _KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_
 _SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence"
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"
 _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
-_END: Final = (1 << 63) - 1
+_SEQUENCE_MAX: Final = (1 << 63) - 1
 
 
 def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
@@ -43,33 +43,33 @@ def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[d
     What is wrong comes in any case, as ``damage``: with the record that has it, or alone where there is none.
     """
     meta = try_read_meta(log)
-    before = None if meta is None else (meta.anchor.sequence, meta.anchor.chain)
-    for row in _rows(log):
+    previous = None if meta is None else (meta.anchor.sequence, meta.anchor.chain)
+    for row in _read_rows(log):
         if isinstance(row, str):
             yield {"damage": row}
-            before = None
+            previous = None
             continue
-        if before is not None and row.sequence != before[0] + 1:
-            yield {"damage": _brief(MissingRecord(before[0] + 1, found=row.sequence))}
-            before = None
+        if previous is not None and row.sequence != previous[0] + 1:
+            yield {"damage": _summarize(MissingRecord(previous[0] + 1, found=row.sequence))}
+            previous = None
         try:
-            if before is None:
+            if previous is None:
                 verify_checksum(row)
             else:
-                verify_row(row, sequence=before[0], chain=before[1])
+                verify_row(row, sequence=previous[0], chain=previous[1])
         except StorageError as error:
-            yield _head(row) | _remains(row) | {"damage": _brief(error)}
-            before = None
+            yield _format_header(row) | _format_corrupt_value(row) | {"damage": _summarize(error)}
+            previous = None
             continue
-        before = row.sequence, row.chain
+        previous = row.sequence, row.chain
         if row.slot is None or row.value is None:
             if from_slot is None and to_slot is None:
-                yield _head(row)
+                yield _format_header(row)
         elif (from_slot is None or row.slot >= from_slot) and (to_slot is None or row.slot < to_slot):
-            yield _head(row) | {"slot": row.slot} | _words(decode_value(row.value))
+            yield _format_header(row) | {"slot": row.slot} | _format_value(decode_value(row.value))
 
 
-def _rows(log: Path) -> Iterator[Row | str]:
+def _read_rows(log: Path) -> Iterator[Row | str]:
     """All that SQLite finds. Where it gives up, why, and then what can be reached from the other end.
 
     One by one: Python's module is a row ahead of what it returns, and loses that with the next.
@@ -78,49 +78,49 @@ def _rows(log: Path) -> Iterator[Row | str]:
     with closing(sqlite3.connect(log)) as connection:
         while True:
             try:
-                found = connection.execute(_NEXT, (last,)).fetchone()
-                if found is not None and found[0] <= last:
-                    raise sqlite3.DatabaseError(f"record {found[0]} comes next")
+                columns = connection.execute(_NEXT, (last,)).fetchone()
+                if columns is not None and columns[0] <= last:
+                    raise sqlite3.DatabaseError(f"record {columns[0]} comes next")
             except SQLITE_READ_ERRORS as error:
                 what = f"what follows record {last}" if last >= 0 else "the beginning"
                 yield f"{what} of the acceptor log cannot be read: {format_sqlite_error(error)}"
-                found = _first_beyond(connection, last)
-            if found is None:
+                columns = _find_row_after_corruption(connection, last)
+            if columns is None:
                 return
-            yield (row := Row._make(found))
+            yield (row := Row._make(columns))
             last = row.sequence
 
 
-def _first_beyond(connection: sqlite3.Connection, last: int) -> tuple[Any, ...] | None:
+def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> tuple[Any, ...] | None:
     """The first row behind a damage that follows the record ``last``."""
-    first, sequence = None, _END
+    first, sequence = None, _SEQUENCE_MAX
     with suppress(*SQLITE_READ_ERRORS):
         while (row := connection.execute(_PREVIOUS, (sequence,)).fetchone()) and last < row[0] < sequence:
             first, sequence = row, row[0]
     return first
 
 
-def _brief(error: StorageError) -> str:
+def _summarize(error: StorageError) -> str:
     """What is wrong, without what follows for the node."""
     return str(error).partition("; ")[0]
 
 
-def _head(row: Row) -> dict[str, Any]:
+def _format_header(row: Row) -> dict[str, Any]:
     return {"sequence": row.sequence, "kind": _KINDS.get(row.kind, str(row.kind)), "ballot": str(row.ballot)}
 
 
-def _remains(row: Row) -> dict[str, Any]:
+def _format_corrupt_value(row: Row) -> dict[str, Any]:
     """Of a damaged record: its words, if it still has any, or else its bytes."""
     if row.value is None:
         return {}
-    slot = {} if row.slot is None else {"slot": _plain(row.slot)}
+    slot = {} if row.slot is None else {"slot": _to_json(row.slot)}
     try:
-        return slot | _words(decode_value(row.value))
+        return slot | _format_value(decode_value(row.value))
     except Exception:  # the decoders trust what they are given: it may be any
-        return slot | {"value": _plain(row.value)}
+        return slot | {"value": _to_json(row.value)}
 
 
-def _words(value: Value) -> dict[str, Any]:
+def _format_value(value: Value) -> dict[str, Any]:
     match value:
         case Payload(data):
             return {"commands": [_readable(entry) for entry in decode_batch(data).entries]}
@@ -132,10 +132,10 @@ def _words(value: Value) -> dict[str, Any]:
 
 def _readable(message: Message) -> dict[str, Any]:
     """Its fields by name; bytes as text where they are printable, else in hex."""
-    return {field.name: _plain(content) for field, content in message.ListFields()}
+    return {field.name: _to_json(content) for field, content in message.ListFields()}
 
 
-def _plain(content: Any) -> Any:
+def _to_json(content: Any) -> Any:
     if isinstance(content, Message):
         return _readable(content)
     if isinstance(content, bytes):
@@ -143,4 +143,4 @@ def _plain(content: Any) -> Any:
         return text if text.isprintable() and "\ufffd" not in text else f"0x{content.hex()}"
     if isinstance(content, int | str | float):
         return content
-    return [_plain(one) for one in content]
+    return [_to_json(one) for one in content]

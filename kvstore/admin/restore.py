@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
-from kvstore.bootstrap import is_marked_damaged
+from kvstore.bootstrap import is_state_marked_corrupt
 from kvstore.paxos.types import Configuration, Payload
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
@@ -34,30 +34,30 @@ from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log as begin_another_log
 from kvstore.storage.recovery import try_read_meta
 
-__all__ = ["AdminError", "Restored", "forget_log", "forget_state", "replay", "restore", "save_state"]
+__all__ = ["AdminError", "RestoreSummary", "delete_state", "replay_log", "reset_acceptor_log", "restore", "save_state"]
 
 
-def replay(log: sqlite3.Connection, state: Path) -> int:
+def replay_log(log: sqlite3.Connection, state: Path) -> int:
     """Applies the newest record of each slot from the state's end on, up to the first slot without one.
 
     Returns how many slots that were. Nobody else has ``state`` open.
     """
     store = Store(open_state(state))
     first = store.applied_end
-    found = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
+    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
     store.begin()
-    while (encoded := found.get(store.applied_end)) is not None:
+    while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
         batch = decode_batch(value.data) if isinstance(value, Payload) else None
         configuration = encode_value(value) if isinstance(value, Configuration) else None
         store.apply(store.applied_end, batch, configuration=configuration)
     store.end_turn()
-    is_whole = store.detach()
-    assert is_whole, "somebody else reads a copy that nobody knows of"
+    is_detached = store.detach()
+    assert is_detached, "somebody else reads a copy that nobody knows of"
     return store.applied_end - first
 
 
-_SUM_BYTES: Final = 32
+_DIGEST_BYTES: Final = 32
 _PAGE_BYTES: Final = 512
 """What every SQLite file is a multiple of."""
 
@@ -71,7 +71,7 @@ class AdminError(Exception):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
+class RestoreSummary:
     revision: int
     keys: int
     origin: str
@@ -85,7 +85,7 @@ def restore(
     bump_revision: int | None = None,
     mark_compacted: bool = False,
     progress: Callable[[int], None] = lambda _bytes: None,
-) -> Restored:
+) -> RestoreSummary:
     """Create the data directory of one node of a new cluster, atomically.
 
     Args:
@@ -107,15 +107,15 @@ def restore(
     incoming = directory.state.with_name("state.db.restoring")
     try:
         with backup.open("rb") as source, incoming.open("xb") as target:
-            origin = _copy(source, target, backup, progress)
+            origin = _extract_database(source, target, backup, progress)
         connection = open_state(incoming)
         try:
-            verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
-            if verdict != "ok":
-                raise AdminError(f"{backup} is damaged: {' '.join(str(verdict).split())}")
+            result = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
+            if result != "ok":
+                raise AdminError(f"{backup} is damaged: {' '.join(str(result).split())}")
             store = Store(connection)
             (keys,) = connection.execute("SELECT count(*) FROM head WHERE deleted = 0").fetchone()
-            restored = Restored(revision=store.revision, keys=keys, origin=origin)
+            summary = RestoreSummary(revision=store.revision, keys=keys, origin=origin)
             if bump_revision is not None:
                 origin += f" --bump-revision {bump_revision}"
                 if bump_revision > (bump_max := _REVISION_MAX - store.revision):
@@ -139,10 +139,10 @@ def restore(
     finally:
         for leftover in data_dir.glob(incoming.name + "*"):
             leftover.unlink()
-    return restored
+    return summary
 
 
-def save_state(data_dir: Path, backup: Path, *, complete: Callable[[Path], None]) -> None:
+def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], None]) -> None:
     """A backup from the directory of a node, running or not. Raises AdminError, StorageError.
 
     ``complete`` may add to the copy, which is a database of its own, before it is saved.
@@ -152,17 +152,17 @@ def save_state(data_dir: Path, backup: Path, *, complete: Callable[[Path], None]
         raise AdminError(f"{data_dir} has no state.db; is it a node's data directory?")
     if backup.exists():
         raise AdminError(f"{backup} is there already; name another file")
-    if is_marked_damaged(data_dir):
+    if is_state_marked_corrupt(data_dir):
         raise AdminError(f"{state} was quarantined as corrupt; use another node's directory or an earlier backup")
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
-        copied = Path(scratch) / state.name
-        copy_state(state, copied)
-        complete(copied)
+        copy = Path(scratch) / state.name
+        copy_state(state, copy)
+        update_copy(copy)
         try:
-            _verify_rows(copied)
+            _verify_rows(copy)
         except StateDamaged as error:
             raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
-        _save(copied, backup)
+        _write_backup(copy, backup)
 
 
 def _verify_rows(state: Path) -> None:
@@ -172,7 +172,7 @@ def _verify_rows(state: Path) -> None:
             pass
 
 
-def _save(state: Path, backup: Path) -> None:
+def _write_backup(state: Path, backup: Path) -> None:
     digest = hashlib.sha256()
     with state.open("rb") as copy, backup.open("xb") as target:
         while chunk := copy.read(_CHUNK_BYTES):
@@ -183,23 +183,23 @@ def _save(state: Path, backup: Path) -> None:
         os.fsync(target.fileno())
 
 
-def _copy(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:
+def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:
     """Copies the database without its sum. Returns how the sum begins. Raises AdminError where it is another one."""
     size = os.fstat(source.fileno()).st_size
-    has_sum = size % _PAGE_BYTES == _SUM_BYTES
-    left = size - _SUM_BYTES if has_sum else size
+    has_digest = size % _PAGE_BYTES == _DIGEST_BYTES
+    remaining = size - _DIGEST_BYTES if has_digest else size
     digest = hashlib.sha256()
-    while chunk := source.read(min(_CHUNK_BYTES, left)):
+    while chunk := source.read(min(_CHUNK_BYTES, remaining)):
         digest.update(chunk)
         target.write(chunk)
-        left -= len(chunk)
+        remaining -= len(chunk)
         progress(len(chunk))
-    if has_sum and (said := source.read()) != digest.digest():
-        raise AdminError(f"{backup} is damaged: its SHA-256 is {digest.hexdigest()}, it says {said.hex()}")
+    if has_digest and (expected := source.read()) != digest.digest():
+        raise AdminError(f"{backup} is damaged: its SHA-256 is {digest.hexdigest()}, it says {expected.hex()}")
     return digest.hexdigest()[:16]
 
 
-def forget_log(data_dir: Path) -> None:
+def reset_acceptor_log(data_dir: Path) -> None:
     """A stopped node forgets what it promised and voted for: it has no vote until all others have told it (L11).
 
     Raises AdminError, StorageError.
@@ -213,7 +213,7 @@ def forget_log(data_dir: Path) -> None:
         )
 
 
-def forget_state(data_dir: Path) -> None:
+def delete_state(data_dir: Path) -> None:
     """Deletes the state of a stopped node: it gets another one's at its next start. Raises AdminError, StorageError."""
     if not (data_dir / "acceptor.db").exists():
         raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")

@@ -20,9 +20,9 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
-from kvstore.admin.check import check_log, check_state, copied_log, reading_log
+from kvstore.admin.check import check_log, check_state, copy_log, open_verified_log
 from kvstore.admin.log_dump import dump
-from kvstore.admin.restore import AdminError, forget_log, forget_state, replay, restore, save_state
+from kvstore.admin.restore import AdminError, delete_state, replay_log, reset_acceptor_log, restore, save_state
 from kvstore.storage.errors import StorageError
 
 __all__ = ["cli", "main"]
@@ -92,18 +92,18 @@ def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"
     """
     with _progress() as progress:
         task = progress.add_task(f"verifies {escape(str(directory))}", total=None)
-        findings = [
+        results = [
             check_log(directory),
             *check_state(directory, progress=lambda done, steps: progress.update(task, completed=done, total=steps)),
         ]
     if output == "json":
-        click.echo(json.dumps([{"what": one.what, "ok": one.ok, "found": one.found} for one in findings]))
+        click.echo(json.dumps([{"what": one.name, "ok": one.ok, "found": one.detail} for one in results]))
     else:
         table = Table("what", "", "found", box=None)
-        for one in findings:
-            table.add_row(one.what, "ok" if one.ok else "[red]wrong[/red]", escape(one.found))
+        for one in results:
+            table.add_row(one.name, "ok" if one.ok else "[red]wrong[/red]", escape(one.detail))
         _console.print(table)
-    ctx.exit(0 if all(one.ok for one in findings) else 1)
+    ctx.exit(0 if all(one.ok for one in results) else 1)
 
 
 @cli.command("dump-log")
@@ -117,20 +117,20 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
     Of a slot the last record counts. A vote is not a decision. Of a damaged log all that can be read is printed, with
     a line DAMAGED before each record that is not as it was written; then the status is 1.
     """
-    with copied_log(directory) as (log, found):
-        for said in dump(log, from_slot=from_slot, to_slot=to_slot):
+    with copy_log(directory) as (log, meta_or_error):
+        for record in dump(log, from_slot=from_slot, to_slot=to_slot):
             if output == "json":
-                click.echo(json.dumps(said))
+                click.echo(json.dumps(record))
                 continue
-            if "damage" in said:
-                click.secho(f" DAMAGED  {said.pop('damage')}", fg="red")
-            if not said:
+            if "damage" in record:
+                click.secho(f" DAMAGED  {record.pop('damage')}", fg="red")
+            if not record:
                 continue  # there is no record
-            slot = f"slot {said.pop('slot')}: " if "slot" in said else ""
-            head = f"{said.pop('sequence'):>8}  {said.pop('kind'):<7}  {said.pop('ballot'):>7}  {slot}"
-            click.echo(head + " ".join(f"{name} {json.dumps(content)}" for name, content in said.items()))
-    if isinstance(found, Exception):
-        raise found
+            slot = f"slot {record.pop('slot')}: " if "slot" in record else ""
+            head = f"{record.pop('sequence'):>8}  {record.pop('kind'):<7}  {record.pop('ballot'):>7}  {slot}"
+            click.echo(head + " ".join(f"{name} {json.dumps(content)}" for name, content in record.items()))
+    if isinstance(meta_or_error, Exception):
+        raise meta_or_error
 
 
 @cli.command()
@@ -196,17 +196,17 @@ def restore_command(*, backup: Path, data_dir: Path, bump_revision: int | None, 
     compacted. Watchers then re-list and fencing tokens keep rising, even if the same backup is restored again.
     """
     with _copying(backup) as advance:
-        restored = restore(
+        summary = restore(
             backup, data_dir, bump_revision=bump_revision, mark_compacted=mark_compacted, progress=advance
         )
     if bump_revision is None:
         click.echo("the revision will be bumped and history marked compacted when the cluster first starts")
     elif bump_revision:
-        click.echo(f"bumped the revision to {restored.revision + bump_revision} and marked history compacted")
+        click.echo(f"bumped the revision to {summary.revision + bump_revision} and marked history compacted")
     else:
         click.echo("warning: without a bump, etcd clients can miss watch events and fencing tokens can fall", err=True)
     click.echo(
-        f"{data_dir} has {restored.keys} keys at revision {restored.revision}, from backup {restored.origin}; "
+        f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.origin}; "
         "restore the same one for every other node, then start them"
     )
 
@@ -222,8 +222,8 @@ def rebuild(*, directory: Path, log: bool) -> None:
     to a single one: who has forgotten everything needs all others to vote again.
     """
     if log:
-        forget_log(directory)
-    forget_state(directory)
+        reset_acceptor_log(directory)
+    delete_state(directory)
     click.echo(f"{directory} has no state any more; start the node, while others run, and it fetches theirs")
 
 
@@ -248,13 +248,13 @@ def recover(*, directory: Path, backup: Path, accept_data_loss: bool) -> None:
     def complete(state: Path) -> None:
         nonlocal replayed
         try:
-            with reading_log(directory) as (log, _meta):
-                replayed = replay(log, state)
+            with open_verified_log(directory) as (log, _meta):
+                replayed = replay_log(log, state)
         except (AdminError, StorageError) as error:
             click.echo(f"the log is of no use, so what it had beyond the state is lost: {error}", err=True)
 
     with _errors.status(f"copies the state of {escape(str(directory))}"):
-        save_state(directory, backup, complete=complete)
+        save_state(directory, backup, update_copy=complete)
     click.echo(
         f"saved the state of {directory}, with {replayed} slots more from its log, to {backup}; "
         f"now: kv-admin restore {backup} --data-dir …, for each node"

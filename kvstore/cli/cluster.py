@@ -16,14 +16,14 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from kvstore.devcluster.cluster import Condition, Health, LocalCluster
-from kvstore.devcluster.state import ClusterError, is_alive, send, wait_until
+from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
+from kvstore.devcluster.state import ClusterError, is_alive, send_signal, wait_until
 
 __all__ = ["cli", "main"]
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_LOOK_EVERY_S: Final = 0.2
-_DOWN_S: Final = 20.0
+_POLL_INTERVAL_S: Final = 0.2
+_SHUTDOWN_TIMEOUT_S: Final = 20.0
 
 _console = Console(highlight=False, soft_wrap=True)
 
@@ -93,7 +93,7 @@ def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, .
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, server_flags=server_flags)
     for number in _STOP_SIGNALS:
         signal.signal(number, signal.default_int_handler)
-    with _undisturbed():
+    with _defer_stop_signals():
         cluster.start()
     try:
         cluster.wait_serving()
@@ -102,13 +102,13 @@ def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, .
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
         _console.print(f"export KV_ENDPOINTS={','.join(cluster.endpoints)}")
         _console.print("Ctrl-C stops them.")
-        _tell_of_changes(cluster)
+        _report_changes(cluster)
     except KeyboardInterrupt:
         _console.print("stopping")
     finally:
-        with _undisturbed():
-            stubborn = cluster.stop()
-        for node_id in stubborn:
+        with _defer_stop_signals():
+            killed_ids = cluster.stop()
+        for node_id in killed_ids:
             _console.print(f"node {node_id} did not stop in time and was killed")
 
 
@@ -158,12 +158,12 @@ def status(*, data_dir: Path) -> None:
     A node serves while it knows a leader.
     """
     table = Table("node", "endpoint", "pid", "process", "health")
-    colors = {Condition.RUNNING: "green", Condition.PAUSED: "yellow", Condition.DEAD: "red"}
-    for node in LocalCluster.attach(data_dir).look():
-        color = colors[node.condition]
-        health = "-" if node.condition is not Condition.RUNNING else _health_words(node.health)
+    colors = {ProcessState.RUNNING: "green", ProcessState.PAUSED: "yellow", ProcessState.DEAD: "red"}
+    for node in LocalCluster.attach(data_dir).status():
+        color = colors[node.process_state]
+        health = "-" if node.process_state is not ProcessState.RUNNING else _health_words(node.health)
         pid = "-" if node.pid is None else str(node.pid)
-        table.add_row(str(node.node_id), node.endpoint, pid, f"[{color}]{node.condition.value}[/{color}]", health)
+        table.add_row(str(node.node_id), node.endpoint, pid, f"[{color}]{node.process_state.value}[/{color}]", health)
     _console.print(table)
 
 
@@ -173,8 +173,12 @@ def down(*, data_dir: Path) -> None:
     """Stop the whole cluster, as Ctrl-C in the terminal of `up` does. The data stay."""
     cluster = LocalCluster.attach(data_dir)
     supervisor = cluster.supervisor()
-    if send(supervisor, signal.SIGTERM) and not wait_until(lambda: not is_alive(supervisor), timeout_s=_DOWN_S):
-        raise ClusterError(f"kv-cluster up (process {supervisor.pid}) still lives {_DOWN_S:g} s after SIGTERM")
+    if send_signal(supervisor, signal.SIGTERM) and not wait_until(
+        lambda: not is_alive(supervisor), timeout_s=_SHUTDOWN_TIMEOUT_S
+    ):
+        raise ClusterError(
+            f"kv-cluster up (process {supervisor.pid}) still lives {_SHUTDOWN_TIMEOUT_S:g} s after SIGTERM"
+        )
     # Left over where `up` itself was killed.
     cluster.stop()
     _console.print("the cluster is down")
@@ -184,11 +188,11 @@ def main() -> None:
     cli(prog_name="kv-cluster")
 
 
-def _tell_of_changes(cluster: LocalCluster) -> None:
+def _report_changes(cluster: LocalCluster) -> None:
     """Forever: say when a node dies and when somebody has restarted it. Looking also reaps the dead."""
     seen = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
     never = threading.Event()
-    while not never.wait(_LOOK_EVERY_S):
+    while not never.wait(_POLL_INTERVAL_S):
         for node_id in cluster.node_ids:
             now = (cluster.process(node_id), cluster.is_alive(node_id))
             if now == seen[node_id]:
@@ -217,7 +221,7 @@ def _health_words(health: Health) -> str:
 
 
 @contextmanager
-def _undisturbed() -> Iterator[None]:
+def _defer_stop_signals() -> Iterator[None]:
     """Signals that would stop this process wait until the work is done, so that no node is left behind."""
     signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
     try:

@@ -20,11 +20,18 @@ import click
 from kvstore.api import ETCD_API_VERSION
 from kvstore.cli.server import run_command, run_node
 from kvstore.net import is_wildcard
-from kvstore.server.config import HISTORY_KEPT, QUOTA_BYTES, WATCH_PROGRESS_INTERVAL, Address, ConfigError, ServerConfig
+from kvstore.server.config import (
+    DEFAULT_RETENTION,
+    QUOTA_BYTES,
+    WATCH_PROGRESS_INTERVAL,
+    Address,
+    ConfigError,
+    ServerConfig,
+)
 from kvstore.server.logs import configure
 from kvstore.server.server import serve
 
-__all__ = ["config_of", "main"]
+__all__ = ["build_config", "main"]
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +47,7 @@ Tools that start etcd from the PATH find this one there after
 
 Every flag is also an environment variable, as for etcd: --data-dir is ETCD_DATA_DIR."""
 
-IGNORED: Final = [
+IGNORED_FLAGS: Final = [
     "backend-batch-interval",
     "backend-batch-limit",
     "cors",
@@ -74,7 +81,7 @@ IGNORED: Final = [
     "wal-dir",
 ]
 
-REFUSED: Final = [
+REJECTED_FLAGS: Final = [
     "auth-token",
     "auto-tls",
     "cert-file",
@@ -98,7 +105,7 @@ REFUSED: Final = [
 ]
 
 
-def config_of(
+def build_config(
     *,
     name: str,
     data_dir: str | None,
@@ -120,8 +127,8 @@ def config_of(
 
     Raises ConfigError.
     """
-    advertised = _only(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
-    members = _members(initial_cluster or f"{name}=http://{advertised}")
+    advertised = _parse_single_url(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
+    members = _parse_members(initial_cluster or f"{name}=http://{advertised}")
     if name not in members:
         raise ConfigError(f"--name {name} is not in --initial-cluster, which names {', '.join(members)}")
     if initial_advertise_peer_urls and members[name].port != advertised.port:  # a host may have several names
@@ -131,12 +138,12 @@ def config_of(
     directory = Path(data_dir or f"{name}.etcd")
     if initial_cluster_state == "existing" and not (directory / "acceptor.db").exists():
         raise ConfigError(f"--initial-cluster-state existing: {directory} holds no member; none can be added yet")
-    clients = _addresses(listen_client_urls, "--listen-client-urls")
+    clients = _parse_urls(listen_client_urls, "--listen-client-urls")
     config = ServerConfig.build(
         node_id=1 + list(members).index(name),
         peers=",".join(f"{number}={address}" for number, address in enumerate(members.values(), 1)),
         listen_client=str(clients[0]),
-        listen_peer=str(_only(listen_peer_urls, "--listen-peer-urls")),
+        listen_peer=str(_parse_single_url(listen_peer_urls, "--listen-peer-urls")),
         advertise_client=advertise_client_urls,
         data_dir=str(directory),
         heartbeat_ms=heartbeat_interval,
@@ -146,38 +153,38 @@ def config_of(
         quota_backend_bytes=quota_backend_bytes or QUOTA_BYTES,
         watch_progress_interval=watch_progress_interval,
     )
-    return replace(config, name=name, listen_client_too=tuple(clients[1:]), cluster_token=initial_cluster_token)
+    return replace(config, name=name, extra_listen_client=tuple(clients[1:]), cluster_token=initial_cluster_token)
 
 
-def _members(text: str) -> dict[str, Address]:
+def _parse_members(text: str) -> dict[str, Address]:
     """``a=http://HOST:PORT,b=…``, in the order of the names."""
     members: dict[str, Address] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, _, url = part.partition("=")
         if name in members:
             raise ConfigError(f"--initial-cluster names {name} twice; a member has one peer URL here")
-        members[name] = _address(url, "--initial-cluster")
+        members[name] = _parse_url(url, "--initial-cluster")
     return dict(sorted(members.items()))
 
 
-def _only(text: str, flag: str) -> Address:
-    addresses = _addresses(text, flag)
+def _parse_single_url(text: str, flag: str) -> Address:
+    addresses = _parse_urls(text, flag)
     if len(addresses) != 1:
         raise ConfigError(f"{flag} has {len(addresses)} URLs; a member has one here")
     return addresses[0]
 
 
-def _addresses(text: str, flag: str) -> list[Address]:
+def _parse_urls(text: str, flag: str) -> list[Address]:
     """Parse URLs and drop duplicates. Both wildcards are the same address, since either covers IPv4 and IPv6."""
-    addresses = [_address(url, flag) for url in text.split(",")]
+    addresses = [_parse_url(url, flag) for url in text.split(",")]
     return list({("" if is_wildcard(one.host) else one.host, one.port): one for one in addresses}.values())
 
 
-def _address(url: str, flag: str) -> Address:
+def _parse_url(url: str, flag: str) -> Address:
     parts = urlsplit(url.strip())
     if parts.scheme != "http" or parts.path.strip("/"):
         raise ConfigError(f"{flag}: {url!r} is not http://HOST:PORT; there is no TLS yet, and no socket file")
-    return Address.parse(parts.netloc, what=flag)
+    return Address.parse(parts.netloc, flag=flag)
 
 
 @click.command(epilog=EPILOG, context_settings={"auto_envvar_prefix": "ETCD", "help_option_names": ["-h", "--help"]})
@@ -192,7 +199,9 @@ def _address(url: str, flag: str) -> Address:
 @click.option("--initial-cluster-state", type=click.Choice(["new", "existing"]), default="new", show_default=True)
 @click.option("--heartbeat-interval", type=int, default=100, show_default=True, help="Milliseconds.")
 @click.option("--election-timeout", type=int, default=1000, show_default=True, help="Milliseconds.")
-@click.option("--auto-compaction-mode", type=click.Choice(list(HISTORY_KEPT)), default="periodic", show_default=True)
+@click.option(
+    "--auto-compaction-mode", type=click.Choice(list(DEFAULT_RETENTION)), default="periodic", show_default=True
+)
 @click.option("--auto-compaction-retention", default="0", show_default=True, help="0: all history stays.")
 @click.option("--quota-backend-bytes", type=int, default=0, help=f"0: {QUOTA_BYTES}; less: no quota.")
 @click.option(
@@ -207,15 +216,15 @@ def _address(url: str, flag: str) -> Address:
 @click.pass_context
 def command(context: click.Context, /, *, log_level: str, version: bool, **settings: Any) -> None:
     """A node of kvstore in the place of an etcd."""
-    ignored = [name for name in IGNORED if settings.pop(name.replace("-", "_")) is not None]
-    for name in REFUSED:
+    ignored = [name for name in IGNORED_FLAGS if settings.pop(name.replace("-", "_")) is not None]
+    for name in REJECTED_FLAGS:
         value = settings.pop(name.replace("-", "_"))
         if value is not None and value != "false":
             raise ConfigError(f"--{name} {value} cannot be honoured, and to ignore it would not be what was asked for")
     if version:
         click.echo(_versions())
         context.exit()
-    config = config_of(**settings)
+    config = build_config(**settings)
     level = {"warn": "warning", "panic": "error", "fatal": "error"}.get(log_level, log_level)
     configure(level=level, log_format="text", node_id=config.node_id)
     if ignored:
@@ -224,7 +233,7 @@ def command(context: click.Context, /, *, log_level: str, version: bool, **setti
     run_node(serve(config))
 
 
-for _name in (*IGNORED, *REFUSED):
+for _name in (*IGNORED_FLAGS, *REJECTED_FLAGS):
     # A flag of etcd's may stand alone or have a value: both are taken.
     command.params.append(click.Option([f"--{_name}"], is_flag=False, flag_value="true", hidden=True))
 

@@ -19,8 +19,8 @@ from click.core import ParameterSource
 from kvstore import failpoints
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.config import (
+    DEFAULT_RETENTION,
     DISK_FREE_MIN_MIB,
-    HISTORY_KEPT,
     QUOTA_BYTES,
     WATCH_PROGRESS_INTERVAL,
     ConfigError,
@@ -28,13 +28,13 @@ from kvstore.server.config import (
     load_toml,
 )
 from kvstore.server.logs import LogFormat, configure
-from kvstore.server.server import FormationFailed, serve
+from kvstore.server.server import ClusterMismatch, serve
 from kvstore.state.errors import StateUnusable
 from kvstore.storage.errors import StorageError
 
-__all__ = ["EXIT_REFUSED", "main", "run_command", "run_node"]
+__all__ = ["EXIT_CANNOT_START", "main", "run_command", "run_node"]
 
-EXIT_REFUSED: Final = 2
+EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128
 """With eight peers a node has some seventy open, and a few more now and then."""
 
@@ -42,13 +42,13 @@ _OPEN_FILES_MIN: Final = 128
 def run_command(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> NoReturn:
     """With the process's own arguments, if there are no others. Always exits."""
     if sys.flags.optimize:
-        _refuse(name, f"python -O removes the assertions that stop a wrong replica; start {name} without it")
+        _exit_with_error(name, f"python -O removes the assertions that stop a wrong replica; start {name} without it")
     try:
         sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
     except click.ClickException as error:
-        _refuse(name, error.format_message() + _origin(error))
-    except (ConfigError, StorageError, StateUnusable, FormationFailed) as error:
-        _refuse(name, str(error))
+        _exit_with_error(name, error.format_message() + _describe_source(error))
+    except (ConfigError, StorageError, StateUnusable, ClusterMismatch) as error:
+        _exit_with_error(name, str(error))
 
 
 def run_node(node: Coroutine[Any, Any, None]) -> None:
@@ -72,7 +72,7 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
         runner.run(node)
 
 
-def _origin(error: click.ClickException) -> str:
+def _describe_source(error: click.ClickException) -> str:
     """Where a wrong value was said, unless by a flag: the message names the flag alone."""
     if not isinstance(error, click.BadParameter) or error.ctx is None or error.param is None:
         return ""
@@ -83,9 +83,9 @@ def _origin(error: click.ClickException) -> str:
     return " (the --config file says so)" if source is ParameterSource.DEFAULT_MAP else ""
 
 
-def _refuse(name: str, line: str) -> NoReturn:
+def _exit_with_error(name: str, line: str) -> NoReturn:
     click.echo(f"{name}: {line}", err=True)
-    sys.exit(EXIT_REFUSED)
+    sys.exit(EXIT_CANNOT_START)
 
 
 EPILOG: Final = """\b
@@ -162,7 +162,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 )
 @click.option(
     "--auto-compaction-mode",
-    type=click.Choice(list(HISTORY_KEPT)),
+    type=click.Choice(list(DEFAULT_RETENTION)),
     default="periodic",
     show_default=True,
     help="Whether clients can read the past for some time or for some revisions.",
@@ -170,7 +170,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option(
     "--auto-compaction-retention",
     metavar="DURATION|NUMBER",
-    help=f"How much of it; 0: all.  [default: {HISTORY_KEPT['periodic']}, or {HISTORY_KEPT['revision']} revisions]",
+    help=f"0: all.  [default: {DEFAULT_RETENTION['periodic']}, or {DEFAULT_RETENTION['revision']} revisions]",
 )
 @click.option(
     "--quota-backend-bytes",
@@ -212,7 +212,7 @@ def command(*, log_level: str, log_format: LogFormat, **settings: Any) -> None:
     """One replica of a key-value store that agrees by Multi-Paxos and speaks the etcd v3 API."""
     config = ServerConfig.build(node_id=settings.pop("id"), **settings)
     try:
-        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""))
+        failpoints.arm(os.environ.get(failpoints.ENV_VAR, ""))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     configure(level=log_level, log_format=log_format, node_id=config.node_id)

@@ -29,29 +29,29 @@ from kvstore.devcluster.state import (
     NodeState,
     Process,
     StateFile,
+    find_process,
     is_alive,
     is_paused,
-    look_at,
     reap,
-    send,
+    send_signal,
     spawn,
     wait_until,
 )
 from kvstore.net.ports import HOST, PORTS_A_NODE, is_free
 
-__all__ = ["ClusterError", "Condition", "Health", "LocalCluster", "NodeLook"]
+__all__ = ["ClusterError", "Health", "LocalCluster", "NodeStatus", "ProcessState"]
 
 READY: Final = b"ready to serve client requests on "
 """What a node logs, followed by its address, when it serves."""
 
 _KV_SERVER: Final = (sys.executable, "-m", "kvstore.cli.server")
 _NODES_MAX: Final = 9
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 """What is told to start or stop needs a second or two; a busy machine may need far more."""
 _LOG_TAIL_LINES: Final = 8
 
 
-class Condition(enum.Enum):
+class ProcessState(enum.Enum):
     """What a node's process does."""
 
     RUNNING = "running"
@@ -69,13 +69,13 @@ class Health(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeLook:
+class NodeStatus:
     """A look at one node. ``health`` was asked only of a running one."""
 
     node_id: int
     endpoint: str
     pid: int | None
-    condition: Condition
+    process_state: ProcessState
     health: Health
     log: Path
 
@@ -153,14 +153,14 @@ class LocalCluster:
         return [node.client for node in self._nodes.values()]
 
     def endpoint(self, node_id: int) -> str:
-        return self._known(node_id).client
+        return self._node(node_id).client
 
     def log_path(self, node_id: int) -> Path:
         """Where all output of the node goes, of all its processes."""
-        return Path(self._known(node_id).log)
+        return Path(self._node(node_id).log)
 
     def node_dir(self, node_id: int) -> Path:
-        return self.data_dir / str(self._known(node_id).node_id)
+        return self.data_dir / str(self._node(node_id).node_id)
 
     def supervisor(self) -> Process:
         """The process that started the cluster; it may be dead."""
@@ -168,19 +168,19 @@ class LocalCluster:
 
     def process(self, node_id: int) -> Process | None:
         """The node's process, the last one if it is dead."""
-        self._known(node_id)
+        self._node(node_id)
         return self._state().nodes[node_id].process
 
     def is_alive(self, node_id: int) -> bool:
         process = self.process(node_id)
-        return process is not None and self._lives(process)
+        return process is not None and self._poll_alive(process)
 
     def exit_code(self, node_id: int) -> int | None:
         """How the node's last process ended, minus a signal's number if by one; None if unknown to this process."""
         process = self.process(node_id)
         if process is None:
             return None
-        self._lives(process)
+        self._poll_alive(process)
         return self._exit_codes.get(process)
 
     # From the first start to the last stop
@@ -199,14 +199,14 @@ class LocalCluster:
                         f"stop it with kv-cluster down --data-dir {self.data_dir}"
                     )
             for node in self._nodes.values():
-                _require_free(node)
+                _check_ports_free(node)
             state = ClusterState(supervisor=_this_process(), nodes=dict(self._nodes))
             # Written after each node, so that no node can be left that nobody knows of.
             for node in self._nodes.values():
-                state = state.with_node(_spawned(node))
+                state = state.with_node(_spawn_node(node))
                 self._file.write(state)
 
-    def stop(self, *, timeout_s: float = _PATIENCE_S) -> tuple[int, ...]:
+    def stop(self, *, timeout_s: float = _TIMEOUT_S) -> tuple[int, ...]:
         """End all nodes and forget the cluster; its data stay. Returns those that did not end in time on their own."""
         with self._file.locked():
             state = self._file.read()
@@ -214,14 +214,14 @@ class LocalCluster:
                 return ()
             processes = {i: node.process for i, node in state.nodes.items() if node.process is not None}
             for process in processes.values():
-                send(process, signal.SIGTERM)
-                send(process, signal.SIGCONT)
-            wait_until(lambda: not any(map(self._lives, processes.values())), timeout_s=timeout_s)
-            stubborn = tuple(i for i, process in processes.items() if send(process, signal.SIGKILL))
-            for i in stubborn:
-                self._await_death(processes[i])
+                send_signal(process, signal.SIGTERM)
+                send_signal(process, signal.SIGCONT)
+            wait_until(lambda: not any(map(self._poll_alive, processes.values())), timeout_s=timeout_s)
+            killed_ids = tuple(i for i, process in processes.items() if send_signal(process, signal.SIGKILL))
+            for i in killed_ids:
+                self._wait_killed(processes[i])
             self._file.remove()
-            return stubborn
+            return killed_ids
 
     def __enter__(self) -> Self:
         self.start()
@@ -241,14 +241,14 @@ class LocalCluster:
 
     def kill(self, node_id: int) -> None:
         """SIGKILL: what a crash does."""
-        with self._changing(node_id) as node:
-            self._await_death(self._signaled(node, signal.SIGKILL))
+        with self._lock_node(node_id) as node:
+            self._wait_killed(self._signal(node, signal.SIGKILL))
 
-    def terminate(self, node_id: int, *, timeout_s: float = _PATIENCE_S) -> None:
+    def terminate(self, node_id: int, *, timeout_s: float = _TIMEOUT_S) -> None:
         """SIGTERM: the node hands over, ends what is in flight, and exits."""
-        with self._changing(node_id) as node:
-            process = self._signaled(node, signal.SIGTERM)
-            if not wait_until(lambda: not self._lives(process), timeout_s=timeout_s):
+        with self._lock_node(node_id) as node:
+            process = self._signal(node, signal.SIGTERM)
+            if not wait_until(lambda: not self._poll_alive(process), timeout_s=timeout_s):
                 raise ClusterError(f"node {node_id} (process {process.pid}) still lives {timeout_s:g} s after SIGTERM")
 
     def restart(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
@@ -256,47 +256,47 @@ class LocalCluster:
 
         ``environment`` is added for this one process.
         """
-        with self._changing(node_id) as node:
-            if node.process is not None and send(node.process, signal.SIGTERM):
+        with self._lock_node(node_id) as node:
+            if node.process is not None and send_signal(node.process, signal.SIGTERM):
                 process = node.process
-                send(process, signal.SIGCONT)
-                if not wait_until(lambda: not self._lives(process), timeout_s=_PATIENCE_S):
-                    send(process, signal.SIGKILL)
-                    self._await_death(process)
-            _require_free(node)
-            started = _spawned(replace(node, environment={**node.environment, **(environment or {})}))
+                send_signal(process, signal.SIGCONT)
+                if not wait_until(lambda: not self._poll_alive(process), timeout_s=_TIMEOUT_S):
+                    send_signal(process, signal.SIGKILL)
+                    self._wait_killed(process)
+            _check_ports_free(node)
+            started = _spawn_node(replace(node, environment={**node.environment, **(environment or {})}))
             self._file.write(self._state().with_node(replace(started, environment=node.environment)))
 
     def pause(self, node_id: int) -> None:
         """SIGSTOP: the node holds still, its connections stay open."""
-        with self._changing(node_id) as node:
-            process = self._signaled(node, signal.SIGSTOP)
-            if not wait_until(lambda: is_paused(process) or not self._lives(process), timeout_s=_PATIENCE_S):
-                raise ClusterError(f"node {node_id} (process {process.pid}) still runs {_PATIENCE_S:g} s after SIGSTOP")
+        with self._lock_node(node_id) as node:
+            process = self._signal(node, signal.SIGSTOP)
+            if not wait_until(lambda: is_paused(process) or not self._poll_alive(process), timeout_s=_TIMEOUT_S):
+                raise ClusterError(f"node {node_id} (process {process.pid}) still runs {_TIMEOUT_S:g} s after SIGSTOP")
 
     def resume(self, node_id: int) -> None:
         """SIGCONT: the node goes on, as if no time had passed."""
-        with self._changing(node_id) as node:
+        with self._lock_node(node_id) as node:
             if node.process is not None and is_alive(node.process) and not is_paused(node.process):
                 raise ClusterError(f"node {node_id} is not paused")
-            process = self._signaled(node, signal.SIGCONT)
-            wait_until(lambda: not is_paused(process), timeout_s=_PATIENCE_S)
+            process = self._signal(node, signal.SIGCONT)
+            wait_until(lambda: not is_paused(process), timeout_s=_TIMEOUT_S)
 
     # Waiting and looking
 
-    def wait_ready(self, *node_ids: int, timeout_s: float = _PATIENCE_S) -> None:
+    def wait_ready(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
         """Until each of these nodes (all, if none is named) has logged that it serves clients.
 
         Raises ClusterError, with the end of the node's log, when one dies or the time is over.
         """
         for node_id in node_ids or self.node_ids:
-            self._wait(node_id, self._has_said_ready, "is not ready", timeout_s=timeout_s)
+            self._wait(node_id, self._is_ready, "is not ready", timeout_s=timeout_s)
 
-    def wait_serving(self, *node_ids: int, timeout_s: float = _PATIENCE_S) -> None:
+    def wait_serving(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
         """Until each of these nodes (all, if none is named) says that it serves, which means that it knows a leader."""
 
         def serves(node_id: int) -> bool:
-            return self._has_said_ready(node_id) and self.health(node_id) is Health.SERVING
+            return self._is_ready(node_id) and self.health(node_id) is Health.SERVING
 
         for node_id in node_ids or self.node_ids:
             self._wait(node_id, serves, "does not serve", timeout_s=timeout_s)
@@ -305,30 +305,30 @@ class LocalCluster:
         with grpc.insecure_channel(self.endpoint(node_id)) as channel:
             stub = health_pb2_grpc.HealthStub(channel)
             try:
-                answer = stub.Check(health_pb2.HealthCheckRequest(), timeout=timeout_s)
+                response = stub.Check(health_pb2.HealthCheckRequest(), timeout=timeout_s)
             except grpc.RpcError:
                 return Health.UNREACHABLE
-        serving = answer.status == health_pb2.HealthCheckResponse.SERVING
+        serving = response.status == health_pb2.HealthCheckResponse.SERVING
         return Health.SERVING if serving else Health.NOT_SERVING
 
-    def look(self) -> tuple[NodeLook, ...]:
+    def status(self) -> tuple[NodeStatus, ...]:
         """What each node does at this moment."""
-        looks = []
+        statuses = []
         for node_id, node in self._state().nodes.items():
-            condition = Condition.DEAD
-            if node.process is not None and self._lives(node.process):
-                condition = Condition.PAUSED if is_paused(node.process) else Condition.RUNNING
-            looks.append(
-                NodeLook(
+            process_state = ProcessState.DEAD
+            if node.process is not None and self._poll_alive(node.process):
+                process_state = ProcessState.PAUSED if is_paused(node.process) else ProcessState.RUNNING
+            statuses.append(
+                NodeStatus(
                     node_id=node_id,
                     endpoint=node.client,
-                    pid=None if node.process is None or condition is Condition.DEAD else node.process.pid,
-                    condition=condition,
-                    health=self.health(node_id) if condition is Condition.RUNNING else Health.UNREACHABLE,
+                    pid=None if node.process is None or process_state is ProcessState.DEAD else node.process.pid,
+                    process_state=process_state,
+                    health=self.health(node_id) if process_state is ProcessState.RUNNING else Health.UNREACHABLE,
                     log=Path(node.log),
                 )
             )
-        return tuple(looks)
+        return tuple(statuses)
 
     def log_tail(self, node_id: int) -> str:
         """The last lines that the node's present or last process logged."""
@@ -344,7 +344,7 @@ class LocalCluster:
             raise ClusterError(f"no cluster runs in {self.data_dir}: start one with kv-cluster up")
         return state
 
-    def _known(self, node_id: int) -> NodeState:
+    def _node(self, node_id: int) -> NodeState:
         try:
             return self._nodes[node_id]
         except KeyError:
@@ -352,18 +352,18 @@ class LocalCluster:
             raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}") from None
 
     @contextlib.contextmanager
-    def _changing(self, node_id: int) -> Iterator[NodeState]:
+    def _lock_node(self, node_id: int) -> Iterator[NodeState]:
         """The node as it is now, while nobody else may change it."""
-        self._known(node_id)
+        self._node(node_id)
         with self._file.locked():
             yield self._state().nodes[node_id]
 
-    def _signaled(self, node: NodeState, number: signal.Signals) -> Process:
-        if node.process is None or not send(node.process, number):
+    def _signal(self, node: NodeState, number: signal.Signals) -> Process:
+        if node.process is None or not send_signal(node.process, number):
             raise ClusterError(f"node {node.node_id} is dead already: kv-cluster restart {node.node_id} starts it")
         return node.process
 
-    def _lives(self, process: Process) -> bool:
+    def _poll_alive(self, process: Process) -> bool:
         if is_alive(process):
             return True
         # Reap after the check, so that the exit code is known whenever a child is reported dead.
@@ -373,20 +373,20 @@ class LocalCluster:
         return False
 
     def _runs(self, node: NodeState) -> bool:
-        return node.process is not None and self._lives(node.process)
+        return node.process is not None and self._poll_alive(node.process)
 
-    def _await_death(self, process: Process) -> None:
-        if not wait_until(lambda: not self._lives(process), timeout_s=_PATIENCE_S):
-            raise ClusterError(f"process {process.pid} still lives {_PATIENCE_S:g} s after SIGKILL")
+    def _wait_killed(self, process: Process) -> None:
+        if not wait_until(lambda: not self._poll_alive(process), timeout_s=_TIMEOUT_S):
+            raise ClusterError(f"process {process.pid} still lives {_TIMEOUT_S:g} s after SIGKILL")
 
-    def _has_said_ready(self, node_id: int) -> bool:
+    def _is_ready(self, node_id: int) -> bool:
         node = self._state().nodes[node_id]
         return READY in _read_from(Path(node.log), offset=node.log_offset)
 
-    def _wait(self, node_id: int, condition: Callable[[int], bool], complaint: str, *, timeout_s: float) -> None:
+    def _wait(self, node_id: int, condition: Callable[[int], bool], problem: str, *, timeout_s: float) -> None:
         if not wait_until(lambda: condition(node_id) or not self.is_alive(node_id), timeout_s=timeout_s):
             raise ClusterError(
-                f"node {node_id} {complaint} after {timeout_s:g} s; its log ends:\n{self.log_tail(node_id)}"
+                f"node {node_id} {problem} after {timeout_s:g} s; its log ends:\n{self.log_tail(node_id)}"
             )
         if not self.is_alive(node_id):
             code = self.exit_code(node_id)
@@ -396,7 +396,7 @@ class LocalCluster:
             raise ClusterError(f"node {node_id} {how}; its log ends:\n{self.log_tail(node_id)}")
 
 
-def _spawned(node: NodeState) -> NodeState:
+def _spawn_node(node: NodeState) -> NodeState:
     """Start the node's process."""
     log = Path(node.log)
     log_offset = log.stat().st_size if log.exists() else 0
@@ -405,7 +405,7 @@ def _spawned(node: NodeState) -> NodeState:
     return replace(node, process=process, log_offset=log_offset)
 
 
-def _require_free(node: NodeState) -> None:
+def _check_ports_free(node: NodeState) -> None:
     """Somebody else's server on our port would answer in the node's place."""
     for address in (node.client, node.peer):
         if not is_free(address):
@@ -422,6 +422,6 @@ def _read_from(path: Path, *, offset: int) -> bytes:
 
 
 def _this_process() -> Process:
-    this = look_at(os.getpid())
+    this = find_process(os.getpid())
     assert this is not None, "this process exists"
     return this

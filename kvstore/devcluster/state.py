@@ -32,11 +32,11 @@ __all__ = [
     "NodeState",
     "Process",
     "StateFile",
+    "find_process",
     "is_alive",
     "is_paused",
-    "look_at",
     "reap",
-    "send",
+    "send_signal",
     "spawn",
     "wait_until",
 ]
@@ -69,12 +69,12 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) 
         setsigmask=[],
         setsigdef=[signal.SIGINT, signal.SIGTERM],
     )
-    process = look_at(pid)
+    process = find_process(pid)
     assert process is not None, f"process {pid} is our child and was not reaped: it exists"
     return process
 
 
-def look_at(pid: int) -> Process | None:
+def find_process(pid: int) -> Process | None:
     """Return the identity of the process that currently has this pid, or None if there is none."""
     try:
         return _identity(psutil.Process(pid))
@@ -90,7 +90,7 @@ def is_paused(process: Process) -> bool:
     return _status(process) in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP}
 
 
-def send(process: Process, number: signal.Signals) -> bool:
+def send_signal(process: Process, number: signal.Signals) -> bool:
     """Send a signal; False if the process was dead already."""
     if not is_alive(process):
         return False
@@ -123,18 +123,18 @@ def wait_until(condition: Callable[[], bool], *, timeout_s: float) -> bool:
     return True
 
 
-def _identity(found: psutil.Process) -> Process:
+def _identity(handle: psutil.Process) -> Process:
     # psutil hashes the pid and a start time that, unlike create_time(), does not move when the system clock is set.
-    return Process(pid=found.pid, birth=str(hash(found)))
+    return Process(pid=handle.pid, birth=str(hash(handle)))
 
 
 def _status(process: Process) -> str:
     try:
-        found = psutil.Process(process.pid)
-        if _identity(found) != process:
+        handle = psutil.Process(process.pid)
+        if _identity(handle) != process:
             return psutil.STATUS_DEAD
-        status = found.status()
-        return psutil.STATUS_RUNNING if status == psutil.STATUS_ZOMBIE and found.num_threads() > 1 else status
+        status = handle.status()
+        return psutil.STATUS_RUNNING if status == psutil.STATUS_ZOMBIE and handle.num_threads() > 1 else status
     except psutil.NoSuchProcess:
         return psutil.STATUS_DEAD
 

@@ -15,20 +15,20 @@ from kvstore.paxos.types import NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import EVERYTHING, HistoryKept
 
-__all__ = ["Address", "ConfigError", "ServerConfig", "load_toml", "parse_history", "parse_peers"]
+__all__ = ["Address", "ConfigError", "ServerConfig", "load_toml", "parse_peers", "parse_retention"]
 
 DEFAULT_PEER_PORT = 2380
 NODE_ID_MAX = 2**31 - 1
 LOG_RETENTION_SLOTS_MIN = 100
 DISK_FREE_MIN_MIB = 64
-HISTORY_KEPT = {"periodic": "1h", "revision": "1000000"}
+DEFAULT_RETENTION = {"periodic": "1h", "revision": "1000000"}
 """What ``--auto-compaction-retention`` is, by mode, where nothing else is said."""
 
 QUOTA_BYTES = 8 << 30
 WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_MIN_S = 0.1
 
-_SECONDS = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
+_SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 
 
 class ConfigError(Exception):
@@ -41,11 +41,11 @@ class Address:
     port: int
 
     @classmethod
-    def parse(cls, text: str, *, what: str) -> "Address":
+    def parse(cls, text: str, *, flag: str) -> "Address":
         """``HOST:PORT`` or ``[IPV6]:PORT``."""
         match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\]]+):(\d{1,5})", text.strip())
         if not match or not 0 < int(match[2]) < 65536:
-            raise ConfigError(f"{what}: {text!r} is not HOST:PORT with a port from 1 to 65535")
+            raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
         return cls(match[1], int(match[2]))
 
     def __str__(self) -> str:
@@ -62,7 +62,7 @@ def parse_peers(text: str) -> dict[NodeId, Address]:
         node_id = NodeId(int(number))
         if node_id in peers:
             raise ConfigError(f"--peers: node {node_id} is named twice, as {peers[node_id]} and as {address}")
-        peers[node_id] = Address.parse(address, what="--peers")
+        peers[node_id] = Address.parse(address, flag="--peers")
     by_address: dict[Address, NodeId] = {}
     for node_id, peer in peers.items():
         if peer in by_address:
@@ -73,7 +73,7 @@ def parse_peers(text: str) -> dict[NodeId, Address]:
     return dict(sorted(peers.items()))
 
 
-def parse_history(mode: str, retention: str) -> HistoryKept:
+def parse_retention(mode: str, retention: str) -> HistoryKept:
     """etcd's two settings: a duration as Go writes it (``1h30m``; a bare number means hours), or a number of revisions.
 
     0 keeps everything.
@@ -83,16 +83,16 @@ def parse_history(mode: str, retention: str) -> HistoryKept:
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
         return HistoryKept(revisions=int(retention) or None)
     if retention.isdigit():
-        return HistoryKept(seconds=int(retention) * _SECONDS["h"] or None)
-    return HistoryKept(seconds=parse_duration(retention, what="--auto-compaction-retention") or None)
+        return HistoryKept(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
+    return HistoryKept(seconds=parse_duration(retention, flag="--auto-compaction-retention") or None)
 
 
-def parse_duration(text: str, *, what: str) -> float:
+def parse_duration(text: str, *, flag: str) -> float:
     """Seconds, from a duration as Go writes it (``1h30m``)."""
     parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s)", text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise ConfigError(f"{what}: {text!r} is not a duration such as 90m, 1h30m or 24h")
-    return sum(float(number) * _SECONDS[unit] for number, unit in parts)
+        raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
+    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
 
 
 def load_toml(path: Path) -> dict[str, Any]:
@@ -122,14 +122,14 @@ class ServerConfig:
     election_timeout_ms: int
     name: str = ""
     """For people; empty: after the node's number."""
-    listen_client_too: tuple[Address, ...] = ()
+    extra_listen_client: tuple[Address, ...] = ()
     cluster_token: str = ""
     """Nodes that were told different ones form no cluster."""
     lease_ms: int = 0
     """0: reads are confirmed by a quorum."""
     log_retention_slots: int = LOG_SLOTS_MAX
     log_retention_mib: int = LOG_BYTES_MAX >> 20
-    history: HistoryKept = EVERYTHING
+    auto_compaction: HistoryKept = EVERYTHING
     """What clients can read of the past."""
     quota_bytes: int | None = None
     """How large the state may become."""
@@ -173,18 +173,18 @@ class ServerConfig:
             node_id = 1
         members = parse_peers(peers)
         if node_id is None:
-            raise ConfigError(f"--peers names the nodes {_names(members)}; --id must say which of them this is")
-        me = NodeId(node_id)
-        if me not in members:
-            raise ConfigError(f"--id {node_id} is not in --peers, which names the nodes {_names(members)}")
-        own = members[me]
+            raise ConfigError(f"--peers names the nodes {_format_ids(members)}; --id must say which of them this is")
+        own_id = NodeId(node_id)
+        if own_id not in members:
+            raise ConfigError(f"--id {node_id} is not in --peers, which names the nodes {_format_ids(members)}")
+        own = members[own_id]
         if listen_client is None:
             if own.port == 1:
                 raise ConfigError(f"--listen-client is needed: no port lies below the peer port {own.port}")
             client = Address(own.host, own.port - 1)
         else:
-            client = Address.parse(listen_client, what="--listen-client")
-        peer = Address.parse(listen_peer, what="--listen-peer") if listen_peer else own
+            client = Address.parse(listen_client, flag="--listen-client")
+        peer = Address.parse(listen_peer, flag="--listen-peer") if listen_peer else own
         if client == peer:
             raise ConfigError(f"--listen-client and --listen-peer are both {client}; each needs a port of its own")
         if heartbeat_ms < 1 or election_timeout_ms < 3 * heartbeat_ms:
@@ -197,16 +197,16 @@ class ServerConfig:
                 f"--log-retention-slots ({log_retention_slots}) must be at least {LOG_RETENTION_SLOTS_MIN}, "
                 f"and --log-retention-mib ({log_retention_mib}) at least 1"
             )
-        watch_progress_s = parse_duration(watch_progress_interval, what="--watch-progress-interval")
+        watch_progress_s = parse_duration(watch_progress_interval, flag="--watch-progress-interval")
         if watch_progress_s < WATCH_PROGRESS_MIN_S:
             raise ConfigError(f"--watch-progress-interval ({watch_progress_interval}) must be at least 100ms")
         return cls(
-            node_id=me,
+            node_id=own_id,
             peers=members,
             listen_client=client,
             listen_peer=peer,
             advertise_client=_advertised_urls(advertise_client or f"http://{client}", peer_host=own.host),
-            data_dir=Path(data_dir) if data_dir else Path("kv-data") / str(me),
+            data_dir=Path(data_dir) if data_dir else Path("kv-data") / str(own_id),
             heartbeat_ms=heartbeat_ms,
             election_timeout_ms=election_timeout_ms,
             lease_ms=election_timeout_ms // 2 if read_mode == "lease" else 0,
@@ -214,8 +214,8 @@ class ServerConfig:
             log_retention_mib=log_retention_mib,
             quota_bytes=quota_backend_bytes if quota_backend_bytes > 0 else None,
             disk_free_min_bytes=max(0, disk_free_min_mib) << 20,
-            history=parse_history(
-                auto_compaction_mode, auto_compaction_retention or HISTORY_KEPT[auto_compaction_mode]
+            auto_compaction=parse_retention(
+                auto_compaction_mode, auto_compaction_retention or DEFAULT_RETENTION[auto_compaction_mode]
             ),
             watch_progress_s=watch_progress_s,
         )
@@ -246,5 +246,5 @@ def _default_host() -> str:
     return "127.0.0.1"
 
 
-def _names(peers: Mapping[NodeId, Address]) -> str:
+def _format_ids(peers: Mapping[NodeId, Address]) -> str:
     return ", ".join(str(node_id) for node_id in peers)

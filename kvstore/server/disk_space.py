@@ -21,18 +21,18 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
 from kvstore.api import ApiError
 from kvstore.server.node import Node
 
-__all__ = ["DiskSpace"]
+__all__ = ["DiskSpaceMonitor"]
 
 logger = logging.getLogger(__name__)
 
 _RESERVE_BYTES: Final = 2 << 20
 _START_BYTES: Final = 2 * _RESERVE_BYTES
-_LOOK_EVERY_S: Final = 1.0
-_ENOUGH: Final = 1.5
+_POLL_INTERVAL_S: Final = 1.0
+_HYSTERESIS: Final = 1.5
 """How many times the minimum must be free before the alarm ends: it shall not come and go."""
 
 
-class DiskSpace:
+class DiskSpaceMonitor:
     """Of the file system that has ``directory``."""
 
     def __init__(self, directory: Path, *, free_min_bytes: int) -> None:
@@ -45,17 +45,17 @@ class DiskSpace:
         status = os.statvfs(self._directory)
         return status.f_bavail * status.f_frsize
 
-    async def wait(self) -> None:
+    async def wait_for_space(self) -> None:
         """Returns when a node can start here."""
-        if self.free_bytes >= _START_BYTES or self.release():
+        if self.free_bytes >= _START_BYTES or self.release_reserve():
             return
         logger.warning(
             "waits until there is room on the disk of %s: %d bytes are free", self._directory, self.free_bytes
         )
         while self.free_bytes < _START_BYTES:  # noqa: ASYNC110  disks send no events
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    def release(self) -> bool:
+    def release_reserve(self) -> bool:
         """Gives the reserve up. False where there is none."""
         try:
             self._reserve.unlink()
@@ -66,28 +66,28 @@ class DiskSpace:
         )
         return True
 
-    async def watch(self, node: Node, *, node_id: int, is_within_quota: bool) -> None:
+    async def run(self, node: Node, *, node_id: int, is_within_quota: bool) -> None:
         """Raises the alarm and ends it, as long as it is not cancelled.
 
         ``is_within_quota``: an alarm from before this start was not about the state's own size.
         """
         alarm = AlarmMember(memberID=node_id, alarm=NOSPACE)
-        is_ours = is_within_quota
+        is_disk_alarm = is_within_quota
         while True:
             free_bytes, is_raised = self.free_bytes, alarm in node.store.alarms()
-            is_ours = is_ours and is_raised  # the next one may be about the state's own size
+            is_disk_alarm = is_disk_alarm and is_raised  # the next one may be about the state's own size
             if free_bytes < self._free_min_bytes and not is_raised:
                 logger.warning("only %d bytes are free: the cluster refuses what grows (NOSPACE)", free_bytes)
-                is_ours = True
-                await self._write(node, AlarmRequest.ACTIVATE, node_id)
-            elif free_bytes > _ENOUGH * self._free_min_bytes:
-                self._keep_reserve()
-                if is_raised and is_ours:
+                is_disk_alarm = True
+                await self._set_alarm(node, AlarmRequest.ACTIVATE, node_id)
+            elif free_bytes > _HYSTERESIS * self._free_min_bytes:
+                self._allocate_reserve()
+                if is_raised and is_disk_alarm:
                     logger.info("%d bytes are free again: the alarm ends", free_bytes)
-                    await self._write(node, AlarmRequest.DEACTIVATE, node_id)
-            await asyncio.sleep(_LOOK_EVERY_S)
+                    await self._set_alarm(node, AlarmRequest.DEACTIVATE, node_id)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _write(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
+    async def _set_alarm(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
         """Or not: the next look tries again."""
         try:
             await node.write(Entry(alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE)))
@@ -97,7 +97,7 @@ class DiskSpace:
                 raise  # the write said what became of it in place of the cancellation
             logger.debug("could not change the alarm yet: %s", error)
 
-    def _keep_reserve(self) -> None:
+    def _allocate_reserve(self) -> None:
         if self._reserve.exists():
             return
         try:

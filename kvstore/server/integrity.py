@@ -33,18 +33,18 @@ from kvstore.state.verification import Verification
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import open_state_read_only
 
-__all__ = ["note_clean_stop", "scrub", "take_clean_stop", "verify_state"]
+__all__ = ["consume_shutdown_marker", "mark_clean_shutdown", "scrub", "verify_state"]
 
 _NOTE: Final = "state-closed"
 
 
-def note_clean_stop(state: Path) -> None:
+def mark_clean_shutdown(state: Path) -> None:
     """The state was closed: nobody has it open."""
     if state.exists() and not state.with_name(f"{state.name}-wal").exists():
         state.with_name(_NOTE).write_bytes(_described(state))
 
 
-def take_clean_stop(state: Path) -> bool:
+def consume_shutdown_marker(state: Path) -> bool:
     """Before the state is opened. A state that does not exist yet hides nothing."""
     note = state.with_name(_NOTE)
     said = note.read_bytes() if note.exists() else None

@@ -10,10 +10,10 @@ from kvstore.server.node import Node
 from kvstore.state import Store
 from kvstore.storage.interface import AcceptorLog
 
-__all__ = ["metrics_of"]
+__all__ = ["create_registry"]
 
 
-def metrics_of(node: Node, log: AcceptorLog, store: Store) -> CollectorRegistry:
+def create_registry(node: Node, log: AcceptorLog, store: Store) -> CollectorRegistry:
     """Of the process too: the memory that it takes, its processor time, its files."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
@@ -29,8 +29,8 @@ class _NodeMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         status, log, store = self._node.replica.status(), self._log.stats(), self._store
-        for name, meaning, value in (
-            ("kvstore_paxos_is_leader", "1 on the node that leads.", self._node.leads),
+        for name, description, value in (
+            ("kvstore_paxos_is_leader", "1 on the node that leads.", self._node.is_leader),
             ("kvstore_paxos_has_leader", "1 where a leader is known.", status.leader is not None),
             (
                 "kvstore_paxos_ballot_round",
@@ -47,8 +47,10 @@ class _NodeMetrics(Collector):
             ("kvstore_state_size_in_use_bytes", "Of that, what is not free for new data.", store.size_in_use_bytes()),
             ("kvstore_state_leases", "Leases that live.", len(store.leases())),
         ):
-            yield GaugeMetricFamily(name, meaning, float(value))
+            yield GaugeMetricFamily(name, description, float(value))
         yield CounterMetricFamily("kvstore_log_commits", "Commits of the log, each synced to disk.", log.commits)
         yield CounterMetricFamily(
-            "kvstore_messages_dropped", "Messages of other nodes dropped while turns were behind.", self._node.dropped
+            "kvstore_messages_dropped",
+            "Messages of other nodes dropped while turns were behind.",
+            self._node.dropped_messages,
         )

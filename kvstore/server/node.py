@@ -40,7 +40,7 @@ from kvstore.api.errors import (
     SnapshotFailed,
     TooManyRequests,
 )
-from kvstore.bootstrap import stored_governing
+from kvstore.bootstrap import load_configurations
 from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import LeadershipChanged, Role
@@ -68,44 +68,44 @@ from kvstore.replica.steps import (
     WriteFailed,
 )
 from kvstore.replica.writes import Overloaded
-from kvstore.snapshot.create import OpenCopy, StateCopies
+from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state.errors import StateDamaged
 from kvstore.state.results import PutsAnswered, Refusal, Result
 from kvstore.storage.errors import DiskFull, StorageError
 from kvstore.storage.interface import AcceptorLog
 
-__all__ = ["Awaited", "Listeners", "Node", "Peers", "monotonic_clock"]
+__all__ = ["Node", "PeerSender", "_Callbacks", "_PendingRequests", "monotonic_clock"]
 
 T = TypeVar("T")
 
 
-class Awaited(Generic[T]):
+class _PendingRequests(Generic[T]):
     """An answer to a ticket for which nobody waits, or waits any more, is dropped."""
 
     def __init__(self) -> None:
         self._futures: dict[int, asyncio.Future[T]] = {}
 
-    async def answer_to(self, ticket: int) -> T:
+    async def wait(self, request_id: int) -> T:
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._futures[ticket] = future
+        self._futures[request_id] = future
         try:
             return await future
         finally:
-            del self._futures[ticket]
+            del self._futures[request_id]
 
-    def answer(self, ticket: int, answer: T) -> None:
-        future = self._futures.get(ticket)
+    def resolve(self, request_id: int, result: T) -> None:
+        future = self._futures.get(request_id)
         if future is not None and not future.done():
-            future.set_result(answer)
+            future.set_result(result)
 
-    def fail(self, ticket: int, error: Exception) -> None:
-        future = self._futures.get(ticket)
+    def fail(self, request_id: int, error: Exception) -> None:
+        future = self._futures.get(request_id)
         if future is not None and not future.done():
             future.set_exception(error)
 
     def fail_all(self, make_error: Callable[[], Exception]) -> None:
-        for ticket in self._futures:
-            self.fail(ticket, make_error())
+        for request_id in self._futures:
+            self.fail(request_id, make_error())
 
     def __len__(self) -> int:
         return len(self._futures)
@@ -114,7 +114,7 @@ class Awaited(Generic[T]):
 P = ParamSpec("P")
 
 
-class Listeners(Generic[P]):
+class _Callbacks(Generic[P]):
     def __init__(self) -> None:
         self._listening: dict[object, Callable[P, None]] = {}
 
@@ -128,7 +128,7 @@ class Listeners(Generic[P]):
 
         return stop
 
-    def tell(self, *args: P.args, **kwargs: P.kwargs) -> None:
+    def notify(self, *args: P.args, **kwargs: P.kwargs) -> None:
         for listener in list(self._listening.values()):
             listener(*args, **kwargs)
 
@@ -152,7 +152,7 @@ def monotonic_clock() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-class Peers(Protocol):
+class PeerSender(Protocol):
     """Sends towards other nodes: never blocks, may drop."""
 
     def send(self, to: NodeId, message: Message | ReplicaMessage) -> None: ...
@@ -178,8 +178,8 @@ class Node:
         self,
         replica: Replica,
         log: AcceptorLog,
-        peers: Peers,
-        copies: StateCopies,
+        peers: PeerSender,
+        snapshotter: Snapshotter,
         *,
         clock: Callable[[], float],
         free_space: Callable[[], bool],
@@ -190,7 +190,7 @@ class Node:
         self.store = replica.store
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
-        self._copies = copies
+        self._snapshotter = snapshotter
         self._free_space = free_space
         self._log = log
         self._peers = peers
@@ -199,24 +199,24 @@ class Node:
         self._leaderless_since: float | None = clock()
         self._backups = asyncio.Semaphore(_BACKUPS_MAX)
         self._inbox: deque[Callable[[float], None]] = deque()
-        self._work = asyncio.Event()
-        self.dropped = 0
+        self._has_work = asyncio.Event()
+        self.dropped_messages = 0
         """Messages of peers that were not taken in, because too many waited for a turn."""
-        self._writes: Awaited[Result] = Awaited()
-        self._reads: Awaited[None] = Awaited()
-        self._leases: Awaited[Mapping[int, int]] = Awaited()
-        self._openings: Awaited[int] = Awaited()
+        self._writes: _PendingRequests[Result] = _PendingRequests()
+        self._reads: _PendingRequests[None] = _PendingRequests()
+        self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
+        self._session_opens: _PendingRequests[int] = _PendingRequests()
         self._sinks: dict[int, SessionSink] = {}
-        self._arrived = 0
+        self._request_count = 0
         self._may_vote = replica.status().may_vote
-        self._alarm: asyncio.TimerHandle | None = None
-        self._wakes_at = math.inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_deadline = math.inf
         self._applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
-        self._on_leadership: Listeners[()] = Listeners()
-        self._on_applied: Listeners[()] = Listeners()
-        self._room = asyncio.Event()
+        self._on_leadership: _Callbacks[()] = _Callbacks()
+        self._on_applied: _Callbacks[()] = _Callbacks()
+        self._write_capacity = asyncio.Event()
         self._snapshot_offer: asyncio.Future[NodeId] | None = None
         self.corruption: StateDamaged | None = None
         self._quarantined = asyncio.Event()
@@ -230,7 +230,7 @@ class Node:
 
     def receive(self, sender: NodeId, messages: Sequence[Message | ReplicaMessage]) -> None:
         if len(self._inbox) > _INBOX_MAX:
-            self.dropped += len(messages)  # as a network may; turns are behind
+            self.dropped_messages += len(messages)  # as a network may; turns are behind
             return
         for message in messages:
             if not self._replica.is_late(message):  # a vote that the quorum did not need: no reason for a turn
@@ -256,8 +256,8 @@ class Node:
         assert isinstance(result, PutsAnswered), f"a run of puts was answered with {result}"
         if not result.refusals:
             return result.revisions
-        refusals = {place: _api_error(refusal) for place, refusal in result.refusals.items()}
-        return [refusals.get(place, revision) for place, revision in enumerate(result.revisions)]
+        rejections = {index: _api_error(rejection) for index, rejection in result.refusals.items()}
+        return [rejections.get(index, revision) for index, revision in enumerate(result.revisions)]
 
     async def replicate(self, entry: Entry) -> Result:
         """Return the result of `entry` once it is applied here.
@@ -267,27 +267,27 @@ class Node:
                 entry was certainly not proposed, so that a client that timed out knows it can retry.
         """
         try:
-            ticket = self._replica.write(entry)
+            request_id = self._replica.write(entry)
         except Overloaded:
             raise TooManyRequests from None
-        self._has_arrived(1)
+        self._count_requests(1)
         try:
-            return await self._writes.answer_to(ticket)
+            return await self._writes.wait(request_id)
         except asyncio.CancelledError:
-            if self._replica.forget_write(ticket):
+            if self._replica.forget_write(request_id):
                 raise self._write_error(Undone.NOT_PROPOSED) from None
             raise
 
-    def _write_error(self, why: Undone) -> ApiError:
-        if why is Undone.UNKNOWN:
+    def _write_error(self, reason: Undone) -> ApiError:
+        if reason is Undone.UNKNOWN:
             return PossiblyLost()
         return NoLeader() if self._replica.status().leader is None else NotProposed()
 
     async def open_session(self, token_hash: bytes) -> int:
         """A new session, which is in the log and applied here."""
         number = self._replica.writes.open_session(token_hash)
-        self._has_arrived(1)
-        return await self._openings.answer_to(number)
+        self._count_requests(1)
+        return await self._session_opens.wait(number)
 
     def attach(self, session: int, sink: SessionSink) -> None:
         """``sink`` gets the answers to what is submitted in this session; it replaces one that did so before."""
@@ -316,43 +316,43 @@ class Node:
             try:
                 self._replica.writes.submit(session, entries)
             except Overloaded:
-                self._room.clear()
-                await self._room.wait()
+                self._write_capacity.clear()
+                await self._write_capacity.wait()
             else:
-                self._has_arrived(len(entries))
+                self._count_requests(len(entries))
                 return
 
     async def linearizable(self) -> None:
         try:
-            ticket = self._replica.read()
+            request_id = self._replica.read()
         except Overloaded:
             raise TooManyRequests from None
-        self._has_arrived(1)
+        self._count_requests(1)
         try:
-            await self._reads.answer_to(ticket)
+            await self._reads.wait(request_id)
         finally:
-            self._replica.forget_read(ticket)
+            self._replica.forget_read(request_id)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
-        return await self._about_leases(lambda: self._replica.keep_alive(lease_ids))
+        return await self._request_lease_ttls(lambda: self._replica.keep_alive(lease_ids))
 
     async def time_to_live(self, lease_id: int) -> int:
-        return (await self._about_leases(lambda: self._replica.time_to_live(lease_id)))[lease_id]
+        return (await self._request_lease_ttls(lambda: self._replica.time_to_live(lease_id)))[lease_id]
 
-    async def _about_leases(self, ask: Callable[[], int]) -> Mapping[int, int]:
+    async def _request_lease_ttls(self, start_request: Callable[[], int]) -> Mapping[int, int]:
         try:
-            ticket = ask()
+            request_id = start_request()
         except Overloaded:
             raise TooManyRequests from None
-        self._has_arrived(1)
+        self._count_requests(1)
         try:
-            return await self._leases.answer_to(ticket)
+            return await self._leases.wait(request_id)
         finally:
-            self._replica.forget_leases(ticket)
+            self._replica.forget_leases(request_id)
 
-    def _has_arrived(self, requests: int) -> None:
-        self._arrived += requests
-        self._work.set()
+    def _count_requests(self, requests: int) -> None:
+        self._request_count += requests
+        self._has_work.set()
 
     # Status
 
@@ -390,7 +390,7 @@ class Node:
     # Snapshots
 
     @asynccontextmanager
-    async def snapshot(self) -> AsyncIterator[OpenCopy]:
+    async def snapshot(self) -> AsyncIterator[BackupStream]:
         if self._backups.locked():
             raise SnapshotFailed(f"{_BACKUPS_MAX} are being downloaded already; retry later")
         async with self._backups:
@@ -401,7 +401,7 @@ class Node:
             except StorageError as error:
                 raise SnapshotFailed(str(error)) from error
             with file:
-                yield OpenCopy(file)
+                yield BackupStream(file)
 
     async def copy_state(self) -> BufferedReader:
         """Return a verified copy of the committed state, for a peer or a backup. The caller closes it.
@@ -412,7 +412,7 @@ class Node:
         """
         self._check_not_quarantined()
         try:
-            file = await self._copies.make()
+            file = await self._snapshotter.create()
         except StateDamaged as error:
             self.quarantine(error)
             raise Quarantined from error
@@ -458,28 +458,28 @@ class Node:
 
     async def run(self) -> None:
         """Runs until ``stop``; any exception out of here is fatal to the process."""
-        taken = 0
+        seen_count = 0
         while not self._stopping:
             await self._wait_for_work()
-            if self._arrived != taken:
-                await self._gather()
-                taken = self._arrived
-            self._work.clear()
+            if self._request_count != seen_count:
+                await self._gather_requests()
+                seen_count = self._request_count
+            self._has_work.clear()
             now = self._clock()
             while self._inbox:
                 self._inbox.popleft()(now)
             for step in self._replica.turn(now):
                 await self._perform(step)
             if not self._replica.is_fenced:
-                self._pass_applied()
+                self._notify_applied()
             if not self._may_vote:
-                self._look_healed()
+                self._check_acceptor_recovery()
 
     def stop(self) -> None:
         self._stopping = True
-        self._work.set()
+        self._has_work.set()
 
-    async def hand_over(self, to: NodeId | None = None) -> None:
+    async def transfer_leadership(self, to: NodeId | None = None) -> None:
         """Asks another node to lead, if this one does and one could. Returns when this node leads no more."""
         asked: asyncio.Future[NodeId | None] = asyncio.get_running_loop().create_future()
 
@@ -492,98 +492,98 @@ class Node:
         if successor is None:
             return
         logger.info("handing leadership over to node %s", successor)
-        while self.leads:
-            await self._next_leadership()
+        while self.is_leader:
+            await self._wait_leadership_change()
 
     async def move_leader(self, target: int) -> None:
-        await self.hand_over(NodeId(target))
+        await self.transfer_leadership(NodeId(target))
         while (leader := self._replica.status().leader) is None:
-            await self._next_leadership()
+            await self._wait_leadership_change()
         if leader != target:
             raise LeaderNotMoved
 
-    async def _next_leadership(self) -> None:
+    async def _wait_leadership_change(self) -> None:
         self._leadership_changed.clear()
         await self._leadership_changed.wait()
 
-    async def replace_state(self, exchange: Callable[[], bool]) -> bool:
+    async def replace_state(self, install: Callable[[], bool]) -> bool:
         """Calls ``exchange`` while no turn runs. Where it returns True, the store may have another state since.
 
         False as well while slots wait to be applied: they go on from the state as it is.
         """
-        exchanged: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
-        def act(now: float) -> None:
-            done = self.corruption is None and not self._replica.has_decided and exchange()
+        def action(now: float) -> None:
+            done = self.corruption is None and not self._replica.has_decided and install()
             if done:
-                self._replica.installed(stored_governing(self._replica.store), now)
-            if not exchanged.done():
-                exchanged.set_result(done)
+                self._replica.installed(load_configurations(self._replica.store), now)
+            if not outcome.done():
+                outcome.set_result(done)
 
-        self._post(act)
-        return await exchanged
+        self._post(action)
+        return await outcome
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         return self._replica.status().role is Role.LEADER
 
     @property
-    def busy(self) -> bool:
+    def has_pending_requests(self) -> bool:
         return bool(self._writes or self._reads or self._leases)
 
-    def _post(self, act: Callable[[float], None]) -> None:
-        self._inbox.append(act)
-        self._work.set()
+    def _post(self, action: Callable[[float], None]) -> None:
+        self._inbox.append(action)
+        self._has_work.set()
 
     async def _wait_for_work(self) -> None:
         """Does not let others run where there is work already: whoever brought it did."""
         if self.store.is_applying and not self._replica.is_fenced:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
-        if self._work.is_set():
+        if self._has_work.is_set():
             return
         deadline = self._replica.next_deadline()
         if deadline <= self._clock():
             await asyncio.sleep(0)
             return
-        self._wake_by(deadline)
-        await self._work.wait()
+        self._schedule_wakeup(deadline)
+        await self._has_work.wait()
 
-    def _wake_by(self, deadline: float) -> None:
+    def _schedule_wakeup(self, deadline: float) -> None:
         """One timer, kept while it is early enough: a turn for nothing now and then is cheaper than one for each."""
-        if deadline >= self._wakes_at:
+        if deadline >= self._timer_deadline:
             return
-        if self._alarm is not None:
-            self._alarm.cancel()
-        self._wakes_at = deadline
-        self._alarm = asyncio.get_running_loop().call_later(deadline - self._clock(), self._wake)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_deadline = deadline
+        self._timer = asyncio.get_running_loop().call_later(deadline - self._clock(), self._wake)
 
     def _wake(self) -> None:
-        self._wakes_at = math.inf
-        self._work.set()
+        self._timer_deadline = math.inf
+        self._has_work.set()
 
-    def _pass_applied(self) -> None:
+    def _notify_applied(self) -> None:
         """Slots were applied and nobody has been answered: the point to die at, and to tell who watches."""
         applied_end = self._replica.store.applied_end
         if applied_end != self._applied_end:
             self._applied_end = applied_end
             failpoint("apply.after")
             try:
-                self._on_applied.tell()
+                self._on_applied.notify()
             except StateDamaged as error:  # watches read the new events here
                 self.quarantine(error)
 
-    async def _gather(self) -> None:
+    async def _gather_requests(self) -> None:
         """Lets clients' requests that are ready come in before a turn begins; none ready, no delay.
 
         A batch's worth is enough: with hundreds of busy streams one pass of the loop takes long already, and a turn
         that waited for many would keep a leader from being heard.
         """
-        enough = self._arrived + _GATHER_ENTRIES_MAX
+        limit = self._request_count + _GATHER_ENTRIES_MAX
         for _ in range(_GATHER_PASSES_MAX):
-            before = self._arrived
+            before = self._request_count
             await asyncio.sleep(0)
-            if self._arrived == before or self._arrived >= enough:
+            if self._request_count == before or self._request_count >= limit:
                 return
 
     async def _perform(self, step: Step) -> None:
@@ -600,14 +600,14 @@ class Node:
             case ReadLog(read):
                 entries = self._log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
                 self._send([self._replica.log_page(read, entries)])
-            case AnswerAll(answers):
-                self._pass_applied()
-                for answer in answers:
-                    self._answer(answer)
-                self._room.set()
+            case AnswerAll(replies):
+                self._notify_applied()
+                for reply in replies:
+                    self._deliver(reply)
+                self._write_capacity.set()
                 await asyncio.sleep(0)
             case LeadershipStep(change):
-                self._report(change)
+                self._handle_leadership_change(change)
             case CutLog(first_slot):
                 failpoint("cut.before")
                 self._log.truncate(first_slot=first_slot)
@@ -637,31 +637,31 @@ class Node:
             self._peers.send(envelope.to, envelope.message)
         failpoint("send.after")
 
-    def _answer(self, answer: Answer) -> None:
-        match answer:
-            case Answered(ticket, result):
-                self._writes.answer(ticket, result)
-            case WriteFailed(ticket, why):
-                self._writes.fail(ticket, self._write_error(why))
-            case ReadAllowed(ticket):
-                self._reads.answer(ticket, None)
-            case LeasesTold(ticket, left_s):
-                self._leases.answer(ticket, left_s)
+    def _deliver(self, reply: Answer) -> None:
+        match reply:
+            case Answered(request_id, result):
+                self._writes.resolve(request_id, result)
+            case WriteFailed(request_id, reason):
+                self._writes.fail(request_id, self._write_error(reason))
+            case ReadAllowed(request_id):
+                self._reads.resolve(request_id, None)
+            case LeasesTold(request_id, remaining_s):
+                self._leases.resolve(request_id, remaining_s)
             case SessionOpenedHere(number, session):
-                self._openings.answer(number, session)
-            case SessionAnswers(session, answers):
+                self._session_opens.resolve(number, session)
+            case SessionAnswers(session, replies):
                 sink = self._sinks.get(session)
                 if sink is not None:
-                    sink(answers)
+                    sink(replies)
             case _:
-                assert_never(answer)
+                assert_never(reply)
 
-    def _look_healed(self) -> None:
+    def _check_acceptor_recovery(self) -> None:
         self._may_vote = self._replica.status().may_vote
         if self._may_vote:
             logger.warning("votes again: every other node has told it what it may have promised and voted for")
 
-    def _report(self, change: LeadershipChanged) -> None:
+    def _handle_leadership_change(self, change: LeadershipChanged) -> None:
         if change.role is Role.LEADER:
             logger.info("leads in ballot %s", change.ballot)
         elif change.leader is not None:
@@ -673,8 +673,8 @@ class Node:
         elif self._leaderless_since is None:
             self._leaderless_since = self._clock()
         self._leadership_changed.set()
-        self._on_leadership.tell()
+        self._on_leadership.notify()
 
 
-def _api_error(refusal: Refusal) -> ApiError:
-    return PossiblyLost() if refusal.fate_unknown else ApiError(refusal.code, refusal.text)
+def _api_error(rejection: Refusal) -> ApiError:
+    return PossiblyLost() if rejection.fate_unknown else ApiError(rejection.code, rejection.text)

@@ -12,11 +12,11 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 
-from kvstore.bootstrap import mark_damaged
+from kvstore.bootstrap import mark_state_corrupt
 from kvstore.frontend import Front
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
-from kvstore.snapshot.cache import SnapshotShelf
+from kvstore.snapshot.cache import SnapshotCache
 from kvstore.state.errors import StateDamaged
 
 __all__ = ["withdraw_when_quarantined"]
@@ -28,7 +28,7 @@ _AGAIN_S: Final = 60.0
 
 
 async def withdraw_when_quarantined(
-    config: ServerConfig, node: Node, front: Front, snapshots: SnapshotShelf
+    config: ServerConfig, node: Node, front: Front, snapshots: SnapshotCache
 ) -> StateDamaged:
     """Wait until `node` is quarantined, then disconnect its clients, end snapshot transfers and give up leadership.
 
@@ -37,14 +37,14 @@ async def withdraw_when_quarantined(
     """
     corruption = await node.wait_quarantined()
     logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
-    mark_damaged(config.data_dir)
+    mark_state_corrupt(config.data_dir)
     is_repeated = AlarmMember(memberID=config.node_id, alarm=CORRUPT) in node.store.alarms()
     snapshots.clear()
     await front.stop(grace_s=0)
     with suppress(TimeoutError):
         async with asyncio.timeout(_PATIENCE_S):
             await node.wait_corrupt_alarm()
-            await node.hand_over()
+            await node.transfer_leadership()
     if is_repeated:
         logger.error("state.db is corrupt again after a rebuild; delaying the restart", extra={"delay_s": _AGAIN_S})
         await asyncio.sleep(_AGAIN_S)

@@ -26,7 +26,7 @@ from typing import Any, Final, NoReturn
 from kvproto.command_pb2 import Entry, PublishMember
 
 from kvstore.api import ApiError, all_methods
-from kvstore.bootstrap import SnapshotNeeded, mark_put_back, open_log, open_store, recover_replica
+from kvstore.bootstrap import SnapshotNeeded, mark_log_rolled_back, open_log, open_store, recover_replica
 from kvstore.frontend import Front
 from kvstore.membership.bootstrap import Formation, FormationRefused, Formed
 from kvstore.net.ports import is_free
@@ -35,13 +35,13 @@ from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
-from kvstore.server.disk_space import DiskSpace
-from kvstore.server.integrity import note_clean_stop, scrub, take_clean_stop, verify_state
-from kvstore.server.metrics import metrics_of
+from kvstore.server.disk_space import DiskSpaceMonitor
+from kvstore.server.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
+from kvstore.server.metrics import create_registry
 from kvstore.server.node import Node, monotonic_clock
 from kvstore.server.quarantine import withdraw_when_quarantined
-from kvstore.snapshot.cache import SnapshotShelf
-from kvstore.snapshot.create import StateCopies
+from kvstore.snapshot.cache import SnapshotCache
+from kvstore.snapshot.create import Snapshotter
 from kvstore.snapshot.fetch import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.state.errors import StateDamaged, StateUnusable
@@ -55,19 +55,21 @@ from kvstore.transport.hello import form
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
 from kvstore.transport.transport import Mesh, Permits, permits_all
 
-__all__ = ["EXIT_FAILED", "FormationFailed", "Server", "begin_anew", "die", "publish", "serve"]
+__all__ = ["EXIT_FAILED", "ClusterMismatch", "Server", "_abort_process", "_restart_process", "publish_member", "serve"]
 
 logger = logging.getLogger(__name__)
 
 EXIT_FAILED: Final = 1
-_OF_THE_DISK: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+_DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
 
 
-def die(error: BaseException) -> NoReturn:
+def _abort_process(error: BaseException) -> NoReturn:
     """A replica that has found itself wrong, or its disk."""
     if isinstance(error, StorageError):
         logger.critical("%s", error)
-    elif isinstance(error, StateUnusable) and getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF in _OF_THE_DISK:
+    elif (
+        isinstance(error, StateUnusable) and getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF in _DISK_ERROR_CODES
+    ):
         logger.critical("%s; the node stops; what it acknowledged is in its log", error)
     else:
         logger.critical("the replica stops, because it must not go on wrong", exc_info=error)
@@ -75,7 +77,7 @@ def die(error: BaseException) -> NoReturn:
     os._exit(EXIT_FAILED)
 
 
-def begin_anew(error: StateDamaged | LogRollbackDetected) -> NoReturn:
+def _restart_process(error: StateDamaged | LogRollbackDetected) -> NoReturn:
     """The same process, told the same, with an empty memory. Its next start makes anew what was wrong."""
     logger.critical("%s; the node begins anew, and gets another one", error)
     logging.shutdown()
@@ -83,13 +85,13 @@ def begin_anew(error: StateDamaged | LogRollbackDetected) -> NoReturn:
 
 
 _ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha
-_HANDOVER_S: Final = 2.0
-_REQUESTS_END_S: Final = 1.5
-_LINKS_END_S: Final = 0.5
+_TRANSFER_TIMEOUT_S: Final = 2.0
+_CLIENT_GRACE_S: Final = 1.5
+_PEER_GRACE_S: Final = 0.5
 _PUBLISH_RETRY_S: Final = 0.5
 
 
-class FormationFailed(Exception):
+class ClusterMismatch(Exception):
     """This node can never be part of the cluster that it was told of. The message says why, and what to do."""
 
 
@@ -103,24 +105,24 @@ async def serve(config: ServerConfig) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     server = Server(config)
-    stopping = loop.create_task(stop.wait())
-    starting = loop.create_task(server.start())
+    stop_task = loop.create_task(stop.wait())
+    start_task = loop.create_task(server.start())
     try:
-        await asyncio.wait((starting, server.failure, stopping), return_when=asyncio.FIRST_COMPLETED)
-        if starting.done():
-            starting.result()
-            await asyncio.wait((server.failure, stopping), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((start_task, server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        if start_task.done():
+            start_task.result()
+            await asyncio.wait((server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if server.failure.done():
-            if isinstance(failure := server.failure.result(), FormationFailed):
+            if isinstance(failure := server.failure.result(), ClusterMismatch):
                 raise failure
             if isinstance(failure, StateDamaged | LogRollbackDetected):
-                begin_anew(failure)
-            die(failure)
+                _restart_process(failure)
+            _abort_process(failure)
         logger.info("stopping")
     finally:
-        for task in (starting, stopping):
+        for task in (start_task, stop_task):
             task.cancel()
-        await asyncio.gather(starting, stopping, return_exceptions=True)
+        await asyncio.gather(start_task, stop_task, return_exceptions=True)
         await server.stop()
 
 
@@ -130,14 +132,14 @@ class Server:
     ``permits`` cuts it off from peers (see ``Mesh``).
     """
 
-    def __init__(self, config: ServerConfig, *, permits: Permits = permits_all) -> None:
+    def __init__(self, config: ServerConfig, *, link_filter: Permits = permits_all) -> None:
         self._config = config
-        self._permits = permits
+        self._link_filter = link_filter
         self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  jitter, no secret
-        self._undo = contextlib.AsyncExitStack()
+        self._cleanup = contextlib.AsyncExitStack()
         self._node: Node | None = None
-        self._snapshots: SnapshotShelf | None = None
-        self._running: asyncio.Task[None] | None = None
+        self._snapshots: SnapshotCache | None = None
+        self._node_task: asyncio.Task[None] | None = None
         self._crashing = False
         self._is_verified = False
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -145,84 +147,84 @@ class Server:
     async def start(self) -> None:
         """Raises what ``serve`` raises; ``stop`` must be called in any case."""
         config = self._config
-        clients = [("--listen-client", address) for address in (config.listen_client, *config.listen_client_too)]
+        clients = [("--listen-client", address) for address in (config.listen_client, *config.extra_listen_client)]
         for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
             if not is_free(str(address)):
                 raise ConfigError(f"{flag}: cannot listen on {address}: is it in use? nothing was touched")
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
-        space = DiskSpace(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
-        await space.wait()
+        space = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
+        await space.wait_for_space()
         log = open_log(config.data_dir, node_id=config.node_id, peers=peers, lease_ms=config.lease_ms)
-        self._undo.callback(self._close, log)
-        self._is_verified = take_clean_stop(log.directory.state)
-        connection, store = open_store(log, has_others=len(peers) > 1)
-        self._undo.callback(store.close)
-        self._undo.callback(self._save, store)
+        self._cleanup.callback(self._close_log, log)
+        self._is_verified = consume_shutdown_marker(log.directory.state)
+        connection, store = open_store(log, has_peers=len(peers) > 1)
+        self._cleanup.callback(store.close)
+        self._cleanup.callback(self._commit_state, store)
 
-        formation = Formation(
+        bootstrap = Formation(
             node_id=config.node_id,
             birth_id=log.identity.storage_id,
             peers=peers,
-            settings=_settings(config, origin=origin_of(connection)),
+            settings=_describe_shared_settings(config, origin=origin_of(connection)),
             formed=None
             if log.cluster_info is None
             else Formed(log.cluster_info.cluster_id, log.cluster_info.storage_ids),
         )
-        mesh = self._mesh(log, formation)
-        self._undo.push_async_callback(lambda: mesh.close(self._grace_s(_LINKS_END_S)))
-        with _listening("--listen-peer"):
-            await mesh.listen()
-        formed = await self._form(formation, log, store)
-        finish_restore(connection, store, formed_at_ms=formed.created_at_ms)
+        transport = self._create_transport(log, bootstrap)
+        self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
+        with _reporting_bind_errors("--listen-peer"):
+            await transport.listen()
+        cluster = await self._bootstrap_cluster(bootstrap, log, store)
+        finish_restore(connection, store, formed_at_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, peers)
 
-        copies = StateCopies(log.directory.state)
+        snapshotter = Snapshotter(log.directory.state)
         node = self._node = Node(
             replica,
             log,
-            mesh,
-            copies,
+            transport,
+            snapshotter,
             clock=monotonic_clock,
-            free_space=space.release,
+            free_space=space.release_reserve,
             election_timeout_s=config.election_timeout_ms / 1000,
         )
-        snapshots = self._snapshots = SnapshotShelf(node)
-        self._undo.push_async_callback(snapshots.close)
+        snapshots = self._snapshots = SnapshotCache(node)
+        self._cleanup.push_async_callback(snapshots.close)
         fetcher = SnapshotFetcher(
-            log.directory.state, store, fetch=mesh.fetch_snapshot, between_turns=node.replace_state
+            log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=node.replace_state
         )
-        self._keep_running(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
-        front = Front(
+        self._run_until_stop(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
+        frontend = Front(
             all_methods(node, watch_progress_s=config.watch_progress_s),
-            metrics=metrics_of(node, log, store),
+            metrics=create_registry(node, log, store),
             on_corruption=node.quarantine,
         )
-        self._keep_running(self._restart_when_quarantined(node, front, snapshots), name="quarantine")
-        node.watch_leadership(lambda: front.set_serving(replica.status().leader is not None))
-        with _listening("--listen-client"):
+        self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
+        node.watch_leadership(lambda: frontend.set_serving(replica.status().leader is not None))
+        with _reporting_bind_errors("--listen-client"):
             for _, address in clients:
-                front.listen(str(address))
-        self._undo.push_async_callback(self._end_node)
-        self._undo.push_async_callback(lambda: front.stop(grace_s=self._grace_s(_REQUESTS_END_S)))
-        front.suspend("this node is starting and verifying its data")
-        await front.start(self._spawn)
+                frontend.listen(str(address))
+        self._cleanup.push_async_callback(self._stop_node)
+        self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
+        frontend.suspend("this node is starting and verifying its data")
+        await frontend.start(self._spawn)
         if not self._is_verified:
             await self._verify(log, node)
-        self._running = self._spawn(node.run(), name="node")
-        mesh.join(cluster_id=formed.cluster_id, births=formed.storage_ids, addresses=peers)
+        self._node_task = self._spawn(node.run(), name="node")
+        transport.join(cluster_id=cluster.cluster_id, births=cluster.storage_ids, addresses=peers)
         if not self._is_verified:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
-        front.resume()
+        frontend.resume()
         self._start_maintenance(node, log, store, space)
         logger.info("ready to serve client requests on %s", config.listen_client)
 
     async def stop(self) -> None:
         """A leader hands over, requests in flight end, everything is closed. Again: nothing."""
-        if self._running is not None and not self.failure.done():
+        if self._node_task is not None and not self.failure.done():
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_HANDOVER_S):
-                    await self._required_node().hand_over()
-        await self._undo.aclose()
+                async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
+                    await self._required_node().transfer_leadership()
+        await self._cleanup.aclose()
 
     async def crash(self) -> None:
         """Ends as SIGKILL would end it, for tests in whose process other nodes live on.
@@ -230,9 +232,9 @@ class Server:
         Nobody hands over; what waits is neither sent nor answered nor written. Ports and files are free afterwards.
         """
         self._crashing = True
-        if self._running is not None:
-            self._running.cancel()
-        await self._undo.aclose()
+        if self._node_task is not None:
+            self._node_task.cancel()
+        await self._cleanup.aclose()
 
     def status(self) -> Status | None:
         """What the replica says of itself; None before it has recovered."""
@@ -240,31 +242,31 @@ class Server:
 
     # Parts
 
-    def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpace) -> None:
+    def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpaceMonitor) -> None:
         config = self._config
-        self._keep_running(publish(self._member(), node), name="publish")
+        self._run_until_stop(publish_member(self._member(), node), name="publish")
         is_within_quota = config.quota_bytes is None or store.size_in_use_bytes() <= config.quota_bytes
-        self._keep_running(
-            space.watch(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
+        self._run_until_stop(
+            space.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
         )
-        self._keep_running(scrub(log), name="scrub")
+        self._run_until_stop(scrub(log), name="scrub")
 
-    def _keep_running(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
+    def _run_until_stop(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
         """Run `work` in a supervised task that is cancelled when the server stops."""
-        self._undo.push_async_callback(_cancelled, self._spawn(work, name=name))
+        self._cleanup.push_async_callback(_cancel_task, self._spawn(work, name=name))
 
     def _spawn(self, work: Coroutine[Any, Any, None], *, name: str) -> asyncio.Task[None]:
         """Start a supervised task: corruption that it raises quarantines the node, any other exception stops it."""
         task = asyncio.get_running_loop().create_task(work, name=name)
-        task.add_done_callback(self._task_ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
-    def _task_ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or (error := task.exception()) is None:
             return
         if task.cancelling() and isinstance(error, ApiError):
             return  # a cancelled write reports its outcome in place of the cancellation
-        if isinstance(error, StateDamaged) and task is not self._running:
+        if isinstance(error, StateDamaged) and task is not self._node_task:
             self._required_node().quarantine(error)
         else:
             logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
@@ -272,9 +274,9 @@ class Server:
 
     def _supply_snapshot(self, snapshot_id: bytes) -> contextlib.AbstractAsyncContextManager[SnapshotSource]:
         assert self._snapshots is not None, "peers are accepted only once the node runs"
-        return self._snapshots.take(snapshot_id)
+        return self._snapshots.acquire(snapshot_id)
 
-    def _introduce(self, log: SqliteAcceptorLog, peer: NodeId, lane: Lane) -> Handshake:
+    def _make_handshake(self, log: SqliteAcceptorLog, peer: NodeId, channel: Lane) -> Handshake:
         identity = log.identity
         assert identity.cluster_id is not None, "nobody dials before the cluster has formed"
         return Handshake(
@@ -285,10 +287,10 @@ class Server:
             configuration_epoch=0 if self._node is None else self._node.replica.status().configuration_epoch,
             log_sequence=log.sequence,
             to_node_id=peer,
-            lane=lane,
+            lane=channel,
         )
 
-    def _mesh(self, log: SqliteAcceptorLog, formation: Formation) -> Mesh:
+    def _create_transport(self, log: SqliteAcceptorLog, bootstrap: Formation) -> Mesh:
         memory = PeerMemory(
             stored_sequence=log.peer_sequence,
             store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
@@ -299,44 +301,44 @@ class Server:
             listen=str(self._config.listen_peer),
             rng=self._rng,
             memory=memory,
-            introduce=partial(self._introduce, log),
-            answer_hello=formation.answer,
+            introduce=partial(self._make_handshake, log),
+            answer_hello=bootstrap.answer,
             on_messages=lambda sender, messages: self._required_node().receive(sender, messages),
             on_up=lambda peer: self._required_node().link_up(peer),
             on_lost=lambda peer: self._required_node().link_lost(peer),
-            on_forgotten=self._forgotten,
-            on_outdated=self._outdated,
-            on_wrong_cluster=lambda reason: self._fail(FormationFailed(reason)),
+            on_forgotten=self._on_log_rollback,
+            on_outdated=self._on_stale_incarnation,
+            on_wrong_cluster=lambda reason: self._fail(ClusterMismatch(reason)),
             supply_snapshot=self._supply_snapshot,
-            permits=self._permits,
+            permits=self._link_filter,
             spawn=self._spawn,
         )
 
-    async def _fetch_early(
+    async def _fetch_at_startup(
         self, log: SqliteAcceptorLog, peers: dict[NodeId, str], source: NodeId, into: SnapshotDestination
     ) -> None:
         """Before there are links. Raises SnapshotBroken."""
-        await fetch_snapshot(peers[source], self._introduce(log, source, Lane.BULK), into)
+        await fetch_snapshot(peers[source], self._make_handshake(log, source, Lane.BULK), into)
 
-    async def _form(self, formation: Formation, log: SqliteAcceptorLog, store: Store) -> StoredFormation:
+    async def _bootstrap_cluster(self, bootstrap: Formation, log: SqliteAcceptorLog, store: Store) -> StoredFormation:
         if log.cluster_info is None:
-            outcome = await form(formation, rng=self._rng)
+            outcome = await form(bootstrap, rng=self._rng)
             if isinstance(outcome, FormationRefused):
-                raise FormationFailed(outcome.reason)
+                raise ClusterMismatch(outcome.reason)
             # A restore removes the members. A node that only lost its log keeps its identity and rejoins its cluster.
             if store.members() and not log.recover(from_slot=Slot(store.applied_end)).is_amnesiac:
-                raise FormationFailed(
+                raise ClusterMismatch(
                     f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                     "kv-admin recover on this directory and kv-admin restore on the result"
                 )
             log.store_cluster_info(
                 cluster_id=outcome.cluster_id,
                 storage_ids=outcome.births,
-                peers=formation.peers,
+                peers=bootstrap.peers,
                 alpha=_ALPHA,
                 lease_ms=self._config.lease_ms,
             )
-            formation.stored(outcome)
+            bootstrap.stored(outcome)
             logger.info("formed cluster %s of nodes %s", outcome.cluster_id.hex(), ", ".join(map(str, outcome.births)))
         assert log.cluster_info is not None
         return log.cluster_info
@@ -356,7 +358,7 @@ class Server:
             resend_s=timing.election_timeout_s,
             log_slots_max=config.log_retention_slots,
             log_bytes_max=config.log_retention_mib << 20,
-            history=config.history,
+            history=config.auto_compaction,
             quota_bytes=config.quota_bytes,
         )
         recover = partial(recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng)
@@ -364,9 +366,9 @@ class Server:
             replica = recover(now=monotonic_clock())
         except SnapshotNeeded as gap:
             logger.warning("waiting for a snapshot from a peer", extra={"reason": gap})
-            fetch = partial(self._fetch_early, log, peers)
-            fetcher = SnapshotFetcher(log.directory.state, store, fetch=fetch, between_turns=_at_once)
-            await fetcher.rebuild([peer for peer in peers if peer != config.node_id], needed=gap.first_slot)
+            fetch = partial(self._fetch_at_startup, log, peers)
+            fetcher = SnapshotFetcher(log.directory.state, store, fetch=fetch, run_exclusive=_install_now)
+            await fetcher.rebuild([peer for peer in peers if peer != config.node_id], min_applied_end=gap.first_slot)
             replica = recover(now=monotonic_clock())
         logger.info(
             "recovered",
@@ -405,16 +407,16 @@ class Server:
 
     # Ends
 
-    async def _restart_when_quarantined(self, node: Node, front: Front, snapshots: SnapshotShelf) -> None:
-        self._fail(await withdraw_when_quarantined(self._config, node, front, snapshots))
+    async def _restart_when_quarantined(self, node: Node, frontend: Front, snapshots: SnapshotCache) -> None:
+        self._fail(await withdraw_when_quarantined(self._config, node, frontend, snapshots))
 
-    def _outdated(self, why: str) -> None:
+    def _on_stale_incarnation(self, reason: str) -> None:
         """Not now: two processes of one node would take turns for ever."""
-        mark_put_back(self._config.data_dir, why)
+        mark_log_rolled_back(self._config.data_dir, reason)
 
-    def _forgotten(self, why: str) -> None:
-        self._fail(LogRollbackDetected(why))
-        mark_put_back(self._config.data_dir, why)
+    def _on_log_rollback(self, reason: str) -> None:
+        self._fail(LogRollbackDetected(reason))
+        mark_log_rolled_back(self._config.data_dir, reason)
 
     def _fail(self, error: BaseException) -> None:
         if not self.failure.done():
@@ -424,10 +426,10 @@ class Server:
         assert self._node is not None, "nobody is heard before the cluster has formed"
         return self._node
 
-    async def _end_node(self) -> None:
-        if self._running is not None:
+    async def _stop_node(self) -> None:
+        if self._node_task is not None:
             self._required_node().stop()
-            await asyncio.wait([self._running])
+            await asyncio.wait([self._node_task])
 
     def _grace_s(self, grace_s: float) -> float:
         return 0.0 if self._crashing else grace_s
@@ -437,29 +439,29 @@ class Server:
         is_quarantined = self._node is not None and self._node.corruption is not None
         return not (self._crashing or self.failure.done() or is_quarantined)
 
-    def _save(self, store: Store) -> None:
+    def _commit_state(self, store: Store) -> None:
         if self._is_stopping_cleanly:
             store.commit()
 
-    def _close(self, log: SqliteAcceptorLog) -> None:
+    def _close_log(self, log: SqliteAcceptorLog) -> None:
         if self._crashing:
             log.abandon()
             return
         if self._is_verified and self._is_stopping_cleanly:
-            note_clean_stop(log.directory.state)
+            mark_clean_shutdown(log.directory.state)
         stats = log.stats()
         log.close()
         logger.info("stopped: %d commits since the start, %d records in the log", stats.commits, stats.records)
 
 
-async def publish(me: PublishMember, node: Node) -> None:
+async def publish_member(member: PublishMember, node: Node) -> None:
     """Puts this node's name and addresses into the log, unless the state has them already."""
     while True:
         try:
             await node.linearizable()
-            if me in node.store.members():
+            if member in node.store.members():
                 return
-            await node.replicate(Entry(publish_member=me))
+            await node.replicate(Entry(publish_member=member))
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
@@ -468,7 +470,7 @@ async def publish(me: PublishMember, node: Node) -> None:
             await asyncio.sleep(_PUBLISH_RETRY_S)
 
 
-def _settings(config: ServerConfig, *, origin: str) -> str:
+def _describe_shared_settings(config: ServerConfig, *, origin: str) -> str:
     """What all nodes must have been told alike, for people to read."""
     reads = f"reads by a lease of {config.lease_ms} ms" if config.lease_ms else ""
     token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
@@ -477,7 +479,7 @@ def _settings(config: ServerConfig, *, origin: str) -> str:
 
 
 @contextlib.contextmanager
-def _listening(flag: str) -> Iterator[None]:
+def _reporting_bind_errors(flag: str) -> Iterator[None]:
     """Somebody else may take a port after it was found free."""
     try:
         yield
@@ -485,11 +487,11 @@ def _listening(flag: str) -> Iterator[None]:
         raise ConfigError(f"{flag}: {error}") from error
 
 
-async def _cancelled(task: asyncio.Task[None]) -> None:
+async def _cancel_task(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def _at_once(exchange: Callable[[], bool]) -> bool:
+async def _install_now(install: Callable[[], bool]) -> bool:
     """Install a snapshot immediately: the node loop does not run yet."""
-    return exchange()
+    return install()

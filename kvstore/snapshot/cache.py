@@ -18,20 +18,20 @@ from kvstore.paxos.types import Slot
 from kvstore.server.node import Node
 from kvstore.transport.snapshots import DIGEST_BYTES, SnapshotHeader
 
-__all__ = ["ShelvedSnapshot", "SnapshotShelf"]
+__all__ = ["CachedSnapshot", "SnapshotCache"]
 
-_KEPT_S: Final = 30.0
+_CACHE_TTL_S: Final = 30.0
 _ID_BYTES: Final = 16
 
 
-class ShelvedSnapshot:
+class CachedSnapshot:
     """A ``SnapshotSource``. It has at least every slot below ``end``."""
 
     def __init__(self, file: BufferedReader, header: SnapshotHeader, *, end: Slot) -> None:
         self._file = file
         self.header = header
         self.end = end
-        self.users = 0
+        self.readers = 0
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         return os.pread(self._file.fileno(), size_bytes, offset)
@@ -40,56 +40,56 @@ class ShelvedSnapshot:
         self._file.close()
 
 
-class SnapshotShelf:
+class SnapshotCache:
     """Keep one snapshot of `node` for its peers to fetch."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._shelved: ShelvedSnapshot | None = None
-        self._making: asyncio.Task[ShelvedSnapshot] | None = None
-        self._clearing: asyncio.TimerHandle | None = None
+        self._snapshot: CachedSnapshot | None = None
+        self._create_task: asyncio.Task[CachedSnapshot] | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
 
     @asynccontextmanager
-    async def take(self, snapshot_id: bytes) -> AsyncIterator[ShelvedSnapshot]:
+    async def acquire(self, snapshot_id: bytes) -> AsyncIterator[CachedSnapshot]:
         """The one with this id, if it is still there; else one that the log goes on from. Raises StorageError."""
-        snapshot, first_slot = self._shelved, self._node.replica.status().first_slot
+        snapshot, first_slot = self._snapshot, self._node.replica.status().first_slot
         if snapshot is None or (snapshot.header.snapshot_id != snapshot_id and snapshot.end < first_slot):
-            if self._making is None or self._making.done():
+            if self._create_task is None or self._create_task.done():
                 self.clear()
-                self._making = asyncio.create_task(self._make(), name="snapshot")
+                self._create_task = asyncio.create_task(self._create(), name="snapshot")
             # Verifying a large copy can outlast the peer's timeout. The work goes on, for the peer's next attempt.
-            snapshot = await asyncio.shield(self._making)
+            snapshot = await asyncio.shield(self._create_task)
         if self._node.corruption is not None:
             raise Quarantined
-        snapshot.users += 1
+        snapshot.readers += 1
         try:
             yield snapshot
         finally:
-            snapshot.users -= 1
-            self._clear_later()
+            snapshot.readers -= 1
+            self._restart_expiry_timer()
 
-    def _clear_later(self) -> None:
-        if self._clearing is not None:
-            self._clearing.cancel()
-        self._clearing = asyncio.get_running_loop().call_later(_KEPT_S, self._clear_unused)
+    def _restart_expiry_timer(self) -> None:
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_timer = asyncio.get_running_loop().call_later(_CACHE_TTL_S, self._clear_unused)
 
     def clear(self) -> None:
         """Nobody gets it any more; whoever is reading it fails and comes again."""
-        snapshot, self._shelved = self._shelved, None
+        snapshot, self._snapshot = self._snapshot, None
         if snapshot is not None:
             snapshot.close()
             self._node.replica.hold_log(None)
 
     async def close(self) -> None:
         """Abort transfers and the copy in progress."""
-        if self._making is not None and not self._making.done():
-            self._making.cancel()
-            await asyncio.gather(self._making, return_exceptions=True)
-        if self._clearing is not None:
-            self._clearing.cancel()
+        if self._create_task is not None and not self._create_task.done():
+            self._create_task.cancel()
+            await asyncio.gather(self._create_task, return_exceptions=True)
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         self.clear()
 
-    async def _make(self) -> ShelvedSnapshot:
+    async def _create(self) -> CachedSnapshot:
         end = Slot(self._node.store.committed_end)
         self._node.replica.hold_log(end)
         with ExitStack() as on_failure:
@@ -98,12 +98,12 @@ class SnapshotShelf:
             digest = await asyncio.to_thread(_digest, file)
             on_failure.pop_all()
         header = SnapshotHeader(secrets.token_bytes(_ID_BYTES), os.fstat(file.fileno()).st_size, digest)
-        self._shelved = ShelvedSnapshot(file, header, end=end)
-        self._clear_later()
-        return self._shelved
+        self._snapshot = CachedSnapshot(file, header, end=end)
+        self._restart_expiry_timer()
+        return self._snapshot
 
     def _clear_unused(self) -> None:
-        if self._shelved is not None and not self._shelved.users:
+        if self._snapshot is not None and not self._snapshot.readers:
             self.clear()
 
 

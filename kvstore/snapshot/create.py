@@ -21,7 +21,7 @@ from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import DiskFull, SnapshotCopyFailed
 from kvstore.transport.snapshots import Throttle
 
-__all__ = ["OpenCopy", "StateCopies", "copy_state"]
+__all__ = ["BackupStream", "Snapshotter", "copy_state"]
 
 
 def copy_state(state: Path, copy: Path) -> None:
@@ -45,7 +45,7 @@ def copy_state(state: Path, copy: Path) -> None:
 _CHUNK_BYTES: Final = 256 << 10
 
 
-class OpenCopy:
+class BackupStream:
     """A ``StateCopy``."""
 
     def __init__(self, file: BufferedReader) -> None:
@@ -60,12 +60,12 @@ class OpenCopy:
             await throttle.passed(len(chunk))
 
 
-class StateCopies:
+class Snapshotter:
     def __init__(self, state: Path) -> None:
         self._state = state
-        self._making = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
-    async def make(self) -> BufferedReader:
+    async def create(self) -> BufferedReader:
         """Copy the committed state and verify the copy, so that corruption never spreads to a peer or a backup.
 
         Returns:
@@ -76,7 +76,7 @@ class StateCopies:
             StorageError: If the copy cannot be written.
         """
         copy = self._state.with_name(f"{self._state.name}.copy")
-        async with self._making:
+        async with self._lock:
             try:
                 copy.unlink(missing_ok=True)  # left by a crash
                 await self._copy_to(copy)
@@ -88,11 +88,11 @@ class StateCopies:
                 copy.unlink(missing_ok=True)
 
     async def _copy_to(self, copy: Path) -> None:
-        copying = asyncio.get_running_loop().run_in_executor(None, copy_state, self._state, copy)
+        job = asyncio.get_running_loop().run_in_executor(None, copy_state, self._state, copy)
         try:
-            await asyncio.shield(copying)
+            await asyncio.shield(job)
         except asyncio.CancelledError:
-            await asyncio.gather(copying, return_exceptions=True)  # the thread still writes to the file
+            await asyncio.gather(job, return_exceptions=True)  # the thread still writes to the file
             raise
         except SnapshotCopyFailed as error:
             # An OperationalError is about the environment. Corruption can also surface as a constraint violation.

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 from kvstore.failpoints import failpoint
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.snapshot.install import IncomingState, put_in_place
+from kvstore.snapshot.install import IncomingSnapshot, replace_database
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateUnusable
 from kvstore.state.schema import mark_installed
@@ -38,7 +38,7 @@ Fetch: TypeAlias = Callable[[NodeId, SnapshotDestination], Awaitable[None]]
 class _Destination:
     """A ``SnapshotDestination``. It syncs little by little: one large sync would hold up those of the log."""
 
-    def __init__(self, incoming: IncomingState) -> None:
+    def __init__(self, incoming: IncomingSnapshot) -> None:
         self._incoming = incoming
         self._unsynced = 0
 
@@ -70,13 +70,13 @@ class SnapshotFetcher:
         store: Store,
         *,
         fetch: Fetch,
-        between_turns: Callable[[Callable[[], bool]], Awaitable[bool]],
+        run_exclusive: Callable[[Callable[[], bool]], Awaitable[bool]],
     ) -> None:
         self._state = state
         self._store = store
         self._fetch = fetch
-        self._between_turns = between_turns
-        self._incoming = IncomingState(state)
+        self._run_exclusive = run_exclusive
+        self._incoming = IncomingSnapshot(state)
 
     async def run(self, next_offer: Callable[[], Awaitable[NodeId]]) -> None:
         """Fetch and install the snapshot of each peer that `next_offer` returns, until cancelled."""
@@ -84,13 +84,13 @@ class SnapshotFetcher:
             while True:
                 await self._catch_up(await next_offer())
         finally:
-            self._incoming.forget()
+            self._incoming.discard()
 
-    async def rebuild(self, sources: Sequence[NodeId], *, needed: Slot) -> None:
+    async def rebuild(self, sources: Sequence[NodeId], *, min_applied_end: Slot) -> None:
         """Asks one after the other until the state has every slot below ``needed``. Nobody uses the state meanwhile."""
         for source in itertools.cycle(sources):
             await self._catch_up(source)
-            if self._store.applied_end >= needed:
+            if self._store.applied_end >= min_applied_end:
                 return
             await asyncio.sleep(_RETRY_S)
 
@@ -99,34 +99,34 @@ class SnapshotFetcher:
         try:
             await self._fetch(source, _Destination(self._incoming))
             failpoint("snapshot.fetched")
-            applied_end = await asyncio.to_thread(self._proved)
+            applied_end = await asyncio.to_thread(self._prepare)
         except SnapshotBroken as error:
             logger.warning("the snapshot of node %s broke off at byte %d: %s", source, self._incoming.offset, error)
             return  # the next offer goes on with it
         except (StorageError, StateUnusable, OSError, sqlite3.Error) as error:
             logger.warning("%s", error)
-            self._incoming.forget()
+            self._incoming.discard()
             return
-        while not await self._between_turns(partial(self._exchange, applied_end)):
+        while not await self._run_exclusive(partial(self._install, applied_end)):
             logger.info("somebody reads the state: the snapshot waits")
             await asyncio.sleep(_BUSY_PAUSE_S)
-        self._incoming.forget()
+        self._incoming.discard()
         logger.info("goes on from slot %d, with the state of node %s", self._store.applied_end, source)
 
-    def _proved(self) -> int:
+    def _prepare(self) -> int:
         """The applied end of the state that came. It is opened once, so that all that can be wrong with it shows."""
-        self._incoming.prove()
+        self._incoming.verify()
         connection = open_state(self._incoming.path)
         try:
             store = Store(connection, self._store.limits)
             mark_installed(connection)
-            is_whole = store.detach()
-            assert is_whole, "somebody else reads a state that has just come"
+            is_detached = store.detach()
+            assert is_detached, "somebody else reads a state that has just come"
             return store.applied_end
         finally:
             connection.close()
 
-    def _exchange(self, applied_end: int) -> bool:
+    def _install(self, applied_end: int) -> bool:
         """False, nothing done, while somebody else reads the old state."""
         if applied_end <= self._store.applied_end:
             return True  # it has caught up in the meantime
@@ -134,7 +134,7 @@ class SnapshotFetcher:
             if not self._store.detach():
                 return False
             failpoint("install.before")
-            put_in_place(self._incoming.path, self._state)
+            replace_database(self._incoming.path, self._state)
             failpoint("install.after")
             self._store.attach(open_state(self._state))
         return True

@@ -13,12 +13,12 @@ from pathlib import Path
 from kvstore.storage.directory import sync_directory, translate_os_errors
 from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable
 
-__all__ = ["IncomingState", "put_in_place"]
+__all__ = ["IncomingSnapshot", "replace_database"]
 
 _DIGEST_BYTES = 32
 
 
-class IncomingState:
+class IncomingSnapshot:
     """What a former process left of a transfer is not used."""
 
     def __init__(self, state: Path) -> None:
@@ -30,13 +30,13 @@ class IncomingState:
         self.path.unlink(missing_ok=True)
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return bool(self.snapshot_id) and self.offset == self._size_bytes
 
     def begin(self, *, snapshot_id: bytes, size_bytes: int, digest: bytes) -> None:
         """Another id than before: from the first byte on."""
         if snapshot_id != self.snapshot_id:
-            self.forget()
+            self.discard()
             self.snapshot_id, self._size_bytes, self._digest = snapshot_id, size_bytes, digest
 
     def append(self, data: bytes, *, sync: bool) -> None:
@@ -48,34 +48,34 @@ class IncomingState:
                     file.flush()
                     os.fdatasync(file.fileno())
         except DirectoryUnusable:
-            self.forget()
+            self.discard()
             raise
         self.offset += len(data)
 
-    def prove(self) -> None:
+    def verify(self) -> None:
         """That what came is what was sent, and a sound database. Blocks. Raises DamagedSnapshot."""
-        assert self.is_whole, f"{self.offset} of {self._size_bytes} bytes have come"
+        assert self.is_complete, f"{self.offset} of {self._size_bytes} bytes have come"
         with self.path.open("rb") as file:
             computed = hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=_DIGEST_BYTES)).digest()
         if computed != self._digest:
             raise CorruptSnapshot(self.path, reason=f"its digest is {computed.hex()}, not {self._digest.hex()}")
         connection = sqlite3.connect(self.path)
         try:
-            verdict = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+            result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
         except sqlite3.Error as error:
             raise CorruptSnapshot(self.path, reason=str(error)) from error
         finally:
             connection.close()
-        if verdict != "ok":
-            raise CorruptSnapshot(self.path, reason=" ".join(str(verdict).split()))
+        if result != "ok":
+            raise CorruptSnapshot(self.path, reason=" ".join(str(result).split()))
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         """The next transfer begins anew."""
         self.path.unlink(missing_ok=True)
         self.snapshot_id, self.offset = b"", 0
 
 
-def put_in_place(new: Path, state: Path) -> None:
+def replace_database(new: Path, state: Path) -> None:
     """``new`` becomes ``state``, durably. Nobody has the old one open for writing, and it is whole without its WAL.
 
     Raises DirectoryUnusable; then either has the name.
@@ -83,8 +83,8 @@ def put_in_place(new: Path, state: Path) -> None:
     with translate_os_errors(new):
         with new.open("rb") as file:
             os.fsync(file.fileno())
-        for companion in ("-wal", "-shm"):
-            state.with_name(state.name + companion).unlink(missing_ok=True)
+        for suffix in ("-wal", "-shm"):
+            state.with_name(state.name + suffix).unlink(missing_ok=True)
         sync_directory(state.parent)
         new.rename(state)
         sync_directory(state.parent)

@@ -49,8 +49,8 @@ class LoopThread:
     """Runs from the construction to ``stop``."""
 
     def __init__(self, name: str) -> None:
-        self._quiet = _NoLateWakeUps()
-        logging.getLogger("asyncio").addFilter(self._quiet)
+        self._log_filter = _SpuriousWakeupFilter()
+        logging.getLogger("asyncio").addFilter(self._log_filter)
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run()), name=name, daemon=True)
         self._thread.start()
@@ -71,7 +71,7 @@ class LoopThread:
         self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join()
         gc.collect()
-        logging.getLogger("asyncio").removeFilter(self._quiet)
+        logging.getLogger("asyncio").removeFilter(self._log_filter)
 
     async def _run(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -80,7 +80,7 @@ class LoopThread:
         await self._stopping.wait()
 
 
-class _NoLateWakeUps(logging.Filter):
+class _SpuriousWakeupFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         late = record.exc_info and isinstance(record.exc_info[1], BlockingIOError)
         return not (late and "PollerCompletionQueue._handle_events" in record.getMessage())
@@ -90,8 +90,8 @@ HEARTBEAT_MS: Final = 20
 ELECTION_TIMEOUT_MS: Final = 200
 _NODES_MAX: Final = 9
 _START_ATTEMPTS: Final = 5
-_WAIT_S: Final = 30.0
-_LOOK_EVERY_S: Final = 0.005
+_TIMEOUT_S: Final = 30.0
+_POLL_INTERVAL_S: Final = 0.005
 
 
 class ClusterError(Exception):
@@ -134,10 +134,10 @@ class InProcessCluster:
         self._base_port: int | None = None
         self._members: dict[NodeId, _Member] = {}
         self._failures: list[tuple[NodeId, BaseException]] = []
-        self._falls: set[asyncio.Future[None]] = set()
-        self._cut: set[tuple[NodeId, NodeId]] = set()
+        self._crash_tasks: set[asyncio.Future[None]] = set()
+        self._blocked_links: set[tuple[NodeId, NodeId]] = set()
         self._loop: LoopThread | None = None
-        self._scratch: Path | None = None
+        self._temp_dir: Path | None = None
 
     # From the first start to the last stop
 
@@ -148,18 +148,18 @@ class InProcessCluster:
         self._loop = LoopThread("in-process cluster")
         try:
             if self._given_dir is None:
-                self._scratch = Path(tempfile.mkdtemp(prefix="kv-cluster-"))
+                self._temp_dir = Path(tempfile.mkdtemp(prefix="kv-cluster-"))
             elif self._base_port is None and self._given_dir.exists() and any(self._given_dir.iterdir()):
                 raise ClusterError(f"{self._given_dir} is not empty: a new cluster needs a directory of its own")
-            self._do(self._start_all())
+            self._run(self._start_all())
             self.wait_serving()
         except BaseException:
-            self._end()
+            self._shut_down()
             raise
 
     def stop(self) -> None:
         """Ends all nodes. Raises NodeFailed where one has found itself wrong meanwhile. Again: nothing."""
-        self._end()
+        self._shut_down()
         failures, self._failures = self._failures, []
         _raise_first(failures)
 
@@ -189,10 +189,10 @@ class InProcessCluster:
     @property
     def data_dir(self) -> Path:
         """Where the nodes keep their data, each in a directory named after its id."""
-        found = self._given_dir or self._scratch
-        if found is None:
+        directory = self._given_dir or self._temp_dir
+        if directory is None:
             raise ClusterError("the cluster does not run")
-        return found
+        return directory
 
     def is_alive(self, node_id: int) -> bool:
         return self._member(node_id).server is not None
@@ -209,7 +209,7 @@ class InProcessCluster:
                 raise ClusterError(f"node {node_id} is dead already: restart it first")
             await server.crash()
 
-        self._do(kill())
+        self._run(kill())
 
     def restart(self, node_id: int) -> None:
         """Starts the node again from its disk; one that lives is stopped gently first. Returns when it serves clients.
@@ -224,7 +224,7 @@ class InProcessCluster:
                 await server.stop()
             await self._start_one(member)
 
-        self._do(restart())
+        self._run(restart())
 
     # What can happen between nodes
 
@@ -241,33 +241,33 @@ class InProcessCluster:
         for one, other in combinations(sets, 2):
             if common := sorted(one & other):
                 raise ClusterError(f"node {common[0]} is in two groups")
-        cut = {(a, b) for one, other in combinations(sets, 2) for a in one for b in other}
+        links = {(a, b) for one, other in combinations(sets, 2) for a in one for b in other}
         if not one_way:
-            cut |= {(b, a) for a, b in cut}
+            links |= {(b, a) for a, b in links}
 
         async def apply() -> None:
-            self._cut |= cut
+            self._blocked_links |= links
 
-        self._do(apply())
+        self._run(apply())
 
     def heal(self) -> None:
         """Every node reaches every other again."""
 
         async def apply() -> None:
-            self._cut.clear()
+            self._blocked_links.clear()
 
-        self._do(apply())
+        self._run(apply())
 
     # Waiting and looking
 
-    def leader(self, *, timeout_s: float = _WAIT_S) -> int:
+    def leader(self, *, timeout_s: float = _TIMEOUT_S) -> int:
         """The node that leads a majority, as soon as there is one: it says so, and a majority that hears it agrees.
 
         A leader that has been cut off from the majority is none, even while it does not know yet.
         """
-        return self._do(self._until(self._find_leader, timeout_s, "no node leads a majority"))
+        return self._run(self._wait_for(self._find_leader, timeout_s, "no node leads a majority"))
 
-    def wait_serving(self, *node_ids: int, timeout_s: float = _WAIT_S) -> None:
+    def wait_serving(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
         """Until each of these nodes (all that live, if none is named) knows a leader."""
         for node_id in node_ids:
             if not self.is_alive(node_id):
@@ -277,7 +277,7 @@ class InProcessCluster:
             members = {NodeId(node_id): self._members[NodeId(node_id)] for node_id in node_ids} or self._members
             return all(_knows_leader(member.server) for member in members.values() if member.server is not None)
 
-        self._do(self._until(served, timeout_s, "not every node knows a leader"))
+        self._run(self._wait_for(served, timeout_s, "not every node knows a leader"))
 
     # In the loop's thread
 
@@ -287,7 +287,7 @@ class InProcessCluster:
         while True:
             attempts_left -= 1
             base_port = self._base_port or free_base_port(nodes=len(self._node_ids))
-            self._members = self._configured(base_port)
+            self._members = self._configure_members(base_port)
             starts = [asyncio.ensure_future(self._start_one(member)) for member in self._members.values()]
             try:
                 await asyncio.gather(*starts)
@@ -304,7 +304,7 @@ class InProcessCluster:
                 self._base_port = base_port
                 return
 
-    def _configured(self, base_port: int) -> dict[NodeId, _Member]:
+    def _configure_members(self, base_port: int) -> dict[NodeId, _Member]:
         clients = {node_id: base_port + PORTS_A_NODE * (node_id - 1) for node_id in self._node_ids}
         peers = ",".join(f"{node_id}={HOST}:{port + 1}" for node_id, port in clients.items())
         return {
@@ -324,8 +324,8 @@ class InProcessCluster:
         }
 
     async def _start_one(self, member: _Member) -> None:
-        server = member.server = Server(member.config, permits=self._permits)
-        server.failure.add_done_callback(lambda failure: self._fell(member, server, failure.result()))
+        server = member.server = Server(member.config, link_filter=self._can_send)
+        server.failure.add_done_callback(lambda failure: self._on_failure(member, server, failure.result()))
         try:
             await server.start()
         except BaseException:
@@ -333,60 +333,60 @@ class InProcessCluster:
             await server.crash()
             raise
 
-    def _fell(self, member: _Member, server: Server, cause: BaseException) -> None:
+    def _on_failure(self, member: _Member, server: Server, cause: BaseException) -> None:
         self._failures.append((member.config.node_id, cause))
         if member.server is server:
             member.server = None
-            fall = asyncio.ensure_future(server.crash())
-            self._falls.add(fall)
-            fall.add_done_callback(self._falls.discard)
+            task = asyncio.ensure_future(server.crash())
+            self._crash_tasks.add(task)
+            task.add_done_callback(self._crash_tasks.discard)
 
-    def _permits(self, sender: NodeId, receiver: NodeId) -> bool:
-        return (sender, receiver) not in self._cut
+    def _can_send(self, sender: NodeId, receiver: NodeId) -> bool:
+        return (sender, receiver) not in self._blocked_links
 
     def _find_leader(self) -> int | None:
-        looks = {i: m.server.status() for i, m in self._members.items() if m.server is not None}
-        for node_id, look in looks.items():
-            if look is None or look.role is not Role.LEADER:
+        statuses = {i: m.server.status() for i, m in self._members.items() if m.server is not None}
+        for node_id, status in statuses.items():
+            if status is None or status.role is not Role.LEADER:
                 continue
-            agree = [
+            supporters = [
                 other
-                for other, seen in looks.items()
-                if seen is not None
-                and seen.leader == node_id
-                and self._permits(node_id, other)
-                and self._permits(other, node_id)
+                for other, other_status in statuses.items()
+                if other_status is not None
+                and other_status.leader == node_id
+                and self._can_send(node_id, other)
+                and self._can_send(other, node_id)
             ]
-            if len(agree) > len(self._members) // 2:
+            if len(supporters) > len(self._members) // 2:
                 return node_id
         return None
 
-    async def _until(self, look: Callable[[], T | None], timeout_s: float, complaint: str) -> T:
+    async def _wait_for(self, poll: Callable[[], T | None], timeout_s: float, problem: str) -> T:
         """What ``look`` returns once that is true."""
         deadline = time.monotonic() + timeout_s
         while True:
             _raise_first(self._failures)
-            if found := look():
-                return found
+            if result := poll():
+                return result
             if time.monotonic() > deadline:
-                raise ClusterError(f"{complaint} after {timeout_s:g} s")
-            await asyncio.sleep(_LOOK_EVERY_S)
+                raise ClusterError(f"{problem} after {timeout_s:g} s")
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _crash_all(self) -> None:
         servers = [member.server for member in self._members.values() if member.server is not None]
         for member in self._members.values():
             member.server = None
-        await asyncio.gather(*self._falls, *(server.crash() for server in servers))
+        await asyncio.gather(*self._crash_tasks, *(server.crash() for server in servers))
 
     # Helpers
 
-    def _do(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run(self, work: Coroutine[Any, Any, T]) -> T:
         if self._loop is None:
             work.close()
             raise ClusterError("the cluster does not run")
         return self._loop.run(work)
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         """Nodes that end together have nobody to hand over to, so all crash: that is quick, and nothing is lost."""
         loop, self._loop = self._loop, None
         if loop is None:
@@ -396,10 +396,10 @@ class InProcessCluster:
         finally:
             loop.stop()
             self._members = {}
-            self._cut.clear()
-            if self._scratch is not None:
-                shutil.rmtree(self._scratch, ignore_errors=True)
-                self._scratch = self._base_port = None
+            self._blocked_links.clear()
+            if self._temp_dir is not None:
+                shutil.rmtree(self._temp_dir, ignore_errors=True)
+                self._temp_dir = self._base_port = None
 
     def _running_members(self) -> dict[NodeId, _Member]:
         if not self._members:

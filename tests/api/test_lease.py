@@ -22,7 +22,7 @@ from kvstore.api.lease import Leases
 from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import grant, put, revoke
-from tests.waiting import underway, until
+from tests.waiting import start_task, until
 
 CONTEXT = Context()
 HAS_LEADER = Context(metadata=(("hasleader", "true"),))
@@ -138,7 +138,7 @@ def test_an_open_stream_ends_for_who_wants_a_leader_once_nobody_has_led_for_long
         careless = leases.keep_alive(requests, CONTEXT)
         assert (await anext(careful)).TTL == (await anext(careless)).TTL == 60
 
-        waiting = await underway(anext(careless, None))
+        waiting = await start_task(anext(careless, None))
         replica.leads = False
         replica.tell_leadership()
         with pytest.raises(ApiError, match="etcdserver: no leader"):

@@ -11,7 +11,7 @@ from kvstore.api.kv import Kv
 from kvstore.api.watch import Watches
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import put
-from tests.waiting import underway
+from tests.waiting import start_task
 
 HAS_LEADER = (("hasleader", "true"),)
 
@@ -23,11 +23,11 @@ def test_calls_and_streams_outlast_an_election(monkeypatch):
         replica, context = FakeReplica(), Context(metadata=HAS_LEADER)
         watches, wanted = Watches(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
         streams = [follow(watches, wanted, context) for _ in range(2)]
-        old_watch = await underway(anext(streams[0]))
+        old_watch = await start_task(anext(streams[0]))
         replica.leads, replica.election_grace_s = False, 600
         replica.tell_leadership()
-        new_watch = await underway(anext(streams[1]))
-        call = await underway(Kv(replica).put(put(b"a"), context))
+        new_watch = await start_task(anext(streams[1]))
+        call = await start_task(Kv(replica).put(put(b"a"), context))
         done, _ = await asyncio.wait((old_watch, new_watch, call), timeout=0.02)
         assert not done
 

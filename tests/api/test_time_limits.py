@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.api.base import TimeLimits
-from tests.waiting import underway
+from tests.waiting import start_task
 
 
 def test_what_ends_in_time_is_returned_or_raised():
@@ -24,7 +24,7 @@ def test_what_ends_in_time_is_returned_or_raised():
 def test_each_has_its_own_time():
     async def story() -> None:
         limits = TimeLimits()
-        never = [await underway(limits.wait(asyncio.Event().wait(), timeout_s)) for timeout_s in (0.01, 60, 0.05)]
+        never = [await start_task(limits.wait(asyncio.Event().wait(), timeout_s)) for timeout_s in (0.01, 60, 0.05)]
         for short in (never[0], never[2]):
             with pytest.raises(TimeoutError):
                 await short
@@ -65,7 +65,7 @@ def test_a_clean_up_after_a_cancellation_has_its_time_too():
                     await limits.wait(asyncio.Event().wait(), 0.01)
             return "unreachable"
 
-        task = await underway(work())
+        task = await start_task(work())
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

@@ -59,7 +59,7 @@ def test_a_whole_directory_is_found_whole(directory: Path) -> None:
 
 def test_how_much_of_a_state_is_verified_is_told(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a total that is known from the first step on."""
-    monkeypatch.setattr(check, "_ROWS", 1)
+    monkeypatch.setattr(check, "_ROWS_PER_STEP", 1)
     told: list[tuple[int, int]] = []
     check.check_state(directory, progress=lambda *step: told.append(step))
     assert len(told) > 20

@@ -57,10 +57,10 @@ def test_a_member_of_three_as_tools_start_it(monkeypatch, served, tmp_path):
     assert (config.node_id, config.name, config.cluster_token) == (2, "b", "ours")
     assert config.peers == {n: Address(f"10.0.0.{n}", 2380) for n in (1, 2, 3)}
     assert config.listen_client == Address("127.0.0.1", 2379)
-    assert config.listen_client_too == (Address("10.0.0.2", 2379),)
+    assert config.extra_listen_client == (Address("10.0.0.2", 2379),)
     assert config.listen_peer == Address("0.0.0.0", 2380)
     assert (config.heartbeat_ms, config.election_timeout_ms) == (50, 500)
-    assert (config.history.seconds, config.watch_progress_s) == (7200, 5)
+    assert (config.auto_compaction.seconds, config.watch_progress_s) == (7200, 5)
     assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
 
 
@@ -93,7 +93,7 @@ def test_the_version_is_said_as_etcd_says_it():
 
 def test_the_configuration_names_what_is_wrong():
     with pytest.raises(ConfigError, match="a member has one"):
-        etcd.config_of(
+        etcd.build_config(
             name="a",
             data_dir=None,
             listen_client_urls="http://h:1",
@@ -117,4 +117,4 @@ def test_both_wildcards_share_one_socket_and_are_not_advertised(monkeypatch, ser
     flags = (f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}")
     run(monkeypatch, *flags, "--initial-advertise-peer-urls=http://db1:2380")
     (config,) = served
-    assert (config.listen_client_too, config.advertise_client) == ((), "http://db1:2379")
+    assert (config.extra_listen_client, config.advertise_client) == ((), "http://db1:2379")

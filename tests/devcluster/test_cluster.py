@@ -10,8 +10,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvstore.devcluster.cluster import Condition, Health, LocalCluster
-from kvstore.devcluster.state import ClusterError, Process, is_alive, look_at, reap, send, spawn, wait_until
+from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
+from kvstore.devcluster.state import ClusterError, Process, find_process, is_alive, reap, send_signal, spawn, wait_until
 from kvstore.net.ports import free_base_port, is_free
 
 FAKE = (sys.executable, "-SE", str(Path(__file__).with_name("fake_node.py")))
@@ -39,8 +39,8 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         cluster.stop()
 
 
-def conditions(cluster: LocalCluster) -> list[Condition]:
-    return [look.condition for look in cluster.look()]
+def conditions(cluster: LocalCluster) -> list[ProcessState]:
+    return [look.process_state for look in cluster.status()]
 
 
 def test_nodes_are_ten_ports_apart_and_each_peer_port_follows_its_client_port(tmp_path: Path) -> None:
@@ -62,7 +62,7 @@ def test_all_start_and_all_stop_leaving_their_logs_and_no_state_file(tmp_path: P
     cluster.start()
     cluster.wait_ready()
     processes = [cluster.process(i) for i in cluster.node_ids]
-    assert conditions(cluster) == [Condition.RUNNING] * 3
+    assert conditions(cluster) == [ProcessState.RUNNING] * 3
     assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
 
     assert cluster.stop() == ()
@@ -75,12 +75,12 @@ def test_a_killed_node_is_dead_and_stays_dead_until_it_is_restarted(cluster: Loc
     before = cluster.process(2)
 
     cluster.kill(2)
-    assert conditions(cluster) == [Condition.RUNNING, Condition.DEAD, Condition.RUNNING]
+    assert conditions(cluster) == [ProcessState.RUNNING, ProcessState.DEAD, ProcessState.RUNNING]
     assert cluster.exit_code(2) == -signal.SIGKILL
 
     cluster.restart(2)
     cluster.wait_ready(2)
-    assert conditions(cluster) == [Condition.RUNNING] * 3
+    assert conditions(cluster) == [ProcessState.RUNNING] * 3
     assert cluster.process(2) != before
     assert cluster.log_path(2).read_text().count("ready to serve") == 2, "one log per node, not per process"
 
@@ -149,10 +149,10 @@ def test_variables_of_this_process_meant_for_one_node_are_not_passed_on(
 
 def test_a_paused_node_is_paused_until_it_is_resumed(cluster: LocalCluster) -> None:
     cluster.pause(3)
-    assert conditions(cluster) == [Condition.RUNNING, Condition.RUNNING, Condition.PAUSED]
+    assert conditions(cluster) == [ProcessState.RUNNING, ProcessState.RUNNING, ProcessState.PAUSED]
 
     cluster.resume(3)
-    assert conditions(cluster) == [Condition.RUNNING] * 3
+    assert conditions(cluster) == [ProcessState.RUNNING] * 3
 
 
 def test_a_paused_node_can_be_killed_and_the_cluster_stopped_with_one(cluster: LocalCluster) -> None:
@@ -256,7 +256,7 @@ def test_the_state_file_of_a_dead_cluster_is_no_obstacle(cluster: LocalCluster) 
     again.start()
 
     again.wait_ready()
-    assert conditions(again) == [Condition.RUNNING] * 3
+    assert conditions(again) == [ProcessState.RUNNING] * 3
     again.stop()
 
 
@@ -268,13 +268,13 @@ def test_a_node_without_the_health_service_is_unreachable(cluster: LocalCluster)
 
 def test_a_number_that_is_used_again_is_not_the_process_that_had_it() -> None:
     """Otherwise a kill could hit a stranger."""
-    this = look_at(os.getpid())
+    this = find_process(os.getpid())
     assert this is not None
     stranger = Process(pid=this.pid, birth="long ago")
 
     assert is_alive(this)
     assert not is_alive(stranger)
-    assert send(stranger, signal.SIGKILL) is False, "or this test would not be here to say so"
+    assert send_signal(stranger, signal.SIGKILL) is False, "or this test would not be here to say so"
 
 
 def test_a_free_base_port_has_all_its_ports_free() -> None:
@@ -302,7 +302,7 @@ def test_a_zombie_is_not_dead_as_long_as_it_has_threads_which_hold_its_ports(tmp
         assert is_alive(process)
         assert not is_free(f"127.0.0.1:{port}")
     finally:
-        assert send(process, signal.SIGKILL)
+        assert send_signal(process, signal.SIGKILL)
 
     assert wait_until(lambda: not is_alive(process), timeout_s=30)
     assert is_free(f"127.0.0.1:{port}")

@@ -26,9 +26,9 @@ from pathlib import Path
 from random import Random
 
 from kvstore.devcluster.cluster import Health, LocalCluster
-from kvstore.devcluster.state import send, wait_until
+from kvstore.devcluster.state import send_signal, wait_until
+from kvstore.failpoints import ENV_VAR
 from kvstore.failpoints import POINTS as ALL_POINTS
-from kvstore.failpoints import VARIABLE
 from kvstore.net.ports import free_base_port
 from tests.e2e.clusters import WAIT_S, WHOLE_LOG, leader_of
 from tests.e2e.load import Fate, WriteLoad
@@ -155,7 +155,7 @@ class KillLoop:
         for node_id in self._cluster.node_ids:
             process = self._cluster.process(node_id)
             assert process is not None
-            send(process, signal.SIGKILL)
+            send_signal(process, signal.SIGKILL)
         for node_id in self._cluster.node_ids:
             assert wait_until(lambda n=node_id: not self._cluster.is_alive(n), timeout_s=WAIT_S)  # type: ignore[misc]
         self.report.whole_cluster_kills += 1
@@ -182,7 +182,7 @@ class KillLoop:
         environment = {}
         if armed_for is not None:
             point = next(self._points)
-            environment[VARIABLE] = f"{point}={armed_for}"
+            environment[ENV_VAR] = f"{point}={armed_for}"
             self._armed[node_id] = point
         self._say(f"starts node {node_id} {environment or ''}")
         self._cluster.restart(node_id, environment=environment)

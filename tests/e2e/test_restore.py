@@ -17,7 +17,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 from kvstore.admin.restore import restore
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, installed, running
-from tests.waiting import underway, until_blocking
+from tests.waiting import start_task, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -172,8 +172,8 @@ def test_async_write_in_flight_and_lock_fail_while_a_read_continues(single: Loca
             await locked.wait()
             await client.put("key", "lost")
             single.pause(1)
-            writing = await underway(client.put("key", "in flight"))
-            reading = await underway(client.get("key"))
+            writing = await start_task(client.put("key", "in flight"))
+            reading = await start_task(client.get("key"))
             await asyncio.to_thread(restore_all, single, backup)
             with pytest.raises(ClusterChanged) as caught:
                 await writing

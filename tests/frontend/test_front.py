@@ -23,7 +23,7 @@ from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.frontend.fronts import Fronted, fronted, refusal
 from tests.state.helpers import delete, get, put, txn
-from tests.waiting import underway, until
+from tests.waiting import start_task, until
 
 HEADER = ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=2)
 
@@ -373,7 +373,7 @@ def test_while_it_stops_new_requests_are_told_that_nothing_was_done_with_them():
             served.replica.go.clear()
             asking = asyncio.ensure_future(_answer(served, b"last"))
             await served.replica.someone_waits.wait()
-            stopping = await underway(served.front.stop(grace_s=30))
+            stopping = await start_task(served.front.stop(grace_s=30))
             late = await refusal(_answer(served, b"too late"))
             assert late == (grpc.StatusCode.UNAVAILABLE, "etcdserver: not proposed: this node is stopping")
             served.replica.go.set()

@@ -122,7 +122,7 @@ def test_peers_come_in_the_order_of_their_ids_and_may_have_spaces() -> None:
     ],
 )
 def test_history_is_kept_as_etcds_settings_say(said: dict[str, Any], kept: HistoryKept) -> None:
-    assert build(**said).history == kept
+    assert build(**said).auto_compaction == kept
 
 
 def test_a_configuration_file_may_write_names_with_dashes_and_peers_as_a_table(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmRequest
 
 from kvstore.server import disk_space
-from kvstore.server.disk_space import DiskSpace
+from kvstore.server.disk_space import DiskSpaceMonitor
 from tests.api.fake_replica import FakeReplica
 from tests.waiting import until
 
@@ -17,7 +17,7 @@ FULL, ROOMY = 1 << 60, 0
 
 @pytest.fixture(autouse=True)
 def looks_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_space, "_LOOK_EVERY_S", 0)
+    monkeypatch.setattr(disk_space, "_POLL_INTERVAL_S", 0)
 
 
 def test_an_alarm_about_the_states_size_is_left_to_people(tmp_path: Path) -> None:
@@ -26,8 +26,8 @@ def test_an_alarm_about_the_states_size_is_left_to_people(tmp_path: Path) -> Non
     async def story() -> None:
         replica = FakeReplica()
         replica.apply(Entry(publish_member=PublishMember(node_id=1)))
-        space = DiskSpace(tmp_path, free_min_bytes=FULL)
-        watching = asyncio.create_task(space.watch(replica, node_id=1, is_within_quota=True))
+        space = DiskSpaceMonitor(tmp_path, free_min_bytes=FULL)
+        watching = asyncio.create_task(space.run(replica, node_id=1, is_within_quota=True))
         await until(replica.store.alarms)
         space._free_min_bytes = ROOMY
         await until(lambda: not replica.store.alarms())

@@ -12,10 +12,10 @@ from kvstore.api.errors import ApiError, NoLeader, NotProposed
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
 from kvstore.server.node import Node
-from kvstore.server.server import publish
+from kvstore.server.server import publish_member
 from kvstore.storage.errors import DiskFull
 from kvstore.testing.cluster import InProcessCluster, NodeFailed
-from tests.waiting import WAIT_S, underway, until
+from tests.waiting import WAIT_S, start_task, until
 
 
 def node_of(cluster: InProcessCluster, node_id: int) -> Node:
@@ -32,7 +32,7 @@ def follower_of(cluster: InProcessCluster) -> Node:
 
 def run(cluster: InProcessCluster, coroutine):
     """Run a coroutine on the nodes' event loop and return its result."""
-    return cluster._do(asyncio.wait_for(coroutine, WAIT_S))
+    return cluster._run(asyncio.wait_for(coroutine, WAIT_S))
 
 
 def put(key: bytes, value: bytes = b"value") -> Entry:
@@ -50,7 +50,10 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
     size = getattr(request, "param", 3)
     with InProcessCluster(nodes=size, election_timeout_ms=500) as cluster:
         nodes = nodes_of(cluster)
-        run(cluster, until(lambda: all(len(n.replica.store.members()) == size and not n.busy for n in nodes)))
+        run(
+            cluster,
+            until(lambda: all(len(n.replica.store.members()) == size and not n.has_pending_requests for n in nodes)),
+        )
         yield cluster
 
 
@@ -100,7 +103,7 @@ def test_write_that_times_out_without_a_leader_fails_definitely(cluster: InProce
         with pytest.raises(NoLeader):
             async with asyncio.timeout(0.1):
                 await node.write(put(b"key"))
-        assert not node.busy
+        assert not node.has_pending_requests
 
     isolate_all(cluster)
     run(cluster, check(node_of(cluster, 1)))
@@ -119,28 +122,28 @@ def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: InProc
         writing = asyncio.create_task(follower.write(put(b"key")))
         await asyncio.wait([writing])
         assert writing.cancelled()
-        assert not follower.busy
+        assert not follower.has_pending_requests
 
     run(cluster, check(follower_of(cluster)))
 
 
 def test_leadership_transfer(cluster: InProcessCluster) -> None:
     async def check(leader: Node) -> None:
-        await leader.hand_over()
-        assert not leader.leads
-        await until(lambda: any(node.leads for node in nodes_of(cluster) if node is not leader))
+        await leader.transfer_leadership()
+        assert not leader.is_leader
+        await until(lambda: any(node.is_leader for node in nodes_of(cluster) if node is not leader))
         assert isinstance(await leader.write(put(b"after")), PutResponse)
 
     run(cluster, check(node_of(cluster, cluster.leader())))
 
 
 def test_leadership_transfer_returns_on_a_follower(cluster: InProcessCluster) -> None:
-    run(cluster, follower_of(cluster).hand_over())
+    run(cluster, follower_of(cluster).transfer_leadership())
 
 
 @single_node
 def test_leadership_transfer_returns_on_a_single_node(cluster: InProcessCluster) -> None:
-    run(cluster, node_of(cluster, 1).hand_over())
+    run(cluster, node_of(cluster, 1).transfer_leadership())
 
 
 def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> None:
@@ -154,7 +157,10 @@ def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> 
     cluster.partition(1, 2, 3)
     run(cluster, until(lambda: list(seen.values()) == [None] * 3))
     cluster.heal()
-    run(cluster, until(lambda: any(set(seen.values()) == {i} and node_of(cluster, i).leads for i in cluster.node_ids)))
+    run(
+        cluster,
+        until(lambda: any(set(seen.values()) == {i} and node_of(cluster, i).is_leader for i in cluster.node_ids)),
+    )
 
 
 @single_node
@@ -164,7 +170,7 @@ def test_log_write_failure_stops_the_node_without_an_answer(cluster: InProcessCl
 
     async def check(node: Node) -> None:
         monkeypatch.setattr(node._log, "append", fail)
-        writing = await underway(node.write(put(b"key")))
+        writing = await start_task(node.write(put(b"key")))
         await until(lambda: not cluster.is_alive(1))
         assert not writing.done()
         writing.cancel()
@@ -181,7 +187,7 @@ def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster
     async def check(node: Node) -> None:
         (member,) = node.replica.store.members()
         monkeypatch.setattr(node, "write", write := AsyncMock())
-        await publish(member, node)
+        await publish_member(member, node)
         write.assert_not_called()
 
     run(cluster, check(node_of(cluster, 1)))
@@ -192,12 +198,12 @@ def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster,
 
     async def check(node: Node) -> None:
         monkeypatch.setattr(node, "linearizable", AsyncMock())  # as if the leader was lost just after the read
-        publishing = await underway(publish(PublishMember(node_id=1, name="renamed"), node))
-        assert node.busy
+        publishing = await start_task(publish_member(PublishMember(node_id=1, name="renamed"), node))
+        assert node.has_pending_requests
         publishing.cancel()
         await until(publishing.done)
         assert isinstance(publishing.exception(), NoLeader | NotProposed)
-        assert not node.busy
+        assert not node.has_pending_requests
 
     isolate_all(cluster)
     run(cluster, check(node_of(cluster, 1)))
@@ -207,13 +213,13 @@ def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster,
 def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: InProcessCluster) -> None:
     async def check(node: Node) -> None:
         node.stop()
-        await cluster._member(1).server._running
+        await cluster._member(1).server._node_task
         replica, now = node.replica, node._clock()
         replica.write(put(b"key"))
         (commit,) = (step for step in replica.turn(now) if isinstance(step, Commit))
         replica.persisted(commit.write.write_id, now)
         assert replica.has_decided
-        replacing = await underway(node.replace_state(lambda: pytest.fail("the state was replaced")))
+        replacing = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))
         while node._inbox:
             node._inbox.popleft()(now)
         assert await replacing is False

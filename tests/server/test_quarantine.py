@@ -18,14 +18,14 @@ from kvproto.session_pb2 import ClientBatch
 
 from kvstore.admin.restore import AdminError, save_state
 from kvstore.api.errors import Quarantined
-from kvstore.bootstrap import is_marked_damaged, mark_damaged
+from kvstore.bootstrap import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.net.ports import free_base_port
 from kvstore.server import server as assembly
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
 from kvstore.state.errors import StateDamaged
 from tests.storage.helpers import flip
-from tests.waiting import WAIT_S, underway, until
+from tests.waiting import WAIT_S, start_task, until
 
 KEY, VALUE, LEASE = b"key", b"the stored value", 7
 GET = rpc.RangeRequest(key=KEY)
@@ -132,10 +132,10 @@ def assert_quarantines(config: ServerConfig, read: Callable[[Server, grpc.aio.Ch
         async with node(config) as (server, channel):
             await server.start()
             await call(channel, "/etcdserverpb.Lease/LeaseLeases", [rpc.LeaseLeasesRequest()])
-            assert not is_marked_damaged(config.data_dir)
+            assert not is_state_marked_corrupt(config.data_dir)
             await read(server, channel)
             assert isinstance(await asyncio.shield(server.failure), StateDamaged)
-            assert is_marked_damaged(config.data_dir)
+            assert is_state_marked_corrupt(config.data_dir)
 
     asyncio.run(run())
 
@@ -191,13 +191,15 @@ def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config
     assert_quarantines(config, diverge)
 
 
-@pytest.mark.parametrize("spoil", [corrupt, lambda config: mark_damaged(config.data_dir)], ids=["corrupt", "marked"])
+@pytest.mark.parametrize(
+    "spoil", [corrupt, lambda config: mark_state_corrupt(config.data_dir)], ids=["corrupt", "marked"]
+)
 def test_offline_backup_refuses_bad_state(
     config: ServerConfig, tmp_path: Path, spoil: Callable[[ServerConfig], None]
 ) -> None:
     spoil(config)
     with pytest.raises(AdminError, match="corrupt"):
-        save_state(config.data_dir, tmp_path / "backup.db", complete=lambda _copy: None)
+        save_state(config.data_dir, tmp_path / "backup.db", update_copy=lambda _copy: None)
     assert not (tmp_path / "backup.db").exists()
 
 
@@ -210,7 +212,7 @@ def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monke
 
     async def run() -> None:
         async with node(config) as (server, channel):
-            starting = await underway(server.start())
+            starting = await start_task(server.start())
             await verifying.wait()
             for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
                 await assert_unavailable(call(channel, path, requests[:1]), "etcdserver: not proposed")

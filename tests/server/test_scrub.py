@@ -22,7 +22,7 @@ def test_a_state_that_cannot_be_opened_for_a_while_is_not_damaged(
     monkeypatch.setattr(integrity, "_AGAIN_S", 0.01)
     log = open_sqlite(tmp_path / "data")
     state = log.directory.state
-    connection, _ = open_store(log, has_others=False)
+    connection, _ = open_store(log, has_peers=False)
     connection.close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
 

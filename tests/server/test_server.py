@@ -17,7 +17,7 @@ from kvstore.devcluster.state import wait_until
 from kvstore.net.ports import free_base_port, is_free
 from kvstore.server import server as assembly
 from kvstore.server.config import ConfigError, ServerConfig
-from kvstore.server.integrity import note_clean_stop, take_clean_stop
+from kvstore.server.integrity import consume_shutdown_marker, mark_clean_shutdown
 from kvstore.server.server import Server, serve
 from kvstore.state.errors import StateDamaged
 from tests.storage.helpers import flip, hide_rows
@@ -180,14 +180,14 @@ def test_nobody_reads_from_a_state_with_hidden_rows(config: ServerConfig) -> Non
 def test_a_file_that_was_touched_since_an_orderly_stop_is_checked(tmp_path: Path) -> None:
     """A clean one is read from at once, once: the next start needs a note of its own."""
     state = tmp_path / "state.db"
-    assert take_clean_stop(state), "there is none"
+    assert consume_shutdown_marker(state), "there is none"
     state.write_bytes(b"one")
-    note_clean_stop(state)
-    assert take_clean_stop(state)
-    assert not take_clean_stop(state)
-    note_clean_stop(state)
+    mark_clean_shutdown(state)
+    assert consume_shutdown_marker(state)
+    assert not consume_shutdown_marker(state)
+    mark_clean_shutdown(state)
     os.utime(state, ns=(0, 0))
-    assert not take_clean_stop(state)
-    note_clean_stop(state)
+    assert not consume_shutdown_marker(state)
+    mark_clean_shutdown(state)
     flip(state.with_name("state-closed"), 0, bit=7)
-    assert not take_clean_stop(state), "what it says is no text any more"
+    assert not consume_shutdown_marker(state), "what it says is no text any more"

@@ -9,10 +9,10 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
-from kvstore.snapshot.create import OpenCopy, StateCopies
+from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateDamaged
-from tests.waiting import underway
+from tests.waiting import start_task
 
 KEYS = 50
 
@@ -26,9 +26,9 @@ def put_all(store: Store, number: int) -> None:
     store.commit()
 
 
-async def saved(copies: StateCopies, into: Path) -> Path:
-    with await copies.make() as file:
-        copy = OpenCopy(file)
+async def saved(copies: Snapshotter, into: Path) -> Path:
+    with await copies.create() as file:
+        copy = BackupStream(file)
         content = b"".join([chunk async for chunk in copy])
         assert len(content) == copy.size_bytes
     save(into, content)
@@ -46,7 +46,7 @@ def test_a_copy_is_one_commit_while_others_follow(tmp_path: Path) -> None:
         connection = open_state(tmp_path / "state.db")
         store = Store(connection)
         put_all(store, 0)
-        copies = StateCopies(tmp_path / "state.db")
+        copies = Snapshotter(tmp_path / "state.db")
         hashes = {store.applied_end: store.state_hash}
         for number in range(1, 6):
             making = asyncio.ensure_future(saved(copies, tmp_path / f"{number}.db"))
@@ -72,8 +72,8 @@ def test_a_copy_that_nobody_waits_for_any_more_leaves_nothing(tmp_path: Path) ->
     async def story() -> None:
         connection = open_state(tmp_path / "state.db")
         put_all(Store(connection), 0)
-        copies = StateCopies(tmp_path / "state.db")
-        making = await underway(saved(copies, tmp_path / "never.db"))
+        copies = Snapshotter(tmp_path / "state.db")
+        making = await start_task(saved(copies, tmp_path / "never.db"))
         making.cancel()
         with pytest.raises(asyncio.CancelledError):
             await making
@@ -88,7 +88,7 @@ def test_a_state_that_cannot_be_read_gives_no_copy(tmp_path: Path) -> None:
     async def story() -> None:
         (tmp_path / "state.db").write_bytes(b"no database" * 100)
         with pytest.raises(StateDamaged, match="not a database"):
-            await saved(StateCopies(tmp_path / "state.db"), tmp_path / "never.db")
+            await saved(Snapshotter(tmp_path / "state.db"), tmp_path / "never.db")
 
     asyncio.run(story())
 
@@ -97,7 +97,7 @@ def test_the_copy_opens_as_a_database_of_its_own(tmp_path: Path) -> None:
     async def story() -> None:
         connection = open_state(tmp_path / "state.db")
         put_all(Store(connection), 7)
-        copy = await saved(StateCopies(tmp_path / "state.db"), tmp_path / "copy.db")
+        copy = await saved(Snapshotter(tmp_path / "state.db"), tmp_path / "copy.db")
         connection.close()
         copied = sqlite3.connect(copy)
         assert copied.execute("SELECT count(*) FROM current_keys").fetchone() == (KEYS,)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.snapshot.install import IncomingState, put_in_place
+from kvstore.snapshot.install import IncomingSnapshot, replace_database
 from kvstore.storage.errors import CorruptSnapshot
 from tests.storage.helpers import flip
 
@@ -28,46 +28,46 @@ def words(path: Path) -> set[str]:
         connection.close()
 
 
-def arrive(incoming: IncomingState, content: bytes, *, snapshot_id: bytes = b"id") -> None:
+def arrive(incoming: IncomingSnapshot, content: bytes, *, snapshot_id: bytes = b"id") -> None:
     digest = hashlib.blake2b(content, digest_size=32).digest()
     half = len(content) // 2
     for data in (content[:half], content[half:]):
-        assert not incoming.is_whole
+        assert not incoming.is_complete
         incoming.begin(snapshot_id=snapshot_id, size_bytes=len(content), digest=digest)
         incoming.append(data, sync=True)
-    assert incoming.is_whole
+    assert incoming.is_complete
 
 
 def test_what_came_whole_takes_the_old_ones_place(tmp_path: Path) -> None:
     state = tmp_path / "state.db"
     database(state, "old")
-    incoming = IncomingState(state)
+    incoming = IncomingSnapshot(state)
     arrive(incoming, database(tmp_path / "sent", "new"))
-    incoming.prove()
+    incoming.verify()
     assert words(state) == {"old"}
-    put_in_place(incoming.path, state)
+    replace_database(incoming.path, state)
     assert words(state) == {"new"}
     assert sorted(file.name for file in tmp_path.iterdir()) == ["sent", "state.db"]
 
 
 def test_a_bit_that_changed_on_the_way_to_the_disk_is_found(tmp_path: Path) -> None:
-    incoming = IncomingState(tmp_path / "state.db")
+    incoming = IncomingSnapshot(tmp_path / "state.db")
     content = database(tmp_path / "sent", "new")
     arrive(incoming, content)
     flip(incoming.path, len(content) - 100)
     with pytest.raises(CorruptSnapshot, match=r"its digest is .*; it is fetched anew"):
-        incoming.prove()
+        incoming.verify()
 
 
 def test_what_is_no_sound_database_is_not_taken(tmp_path: Path) -> None:
     """However faithfully it was sent."""
-    incoming = IncomingState(tmp_path / "state.db")
+    incoming = IncomingSnapshot(tmp_path / "state.db")
     arrive(incoming, b"no database" * 1000)
     with pytest.raises(CorruptSnapshot, match="not a database"):
-        incoming.prove()
+        incoming.verify()
 
 
 def test_a_new_process_begins_anew(tmp_path: Path) -> None:
-    arrive(IncomingState(tmp_path / "state.db"), b"left behind")
-    again = IncomingState(tmp_path / "state.db")
+    arrive(IncomingSnapshot(tmp_path / "state.db"), b"left behind")
+    again = IncomingSnapshot(tmp_path / "state.db")
     assert (again.snapshot_id, again.offset, again.path.exists()) == (b"", 0, False)

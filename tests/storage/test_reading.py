@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.snapshot.install import put_in_place
+from kvstore.snapshot.install import replace_database
 from kvstore.storage.directory import open_state_read_only, state_swap_lock
 
 EXCHANGES = 100
@@ -35,7 +35,7 @@ def exchange_often(state: Path) -> None:
                 if owner.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
                     continue  # somebody reads
                 owner.close()
-                put_in_place(new, state)
+                replace_database(new, state)
                 owner = own(state)
                 break
         owner.execute("UPDATE facts SET version = version + 1000")

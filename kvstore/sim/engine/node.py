@@ -20,7 +20,7 @@ from typing import Final, assert_never
 
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.bootstrap import recover_replica, stored_governing
+from kvstore.bootstrap import load_configurations, recover_replica
 from kvstore.paxos.durability import DurableState, Write
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import Envelope
@@ -249,7 +249,7 @@ class Life:
         self._consensus.installs(self._node_id, end)
         self._states.installs(self._node_id, applied_end=end, state_hash=store.state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self._node_id, source, end))
-        self._replica.installed(stored_governing(store), now)
+        self._replica.installed(load_configurations(store), now)
 
     # The loop
 

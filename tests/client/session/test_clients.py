@@ -31,7 +31,7 @@ from kvproto.session_pb2 import ServerBatch
 from tests.client.servers import WAIT_S, at_its_deadline, served, unused_endpoint
 from tests.client.session.runs import add_puts
 from tests.client.session.stream_servers import Reset, Store, serve, silence, stream_server, wait_for
-from tests.waiting import underway
+from tests.waiting import start_task
 
 pytestmark = pytest.mark.usefixtures("patience")
 
@@ -278,8 +278,8 @@ def test_a_cancelled_call_ends_alone(loop):
             while not server.batches:
                 server.changed.clear()
                 await server.changed.wait()
-            waits = await underway(client.put("waits", ""))
-            other = await underway(client.put("other", ""))
+            waits = await start_task(client.put("waits", ""))
+            other = await start_task(client.put("other", ""))
             sent.cancel()
             waits.cancel()
             server.pushes.put_nowait(add_puts(ServerBatch(), 1, 2))  # makes room
@@ -321,7 +321,7 @@ def test_closing_the_asyncio_client_ends_its_calls(loop):
         while not server.batches:
             server.changed.clear()
             await server.changed.wait()
-        waits = await underway(client.get("b"))
+        waits = await start_task(client.get("b"))
         await client.close()
         outcomes = await asyncio.gather(get, put, waits, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [ClientClosed, UnknownOutcome, ClientClosed]

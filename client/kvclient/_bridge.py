@@ -34,39 +34,39 @@ from typing import Any, Final, Protocol, TypeVar
 
 import uvloop
 
-from kvclient._connection import Core, StreamUnsupported
-from kvclient._session.pending import Pending
+from kvclient._connection import ConnectionManager, StreamUnsupported
+from kvclient._session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError
 
-__all__ = ["Background", "Runner", "Turnstile", "check_not_forked", "is_forked"]
+__all__ = ["CallBridge", "LoopThread", "Runner", "check_not_forked", "is_forked"]
 
 T = TypeVar("T")
 
-_AWAKE_EVERY_S: Final = 1.0
+_SIGNAL_POLL_S: Final = 1.0
 """A signal that comes just as the main thread falls asleep is not handled before it wakes up."""
 
 _lock = threading.Lock()
-_current: "Background | None" = None
-_running: "dict[Background, None]" = {}
+_current: "LoopThread | None" = None
+_running: "dict[LoopThread, None]" = {}
 _was_used = False
 _is_child = False
 
 
-class Background:
+class LoopThread:
     """A loop in a thread, shared; ``acquire`` and ``release`` it."""
 
     def __init__(self) -> None:
         self.loop = _new_loop()
-        self.loop.set_exception_handler(_handle)
+        self.loop.set_exception_handler(_handle_exception)
         self._users = 0
-        self._ends = asyncio.Event()
-        self._dismissal: asyncio.Task[None] | None = None  # the loop itself holds no task
+        self._stop_requested = asyncio.Event()
+        self._cleanup_task: asyncio.Task[None] | None = None  # the loop itself holds no task
         self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
         _running[self] = None
         self._thread.start()
 
     @classmethod
-    def acquire(cls) -> "Background":
+    def acquire(cls) -> "LoopThread":
         """For one more client."""
         global _current, _was_used  # noqa: PLW0603  # one per process is the point
         check_not_forked()
@@ -79,24 +79,24 @@ class Background:
 
     def release(self) -> None:
         """One client less; the last one waits for the thread to end."""
-        if self._leave():
+        if self._remove_user():
             self.stop()
 
-    def dismiss(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def close_and_release(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Closes and releases, for a client that was dropped: from whatever thread, waiting for nothing."""
 
-        async def end() -> None:
+        async def clean_up() -> None:
             await close()
-            if self._leave():
-                self._ends.set()
+            if self._remove_user():
+                self._stop_requested.set()
 
-        def begin() -> None:
-            self._dismissal = self.loop.create_task(end())
+        def start_cleanup() -> None:
+            self._cleanup_task = self.loop.create_task(clean_up())
 
         with suppress(RuntimeError):  # it has ended already
-            self.loop.call_soon_threadsafe(begin)
+            self.loop.call_soon_threadsafe(start_cleanup)
 
-    def _leave(self) -> bool:
+    def _remove_user(self) -> bool:
         """Whether it was the last one."""
         global _current  # noqa: PLW0603
         with _lock:
@@ -105,13 +105,13 @@ class Background:
                 _current = None
             return not self._users
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """The work's result, which the loop gets while this thread waits."""
-        future = asyncio.run_coroutine_threadsafe(work, self.loop)
+        future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
         try:
             while not future.done():
                 with suppress(TimeoutError):  # or what the work has raised: then it is done
-                    return future.result(_AWAKE_EVERY_S)
+                    return future.result(_SIGNAL_POLL_S)
             return future.result()
         except (KeyboardInterrupt, CancelledError):
             future.cancel()
@@ -120,7 +120,7 @@ class Background:
     def stop(self) -> None:
         """Ends the thread, and waits for that."""
         with suppress(RuntimeError):  # it is ending already
-            self.loop.call_soon_threadsafe(self._ends.set)
+            self.loop.call_soon_threadsafe(self._stop_requested.set)
         self._thread.join()
 
     def _run(self) -> None:
@@ -129,23 +129,23 @@ class Background:
             signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
         asyncio.set_event_loop(self.loop)
         try:
-            self.loop.run_until_complete(self._until_the_end())
+            self.loop.run_until_complete(self._run_until_stopped())
         finally:
             self.loop.close()
             del _running[self]
 
-    async def _until_the_end(self) -> None:
-        await self._ends.wait()
-        left = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in left:
+    async def _run_until_stopped(self) -> None:
+        await self._stop_requested.wait()
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Runner(Protocol):
     """Runs work on a client's loop while this thread waits, and returns its result. Raises ``ClientClosed``."""
 
-    def __call__(self, work: Coroutine[Any, Any, T], /) -> T: ...
+    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
 def is_forked() -> bool:
@@ -188,7 +188,7 @@ class _SharedSocket(socket.socket):
             return b""
 
 
-def _handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Whichever loop of grpc.aio takes events finds those of loops that are no more, too, and says so: that is well."""
     if "PollerCompletionQueue" not in str(context.get("message")):
         loop.default_exception_handler(context)
@@ -203,40 +203,40 @@ def _after_fork() -> None:
 
 
 def _at_exit() -> None:
-    for background in list(_running):
-        background.stop()
+    for loop_thread in list(_running):
+        loop_thread.stop()
 
 
 os.register_at_fork(after_in_child=_after_fork)
 atexit.register(_at_exit)
 
 
-class Turnstile:
+class CallBridge:
     """``through`` is for any thread, all else for the thread of ``loop``."""
 
-    def __init__(self, core: Core, loop: AbstractEventLoop) -> None:
-        self._core = core
+    def __init__(self, connections: ConnectionManager, loop: AbstractEventLoop) -> None:
+        self._connections = connections
         self._loop = loop
         self._main_thread = threading.main_thread().ident
         self._lock = threading.Lock()
-        self._inbox: deque[Pending] = deque()  # calls that the loop has not taken yet
-        self._line: deque[_Waiter] = deque()  # those whose answers are here, and who sleep still
-        self._is_woken = False  # the loop, for the inbox
-        self._is_opening = False
+        self._inbox: deque[PendingCall] = deque()  # calls that the loop has not taken yet
+        self._ready: deque[_Waiter] = deque()  # those whose answers are here, and who sleep still
+        self._drain_scheduled = False  # the loop, for the inbox
+        self._wakeup_scheduled = False
         self._is_closed = False
 
-    def through(self, call: Pending) -> Any:
+    def execute(self, call: PendingCall) -> Any:
         """The call's result. Raises ``KvError``."""
-        is_relied_on = threading.get_ident() != self._main_thread
-        waiter = call.handle = _Waiter(self, is_relied_on=is_relied_on)
+        wakes_next = threading.get_ident() != self._main_thread
+        waiter = call.future = _Waiter(self, wakes_next=wakes_next)
         with self._lock:
             if self._is_closed:
                 raise ClientClosed
             self._inbox.append(call)
         try:
-            if not is_relied_on:
-                self._loop.call_soon_threadsafe(self._take_inbox)
-            elif not self._line:  # else the last one there will
+            if not wakes_next:
+                self._loop.call_soon_threadsafe(self._drain_inbox)
+            elif not self._ready:  # else the last one there will
                 self._wake_loop()
             waiter.lock.acquire()
         except BaseException:  # interrupted
@@ -244,69 +244,71 @@ class Turnstile:
                 self._loop.call_soon_threadsafe(self._abandon, call)
             raise
         finally:
-            if is_relied_on:
+            if wakes_next:
                 self._wake_next()
         return waiter.result()
 
     def _wake_next(self) -> None:
-        while self._line:
+        while self._ready:
             try:
-                waiter = self._line.popleft()
+                waiter = self._ready.popleft()
             except IndexError:  # another thread was faster
                 break
             waiter.lock.release()
-            if waiter.is_relied_on:
+            if waiter.wakes_next:
                 return
         if self._inbox:
             self._wake_loop()
 
     def _wake_loop(self) -> None:
-        if not self._is_woken:
-            self._is_woken = True
+        if not self._drain_scheduled:
+            self._drain_scheduled = True
             with suppress(RuntimeError):  # it has ended: then closing the client has emptied the inbox
-                self._loop.call_soon_threadsafe(self._take_inbox)
+                self._loop.call_soon_threadsafe(self._drain_inbox)
 
     # On the loop
 
-    def answered(self, waiter: "_Waiter") -> None:
+    def enqueue_ready(self, waiter: "_Waiter") -> None:
         """It is woken when its turn comes."""
-        self._line.append(waiter)
-        if not self._is_opening:
-            self._is_opening = True
-            self._loop.call_soon(self._open)
+        self._ready.append(waiter)
+        if not self._wakeup_scheduled:
+            self._wakeup_scheduled = True
+            self._loop.call_soon(self._start_wakeups)
 
     def close(self) -> None:
         """No more calls come in. Those that have are before the core."""
         with self._lock:
             self._is_closed = True
-        self._take_inbox()
+        self._drain_inbox()
 
-    def _open(self) -> None:
-        self._is_opening = False
+    def _start_wakeups(self) -> None:
+        self._wakeup_scheduled = False
         self._wake_next()
 
-    def _take_inbox(self) -> None:
-        self._let_others_call()
-        self._is_woken = False
+    def _drain_inbox(self) -> None:
+        self._yield_to_callers()
+        self._drain_scheduled = False
         while self._inbox:
             call = self._inbox.popleft()
             try:
-                pipeline = self._core.pipeline()
+                pipeline = self._connections.pipeline()
                 if pipeline is None:
-                    raise StreamUnsupported(code=Code.UNIMPLEMENTED, text="", endpoint=self._core.shell.endpoints[0])
+                    raise StreamUnsupported(
+                        code=Code.UNIMPLEMENTED, message="", endpoint=self._connections.context.endpoints[0]
+                    )
                 pipeline.submit(call)
             except KvError as error:
-                call.handle.set_exception(error)
+                call.future.set_exception(error)
 
-    def _let_others_call(self) -> None:
+    def _yield_to_callers(self) -> None:
         """Whoever is about to call is let in first, so that one batch carries all. No one ready, no delay."""
-        waiting = 0
-        while len(self._inbox) > waiting:
-            waiting = len(self._inbox)
+        queue_length = 0
+        while len(self._inbox) > queue_length:
+            queue_length = len(self._inbox)
             time.sleep(0)
 
-    def _abandon(self, call: Pending) -> None:
-        pipeline = None if self._is_closed else self._core.pipeline()
+    def _abandon(self, call: PendingCall) -> None:
+        pipeline = None if self._is_closed else self._connections.pipeline()
         if pipeline is not None:
             pipeline.abandon(call)
 
@@ -317,13 +319,13 @@ class _Waiter:
     ``is_relied_on``: its thread will certainly wake the next one.
     """
 
-    __slots__ = ("_error", "_is_done", "_result", "_turnstile", "is_relied_on", "lock")
+    __slots__ = ("_bridge", "_error", "_is_done", "_result", "lock", "wakes_next")
 
-    def __init__(self, turnstile: Turnstile, *, is_relied_on: bool) -> None:
-        self._turnstile = turnstile
+    def __init__(self, bridge: CallBridge, *, wakes_next: bool) -> None:
+        self._bridge = bridge
         self.lock = allocate_lock()
         self.lock.acquire()
-        self.is_relied_on = is_relied_on
+        self.wakes_next = wakes_next
         self._is_done = False
         self._result: Any = None
         self._error: BaseException | None = None
@@ -336,13 +338,13 @@ class _Waiter:
         """What the thread shall return."""
         self._result = result
         self._is_done = True
-        self._turnstile.answered(self)
+        self._bridge.enqueue_ready(self)
 
     def set_exception(self, error: BaseException) -> None:
         """What the thread shall raise."""
         self._error = error
         self._is_done = True
-        self._turnstile.answered(self)
+        self._bridge.enqueue_ready(self)
 
     def result(self) -> Any:
         """The result, or raises the error. Once."""

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient.keys import Interval, Text, one, to_bytes
+from kvclient.keys import KeyRange, Text, single_key, to_bytes
 from kvclient.results import (
     DeleteResult,
     EndpointStatus,
@@ -26,7 +26,7 @@ from kvclient.results import (
     RangeResult,
     TxnResult,
 )
-from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionParts
+from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
 __all__ = [
     "Call",
@@ -34,12 +34,12 @@ __all__ = [
     "Scan",
     "compare_and_swap",
     "delete",
-    "first_key_value",
     "get",
-    "key_value",
     "members",
+    "parse_get",
+    "parse_key_value",
+    "parse_put",
     "put",
-    "put_result",
     "range_",
     "status",
     "transaction",
@@ -58,7 +58,7 @@ class Call(Generic[T]):
     method: str
     request: Message
     response_class: type[Message]
-    read: Callable[[Any], T]
+    parse: Callable[[Any], T]
     is_read: bool
     needs_leader: bool = True
 
@@ -73,7 +73,7 @@ class Call(Generic[T]):
             message = self.response_class.FromString(payload)
         except DecodeError as error:
             raise ValueError(str(error)) from None
-        return self.read(message)
+        return self.parse(message)
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
@@ -86,10 +86,10 @@ class Call(Generic[T]):
 
 def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None]:
     """One key, or None."""
-    request = _range_request(one(key))
+    request = _range_request(single_key(key))
     request.revision = revision
     request.serializable = serializable
-    return _range_call(request, first_key_value)
+    return _range_call(request, parse_get)
 
 
 class RangeOptions(TypedDict, total=False):
@@ -108,9 +108,9 @@ class RangeOptions(TypedDict, total=False):
     descending: bool
 
 
-def range_(interval: Interval, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
+def range_(key_range: KeyRange, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
     """All keys in the interval, in order."""
-    request = _range_request(interval)
+    request = _range_request(key_range)
     request.limit = options.get("limit", 0)
     request.revision = options.get("revision", 0)
     request.keys_only = options.get("keys_only", False)
@@ -118,13 +118,13 @@ def range_(interval: Interval, **options: Unpack[RangeOptions]) -> Call[RangeRes
     request.serializable = options.get("serializable", False)
     if options.get("descending", False):
         request.sort_order = rpc.RangeRequest.DESCEND
-    return _range_call(request, _range_result)
+    return _range_call(request, _parse_range)
 
 
 def status(endpoint: str) -> Call[EndpointStatus]:
     """What this endpoint says about itself. It needs no leader for that."""
 
-    def read(response: rpc.StatusResponse) -> EndpointStatus:
+    def parse(response: rpc.StatusResponse) -> EndpointStatus:
         return EndpointStatus(
             endpoint=endpoint,
             member_id=response.header.member_id,
@@ -142,7 +142,7 @@ def status(endpoint: str) -> Call[EndpointStatus]:
         "/etcdserverpb.Maintenance/Status",
         rpc.StatusRequest(),
         rpc.StatusResponse,
-        read,
+        parse,
         is_read=True,
         needs_leader=False,
     )
@@ -151,7 +151,7 @@ def status(endpoint: str) -> Call[EndpointStatus]:
 def members() -> Call[tuple[Member, ...]]:
     """The nodes of the cluster, by a linearizable read of its configuration."""
 
-    def read(response: rpc.MemberListResponse) -> tuple[Member, ...]:
+    def parse(response: rpc.MemberListResponse) -> tuple[Member, ...]:
         return tuple(
             Member(
                 member_id=member.ID,
@@ -167,7 +167,7 @@ def members() -> Call[tuple[Member, ...]]:
         "/etcdserverpb.Cluster/MemberList",
         rpc.MemberListRequest(linearizable=True),
         rpc.MemberListResponse,
-        read,
+        parse,
         is_read=True,
     )
 
@@ -178,52 +178,52 @@ def members() -> Call[tuple[Member, ...]]:
 def put(key: Text, value: Text, lease: int = 0) -> Call[PutResult]:
     """Put one key. With a ``lease`` it ends when the lease does."""
     request = rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease)
-    return Call("/etcdserverpb.KV/Put", request, rpc.PutResponse, put_result, is_read=False)
+    return Call("/etcdserverpb.KV/Put", request, rpc.PutResponse, parse_put, is_read=False)
 
 
-def delete(interval: Interval) -> Call[DeleteResult]:
+def delete(key_range: KeyRange) -> Call[DeleteResult]:
     """Delete all keys in the interval."""
-    request = rpc.DeleteRangeRequest(key=interval.key, range_end=interval.range_end)
-    return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _delete_result, is_read=False)
+    request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
+    return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
 
 
-def transaction(parts: TransactionParts) -> Call[TxnResult]:
+def transaction(parts: TransactionBuilder) -> Call[TxnResult]:
     """All of it or nothing, at one revision. Made of reads alone, it is a read."""
     request = rpc.TxnRequest(
-        compare=map(_comparison, parts.comparisons),
-        success=map(_operation, parts.success),
-        failure=map(_operation, parts.failure),
+        compare=map(_encode_comparison, parts.comparisons),
+        success=map(_encode_operation, parts.success),
+        failure=map(_encode_operation, parts.failure),
     )
     is_read = all(isinstance(operation, Get) for operation in (*parts.success, *parts.failure))
-    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, _txn_result, is_read=is_read)
+    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, _parse_txn, is_read=is_read)
 
 
 def compare_and_swap(key: Text, expected: Text | None, new: Text, lease: int = 0) -> Call[bool]:
     """Put ``new`` if the key's value is ``expected``, or with None if the key is absent; whether it did."""
     comparison = Compare.absent(key) if expected is None else Compare.value(key) == expected
-    swap = transaction(TransactionParts().when(comparison).then(Put(key, new, lease)))
+    swap = transaction(TransactionBuilder().when(comparison).then(Put(key, new, lease)))
     return Call(swap.method, swap.request, rpc.TxnResponse, lambda response: bool(response.succeeded), is_read=False)
 
 
 # To and from messages
 
 
-def _range_request(interval: Interval) -> rpc.RangeRequest:
-    return rpc.RangeRequest(key=interval.key, range_end=interval.range_end)
+def _range_request(key_range: KeyRange) -> rpc.RangeRequest:
+    return rpc.RangeRequest(key=key_range.key, range_end=key_range.range_end)
 
 
-def _range_call(request: rpc.RangeRequest, read: Callable[[rpc.RangeResponse], T]) -> Call[T]:
+def _range_call(request: rpc.RangeRequest, parse: Callable[[rpc.RangeResponse], T]) -> Call[T]:
     return Call(
         "/etcdserverpb.KV/Range",
         request,
         rpc.RangeResponse,
-        read,
+        parse,
         is_read=True,
         needs_leader=not request.serializable,
     )
 
 
-def _comparison(comparison: Comparison) -> rpc.Compare:
+def _encode_comparison(comparison: Comparison) -> rpc.Compare:
     message = rpc.Compare(key=comparison.key, target=comparison.target, result=comparison.relation)
     match comparison.target, comparison.operand:
         case "VALUE", bytes(value):
@@ -241,64 +241,64 @@ def _comparison(comparison: Comparison) -> rpc.Compare:
     return message
 
 
-def _operation(operation: Operation) -> rpc.RequestOp:
+def _encode_operation(operation: Operation) -> rpc.RequestOp:
     match operation:
         case Put(key, value, lease):
             return rpc.RequestOp(request_put=rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease))
-        case Get(interval=interval):
-            return rpc.RequestOp(request_range=_range_request(interval))
-        case Delete(interval=interval):
-            request = rpc.DeleteRangeRequest(key=interval.key, range_end=interval.range_end)
+        case Get(key_range=key_range):
+            return rpc.RequestOp(request_range=_range_request(key_range))
+        case Delete(key_range=key_range):
+            request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
             return rpc.RequestOp(request_delete_range=request)
         case _:
             assert_never(operation)
 
 
-def _txn_result(response: rpc.TxnResponse) -> TxnResult:
+def _parse_txn(response: rpc.TxnResponse) -> TxnResult:
     return TxnResult(
         succeeded=response.succeeded,
-        results=tuple(map(_operation_result, response.responses)),
+        results=tuple(map(_parse_operation, response.responses)),
         revision=response.header.revision,
     )
 
 
-def _operation_result(response: rpc.ResponseOp) -> OperationResult:
+def _parse_operation(response: rpc.ResponseOp) -> OperationResult:
     match response.WhichOneof("response"):
         case "response_put":
-            return put_result(response.response_put)
+            return parse_put(response.response_put)
         case "response_range":
-            return _range_result(response.response_range)
+            return _parse_range(response.response_range)
         case "response_delete_range":
-            return _delete_result(response.response_delete_range)
+            return _parse_delete(response.response_delete_range)
         case kind:
             raise ValueError(f"an operation that was not asked for was answered: {kind}")
 
 
-def put_result(response: rpc.PutResponse) -> PutResult:
+def parse_put(response: rpc.PutResponse) -> PutResult:
     """The revision."""
     return PutResult(revision=response.header.revision)
 
 
-def _delete_result(response: rpc.DeleteRangeResponse) -> DeleteResult:
+def _parse_delete(response: rpc.DeleteRangeResponse) -> DeleteResult:
     return DeleteResult(deleted=response.deleted, revision=response.header.revision)
 
 
-def _range_result(response: rpc.RangeResponse) -> RangeResult:
+def _parse_range(response: rpc.RangeResponse) -> RangeResult:
     return RangeResult(
-        kvs=tuple(map(key_value, response.kvs)),
+        kvs=tuple(map(parse_key_value, response.kvs)),
         count=response.count,
         more=response.more,
         revision=response.header.revision,
     )
 
 
-def first_key_value(response: rpc.RangeResponse) -> KeyValue | None:
+def parse_get(response: rpc.RangeResponse) -> KeyValue | None:
     """What a get of one key found."""
     kvs = response.kvs
-    return key_value(kvs[0]) if kvs else None
+    return parse_key_value(kvs[0]) if kvs else None
 
 
-def key_value(message: rpc.KeyValue) -> KeyValue:
+def parse_key_value(message: rpc.KeyValue) -> KeyValue:
     """A key as it was at some revision."""
     return KeyValue(
         key=message.key,
@@ -311,33 +311,33 @@ def key_value(message: rpc.KeyValue) -> KeyValue:
 
 
 PAGE_BYTES: Final = 1 << 20
-PAGE_KEYS_FIRST: Final = 100
+FIRST_PAGE_KEYS: Final = 100
 PAGE_KEYS_MAX: Final = 10_000
 
 
 class Scan:
     """``call`` is the next page's, None after the last one."""
 
-    def __init__(self, interval: Interval, *, revision: int, keys_only: bool) -> None:
-        self._interval = interval
+    def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool) -> None:
+        self._key_range = key_range
         self._revision = revision
         self._keys_only = keys_only
-        self._limit = PAGE_KEYS_FIRST
+        self._limit = FIRST_PAGE_KEYS
         self.call: Call[RangeResult] | None = self._next_call()
 
-    def received(self, page: RangeResult) -> tuple[KeyValue, ...]:
+    def advance(self, page: RangeResult) -> tuple[KeyValue, ...]:
         """The keys in it."""
         if page.more:
-            weight = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
-            self._limit = max(1, min(PAGE_KEYS_MAX, len(page.kvs) * PAGE_BYTES // max(1, weight)))
-            self._interval = Interval(page.kvs[-1].key + b"\0", self._interval.range_end)
+            size_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
+            self._limit = max(1, min(PAGE_KEYS_MAX, len(page.kvs) * PAGE_BYTES // max(1, size_bytes)))
+            self._key_range = KeyRange(page.kvs[-1].key + b"\0", self._key_range.range_end)
             self._revision = self._revision or page.revision
         self.call = self._next_call() if page.more else None
         return page.kvs
 
     def _next_call(self) -> Call[RangeResult]:
         return range_(
-            self._interval,
+            self._key_range,
             limit=self._limit,
             revision=self._revision,
             keys_only=self._keys_only,

@@ -16,22 +16,22 @@ from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
 
 from kvclient import _calls
 from kvclient._calls import Call
-from kvclient._retry import Attempt, Failure, error_of, new_cluster_id
+from kvclient._retry import Attempt, Failure, parse_new_cluster_id, to_error
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
-from kvclient._transport import Shell, answer_of, closed_failure, failure_of
+from kvclient._transport import ClientContext, answer_of, closed_failure, to_failure
 from kvclient.errors import ClientClosed, Code
 from kvclient.results import EndpointStatus
 
-__all__ = ["Core", "StreamUnsupported"]
+__all__ = ["ConnectionManager", "StreamUnsupported"]
 
 T = TypeVar("T")
 
 
-class Core:
+class ConnectionManager:
     """``pipelined``: try the stream at all."""
 
-    def __init__(self, shell: Shell, *, pipelined: bool) -> None:
-        self.shell = shell
+    def __init__(self, context: ClientContext, *, pipelined: bool) -> None:
+        self.context = context
         self._pipelined = pipelined
         self._pipeline: Pipeline | None = None
         self._channels: dict[str, grpc.aio.Channel] = {}
@@ -46,7 +46,7 @@ class Core:
                 raise ClientClosed
             if not self._pipelined:
                 return None
-            pipeline = self._pipeline = Pipeline(self.shell, self.channel)
+            pipeline = self._pipeline = Pipeline(self.context, self.channel)
         return pipeline if pipeline.is_supported else None
 
     @property
@@ -55,7 +55,7 @@ class Core:
         pipeline = self._pipeline
         return pipeline is not None and pipeline.is_open
 
-    async def run_alone(self, call: Call[T], timeout_s: float | None, *, cluster_id: int = 0) -> T:
+    async def run_unary(self, call: Call[T], timeout_s: float | None, *, cluster_id: int = 0) -> T:
         """Execute a call as a unary RPC, with retries where they are safe.
 
         Args:
@@ -70,55 +70,55 @@ class Core:
         Raises:
             KvError: If the call fails; `ClusterChanged` if it reaches another cluster.
         """
-        cluster = self.shell.cluster
+        cluster = self.context.cluster
         required_id = cluster_id or (0 if call.is_read else cluster.id)
-        attempts = self.shell.attempts(call, timeout_s=timeout_s)
-        attempt = attempts.first()
+        retries = self.context.new_retry_state(call, timeout_s=timeout_s)
+        attempt = retries.first()
         try:
             while True:
-                if attempt.pause_s:
-                    await asyncio.sleep(attempt.pause_s)
-                answer = await self.send(call, attempt, cluster_id=required_id)
-                result = answer if isinstance(answer, Failure) else attempts.result_in(answer)
+                if attempt.backoff_s:
+                    await asyncio.sleep(attempt.backoff_s)
+                response = await self.send(call, attempt, cluster_id=required_id)
+                result = response if isinstance(response, Failure) else retries.decode(response)
                 if not isinstance(result, Failure):
-                    if call.needs_leader and isinstance(answer, bytes):
+                    if call.needs_leader and isinstance(response, bytes):
                         # etcd ignores the restriction. A write that it has applied must not be reported as failed.
                         expected = required_id if call.is_read else 0
-                        cluster.observe(_cluster_id_in(answer), endpoint=attempt.endpoint, expected=expected)
+                        cluster.observe(_parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected)
                     return result
-                cluster.observe(new_cluster_id(result), endpoint=attempt.endpoint)
-                attempt = attempts.failed(result, now=time.monotonic())
+                cluster.observe(parse_new_cluster_id(result), endpoint=attempt.endpoint)
+                attempt = retries.next_attempt(result, now=time.monotonic())
         finally:
-            self.shell.preferred = attempts.preferred
+            self.context.preferred = retries.preferred
 
-    async def statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
+    async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
         """What each endpoint says about itself, asked all at once."""
 
-        async def status_of(endpoint: str) -> EndpointStatus:
-            answer = await self.ask(_calls.status(endpoint), endpoint, timeout_s)
-            return EndpointStatus(endpoint, error_of(answer)) if isinstance(answer, Failure) else answer
+        async def fetch_status(endpoint: str) -> EndpointStatus:
+            response = await self.call_endpoint(_calls.status(endpoint), endpoint, timeout_s)
+            return EndpointStatus(endpoint, to_error(response)) if isinstance(response, Failure) else response
 
-        return tuple(await asyncio.gather(*map(status_of, self.shell.endpoints)))
+        return tuple(await asyncio.gather(*map(fetch_status, self.context.endpoints)))
 
-    async def ask(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
+    async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
         """Ask this endpoint once, because nobody else can answer: so a failure is news of it too."""
-        answer = await self.send(call, Attempt(endpoint, pause_s=0.0, timeout_s=timeout_s))
-        if isinstance(answer, Failure):
-            return answer
+        response = await self.send(call, Attempt(endpoint, backoff_s=0.0, timeout_s=timeout_s))
+        if isinstance(response, Failure):
+            return response
         try:
-            return call.decode(answer)
-        except ValueError as unreadable:
-            return Failure(Code.INTERNAL, f"unreadable answer: {unreadable}", endpoint)
+            return call.decode(response)
+        except ValueError as error:
+            return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
 
     async def send(self, call: Call[T], attempt: Attempt, *, cluster_id: int = 0) -> bytes | Failure:
         """Send once. grpc's exceptions end here: what is raised later does not even have them as its context."""
         metadata = (*call.metadata, ("kvstore-cluster-id", f"{cluster_id:x}")) if cluster_id else call.metadata
         try:
             method = self.channel(attempt.endpoint).unary_unary(call.method, None, None)  # None: bytes as they are
-            sent = method(call.payload, timeout=attempt.timeout_s, metadata=metadata, wait_for_ready=False)
-            return answer_of(await sent, endpoint=attempt.endpoint)
+            rpc = method(call.payload, timeout=attempt.timeout_s, metadata=metadata, wait_for_ready=False)
+            return answer_of(await rpc, endpoint=attempt.endpoint)
         except grpc.RpcError as error:
-            return failure_of(error, endpoint=attempt.endpoint)
+            return to_failure(error, endpoint=attempt.endpoint)
         except asyncio.CancelledError:
             # Closing the client cancels its calls: then this is news about the call, not a wish to end the task.
             task = asyncio.current_task()
@@ -137,15 +137,17 @@ class Core:
             raise ClientClosed
         channel = self._channels.get(endpoint)
         if channel is None:
-            channel = self._channels[endpoint] = grpc.aio.insecure_channel(endpoint, options=self.shell.channel_options)
+            channel = self._channels[endpoint] = grpc.aio.insecure_channel(
+                endpoint, options=self.context.channel_options
+            )
         return channel
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """A task that is cancelled when the client is closed, if not before. Raises ``ClientClosed``."""
         if self._closed:
-            work.close()
+            coroutine.close()
             raise ClientClosed
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -165,6 +167,6 @@ class Core:
         await asyncio.gather(*(channel.close(grace=None) for channel in channels))
 
 
-def _cluster_id_in(response: bytes) -> int:
+def _parse_cluster_id(response: bytes) -> int:
     """Read the cluster id of any etcd response: all have the header as field 1, and this type has no other field."""
     return LeaseRevokeResponse.FromString(response).header.cluster_id

@@ -35,20 +35,20 @@ from kvclient._calls import Call
 from kvclient.errors import Code, DeadlineExceeded, KvError
 
 __all__ = [
-    "CLOSED_DURING_THE_CALL",
+    "CLOSED_DURING_CALL",
     "TIMEOUT_MAX_S",
     "TOO_EXPENSIVE",
     "Attempt",
-    "Attempts",
-    "Decision",
     "Failure",
-    "SendAgain",
-    "checked_timeout",
-    "cluster_change",
-    "code_of",
-    "decide",
-    "error_of",
-    "new_cluster_id",
+    "Retry",
+    "RetryDecision",
+    "RetryState",
+    "cluster_change_failure",
+    "decide_retry",
+    "parse_new_cluster_id",
+    "to_error",
+    "to_error_code",
+    "validate_timeout",
 ]
 
 
@@ -57,36 +57,36 @@ class Failure:
     """One attempt's end, as gRPC reports it, in our words."""
 
     code: Code
-    text: str
+    message: str
     endpoint: str
 
 
-def code_of(number: int) -> Code:
+def to_error_code(number: int) -> Code:
     """gRPC's number for it; 0, which is no failure, and unheard-of ones are unknown failures."""
     return Code(number) if Code.OK < number <= max(Code) else Code.UNKNOWN
 
 
-class SendAgain(enum.Enum):
+class Retry(enum.Enum):
     """Whether another attempt is allowed."""
 
     NEVER = "never"
-    ELSEWHERE = "elsewhere"  # at endpoints that have not been tried
-    ANYWHERE = "anywhere"
+    UNTRIED_ENDPOINT = "elsewhere"  # at endpoints that have not been tried
+    ANY_ENDPOINT = "anywhere"
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class RetryDecision:
     """``error`` is what to raise if the request is not sent again, be it for want of permission or of time.
 
     ``avoid``: the next request had better begin at another endpoint.
     """
 
-    send_again: SendAgain
-    avoid: bool
+    retry: Retry
+    switch_endpoint: bool
     error: KvError
 
 
-CLOSED_DURING_THE_CALL = "the client was closed during the call"  # the only text here that is of our own making
+CLOSED_DURING_CALL = "the client was closed during the call"  # the only text here that is of our own making
 
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
@@ -94,13 +94,13 @@ TOO_EXPENSIVE = "etcdserver: request is too expensive"
 
 _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
 
-_ERRORS_BY_TEXT: dict[str, type[KvError]] = {
+_ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     "etcdserver: mvcc: required revision has been compacted": errors.Compacted,
     "etcdserver: mvcc: required revision is a future revision": errors.FutureRevision,
 }
 
 # A server's refusals: gRPC's library makes none of these up, except those that need a second look, see _is_refusal.
-_REFUSALS: dict[Code, type[KvError]] = {
+_REJECTIONS: dict[Code, type[KvError]] = {
     Code.INVALID_ARGUMENT: errors.InvalidArgument,
     Code.NOT_FOUND: errors.NotFound,
     Code.ALREADY_EXISTS: errors.AlreadyExists,
@@ -118,37 +118,39 @@ _CONNECTION_FAILURES: dict[Code, type[KvError]] = {
 }
 
 
-def decide(failure: Failure, *, is_read: bool) -> Decision:
+def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
     """What to do after this failure of a read, or of anything that may write."""
-    error = error_of(failure)
-    if _is_refusal(failure):
-        return Decision(SendAgain.NEVER, avoid=False, error=error)
+    error = to_error(failure)
+    if _is_rejection(failure):
+        return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
     if is_read:
         if _was_closed(failure):
-            return Decision(SendAgain.NEVER, avoid=False, error=error)
-        of_connection = failure.code in _CONNECTION_FAILURES
-        return Decision(SendAgain.ANYWHERE if of_connection else SendAgain.ELSEWHERE, avoid=True, error=error)
+            return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
+        is_transient = failure.code in _CONNECTION_FAILURES
+        return RetryDecision(
+            Retry.ANY_ENDPOINT if is_transient else Retry.UNTRIED_ENDPOINT, switch_endpoint=True, error=error
+        )
     if _never_sent(failure) or _not_proposed(failure):
-        return Decision(SendAgain.ANYWHERE, avoid=True, error=error)
-    unknown = errors.UnknownOutcome(code=failure.code, text=failure.text, endpoint=failure.endpoint)
-    return Decision(SendAgain.NEVER, avoid=True, error=unknown)
+        return RetryDecision(Retry.ANY_ENDPOINT, switch_endpoint=True, error=error)
+    unknown = errors.UnknownOutcome(code=failure.code, message=failure.message, endpoint=failure.endpoint)
+    return RetryDecision(Retry.NEVER, switch_endpoint=True, error=unknown)
 
 
-def error_of(failure: Failure) -> KvError:
+def to_error(failure: Failure) -> KvError:
     """The error that names this failure, the question of a write's fate apart."""
     kind = (
-        _ERRORS_BY_TEXT.get(failure.text)
-        or (errors.ClusterChanged if new_cluster_id(failure) else None)
-        or (errors.NoLeader if _says_no_leader(failure) else None)
+        _ERRORS_BY_MESSAGE.get(failure.message)
+        or (errors.ClusterChanged if parse_new_cluster_id(failure) else None)
+        or (errors.NoLeader if _is_no_leader(failure) else None)
         or (errors.ClientClosed if _was_closed(failure) else None)
         or _CONNECTION_FAILURES.get(failure.code)
-        or (_REFUSALS[failure.code] if _is_refusal(failure) else None)
+        or (_REJECTIONS[failure.code] if _is_rejection(failure) else None)
         or errors.ServerFailed
     )
-    return kind(code=failure.code, text=failure.text, endpoint=failure.endpoint)
+    return kind(code=failure.code, message=failure.message, endpoint=failure.endpoint)
 
 
-def cluster_change(*, old: int, new: int, endpoint: str) -> Failure:
+def cluster_change_failure(*, old: int, new: int, endpoint: str) -> Failure:
     """Describe a change of the cluster id in the words that a server uses to reject a request for the old cluster."""
     text = (
         f"kvstore: cluster id changed from {old:x} to {new:x}: the cluster was restored from a backup or replaced; "
@@ -157,51 +159,51 @@ def cluster_change(*, old: int, new: int, endpoint: str) -> Failure:
     return Failure(Code.FAILED_PRECONDITION, text, endpoint)
 
 
-def new_cluster_id(failure: Failure) -> int:
+def parse_new_cluster_id(failure: Failure) -> int:
     """Return the server's cluster id if `failure` reports a change of the cluster id, otherwise 0."""
-    match = _CLUSTER_CHANGED.match(failure.text)
+    match = _CLUSTER_CHANGED.match(failure.message)
     return int(match[1], 16) if match else 0
 
 
 def _never_sent(failure: Failure) -> bool:
     """gRPC says so when no connection could be made: without one there was nothing to write the request to."""
-    return failure.code is Code.UNAVAILABLE and failure.text.startswith(
+    return failure.code is Code.UNAVAILABLE and failure.message.startswith(
         ("failed to connect to all addresses", "DNS resolution failed")
     )
 
 
-def _says_no_leader(failure: Failure) -> bool:
-    return failure.code is Code.UNAVAILABLE and failure.text.startswith(NO_LEADER)
+def _is_no_leader(failure: Failure) -> bool:
+    return failure.code is Code.UNAVAILABLE and failure.message.startswith(NO_LEADER)
 
 
 def _was_closed(failure: Failure) -> bool:
-    return failure.code is Code.CANCELLED and failure.text == CLOSED_DURING_THE_CALL
+    return failure.code is Code.CANCELLED and failure.message == CLOSED_DURING_CALL
 
 
 def _not_proposed(failure: Failure) -> bool:
     """The server's promise; "request timed out" and "leader changed" come with the same code and promise nothing."""
-    return failure.code is Code.UNAVAILABLE and failure.text.startswith((NO_LEADER, NOT_PROPOSED))
+    return failure.code is Code.UNAVAILABLE and failure.message.startswith((NO_LEADER, NOT_PROPOSED))
 
 
-def _is_refusal(failure: Failure) -> bool:
+def _is_rejection(failure: Failure) -> bool:
     """The server decided against the request. Codes that gRPC's library makes up as well need the server's words."""
     if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # both: also HTTP/2 stream resets
         # A request above the server's limit is thrown away by the gRPC there. Our own limit for answers is off, so the
         # message cannot be about an answer to a write that was done.
-        return failure.text.startswith("etcdserver: ") or "eceived message larger than max" in failure.text
-    return failure.code in _REFUSALS
+        return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
+    return failure.code in _REJECTIONS
 
 
 TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC counts deadlines in integers: an infinite one would be long past
 
-PAUSE_FIRST_S = 0.02
-PAUSE_MAX_S = 1.0
-WRITE_AGAIN_MIN_S = 0.05  # with less time left a write is not sent again: nobody could say whether it was done
+BACKOFF_INITIAL_S = 0.02
+BACKOFF_MAX_S = 1.0
+WRITE_RETRY_MARGIN_S = 0.05  # with less time left a write is not sent again: nobody could say whether it was done
 
 T = TypeVar("T")
 
 
-def checked_timeout(timeout_s: float) -> float:
+def validate_timeout(timeout_s: float) -> float:
     """The timeout, if it is one; raises ValueError."""
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
         raise ValueError(f"a timeout is more than 0 seconds and at most {TIMEOUT_MAX_S:.0f}: {timeout_s!r}")
@@ -213,11 +215,11 @@ class Attempt:
     """Wait ``pause_s``, then ask ``endpoint`` and wait at most ``timeout_s`` for its answer."""
 
     endpoint: str
-    pause_s: float
+    backoff_s: float
     timeout_s: float
 
 
-class Attempts(Generic[T]):
+class RetryState(Generic[T]):
     """Begins with the endpoint at index ``first``: the one that answered last time, see ``preferred``."""
 
     def __init__(
@@ -229,8 +231,8 @@ class Attempts(Generic[T]):
         self._deadline = now + timeout_s
         self._rng = rng
         self._failures = 0
-        self._begin = now
-        self._told: KvError | None = None  # by the last failure that was more than silence
+        self._started_at = now
+        self._last_error: KvError | None = None  # by the last failure that was more than silence
 
     @property
     def preferred(self) -> int:
@@ -239,37 +241,39 @@ class Attempts(Generic[T]):
 
     def first(self) -> Attempt:
         """The attempt to begin with, at once."""
-        return self._attempt(pause_s=0.0, now=self._begin)
+        return self._attempt(backoff_s=0.0, now=self._started_at)
 
-    def result_in(self, answer: bytes) -> T | Failure:
+    def decode(self, response: bytes) -> T | Failure:
         """An answer that cannot be read is a failure: it leaves a write's fate unknown."""
         try:
-            return self._call.decode(answer)
-        except ValueError as unreadable:
-            return Failure(Code.INTERNAL, f"unreadable answer: {unreadable}", self._endpoints[self._index])
+            return self._call.decode(response)
+        except ValueError as error:
+            return Failure(Code.INTERNAL, f"unreadable answer: {error}", self._endpoints[self._index])
 
-    def failed(self, failure: Failure, *, now: float) -> Attempt:
+    def next_attempt(self, failure: Failure, *, now: float) -> Attempt:
         """The next attempt after this failure; raises a ``KvError`` if there must not be one, or no time is left."""
-        decision = decide(failure, is_read=self._call.is_read)
-        if decision.avoid:
+        decision = decide_retry(failure, is_read=self._call.is_read)
+        if decision.switch_endpoint:
             self._index = (self._index + 1) % len(self._endpoints)
         self._failures += 1
-        match decision.send_again:
-            case SendAgain.NEVER:
+        match decision.retry:
+            case Retry.NEVER:
                 raise decision.error
-            case SendAgain.ELSEWHERE if self._failures >= len(self._endpoints):
+            case Retry.UNTRIED_ENDPOINT if self._failures >= len(self._endpoints):
                 raise decision.error
             case _:
                 pass  # if there is time
-        pause_s = self._rng.uniform(0.5, 1.0) * min(PAUSE_MAX_S, PAUSE_FIRST_S * 2.0 ** min(self._failures - 1, 10))
+        backoff_s = self._rng.uniform(0.5, 1.0) * min(
+            BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(self._failures - 1, 10)
+        )
         if not isinstance(decision.error, DeadlineExceeded):
-            self._told = decision.error
-        if now + pause_s + (0.0 if self._call.is_read else WRITE_AGAIN_MIN_S) >= self._deadline:
-            raise self._told or decision.error
-        return self._attempt(pause_s=pause_s, now=now)
+            self._last_error = decision.error
+        if now + backoff_s + (0.0 if self._call.is_read else WRITE_RETRY_MARGIN_S) >= self._deadline:
+            raise self._last_error or decision.error
+        return self._attempt(backoff_s=backoff_s, now=now)
 
-    def _attempt(self, *, pause_s: float, now: float) -> Attempt:
-        remaining_s = self._deadline - now - pause_s
+    def _attempt(self, *, backoff_s: float, now: float) -> Attempt:
+        remaining_s = self._deadline - now - backoff_s
         untried = max(1, len(self._endpoints) - self._failures)
         timeout_s = remaining_s / untried if self._call.is_read else remaining_s
-        return Attempt(endpoint=self._endpoints[self._index], pause_s=pause_s, timeout_s=timeout_s)
+        return Attempt(endpoint=self._endpoints[self._index], backoff_s=backoff_s, timeout_s=timeout_s)

@@ -21,21 +21,21 @@ import grpc
 import grpc.aio
 
 from kvclient._calls import Call
-from kvclient._retry import CLOSED_DURING_THE_CALL, Attempts, Failure, checked_timeout, cluster_change, error_of
+from kvclient._retry import CLOSED_DURING_CALL, Failure, RetryState, cluster_change_failure, to_error, validate_timeout
 from kvclient.errors import Code
 
 __all__ = [
     "DEFAULT_ENDPOINT",
     "DEFAULT_TIMEOUT_S",
-    "AnswerStream",
+    "ClientContext",
     "ClusterIdentity",
-    "Shell",
+    "ResponseStream",
     "answer_of",
     "channel_options",
     "closed_failure",
-    "failure_of",
     "parse_endpoints",
-    "remaining",
+    "remaining_s",
+    "to_failure",
 ]
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
@@ -48,15 +48,15 @@ CONNECT_TIMEOUT_MIN_S = 0.05
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
     """``"a:2379,b"`` or a list of such. ``http://`` is dropped, a missing port is 2379; raises ValueError."""
     parts = (
-        endpoints.split(",") if isinstance(endpoints, str) else [part for one in endpoints for part in one.split(",")]
+        endpoints.split(",") if isinstance(endpoints, str) else [part for item in endpoints for part in item.split(",")]
     )
-    parsed = tuple(_parse_one(part.strip()) for part in parts if part.strip())
+    parsed = tuple(_parse_endpoint(part.strip()) for part in parts if part.strip())
     if not parsed:
         raise ValueError(f"no endpoint in {endpoints!r}; one looks like {DEFAULT_ENDPOINT}")
     return tuple(dict.fromkeys(parsed))
 
 
-def _parse_one(endpoint: str) -> str:
+def _parse_endpoint(endpoint: str) -> str:
     scheme, separator, rest = endpoint.partition("://")
     if separator:
         if scheme.lower() != "http":
@@ -101,9 +101,9 @@ DEFAULT_TIMEOUT_S = 5.0
 
 # How long a server may keep a session's requests without a word before another one is asked; where there is no other
 # one, only for as long as it takes to be sure that this connection is dead.
-SILENCE_MIN_S = 0.25
-SILENCE_MAX_S = 2.0
-SILENCE_ALONE_S = 10.0
+STALL_TIMEOUT_MIN_S = 0.25
+STALL_TIMEOUT_MAX_S = 2.0
+STALL_TIMEOUT_SINGLE_S = 10.0
 
 T = TypeVar("T")
 
@@ -136,36 +136,38 @@ class ClusterIdentity:
         old, self.id = self.id, cluster_id
         if old not in (0, cluster_id):
             for listener in list(self.listeners):
-                listener(cluster_change(old=old, new=cluster_id, endpoint=endpoint))
+                listener(cluster_change_failure(old=old, new=cluster_id, endpoint=endpoint))
         if expected not in (0, cluster_id):
-            raise error_of(cluster_change(old=expected, new=cluster_id, endpoint=endpoint))
+            raise to_error(cluster_change_failure(old=expected, new=cluster_id, endpoint=endpoint))
 
 
-class Shell:
+class ClientContext:
     """The settings of a client, and the endpoint that answered last."""
 
     def __init__(self, endpoints: str | Iterable[str], *, timeout_s: float) -> None:
         self.endpoints = parse_endpoints(endpoints)
-        self.timeout_s = checked_timeout(timeout_s)
+        self.timeout_s = validate_timeout(timeout_s)
         self.channel_options = channel_options(self.endpoints, timeout_s=timeout_s)
         self.preferred = 0
         self.cluster = ClusterIdentity()
-        alone = len(self.endpoints) == 1
+        single_endpoint = len(self.endpoints) == 1
         share_s = timeout_s / (len(self.endpoints) + 1)
-        self.silence_s = SILENCE_ALONE_S if alone else min(SILENCE_MAX_S, max(SILENCE_MIN_S, share_s))
+        self.stall_timeout_s = (
+            STALL_TIMEOUT_SINGLE_S if single_endpoint else min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
+        )
         self.rng = random.Random()  # noqa: S311  # spreads pauses, guards no secret
 
     def timeout(self, timeout_s: float | None) -> float:
         """A call's own timeout, or else the client's."""
-        return self.timeout_s if timeout_s is None else checked_timeout(timeout_s)
+        return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
     def new_lease_id(self) -> int:
         """One that nobody has, not even a copy of this process. With its own id a lease may be asked for twice."""
         return secrets.randbits(62) + 1
 
-    def attempts(self, call: Call[T], *, timeout_s: float | None) -> Attempts[T]:
+    def new_retry_state(self, call: Call[T], *, timeout_s: float | None) -> RetryState[T]:
         """A call about to begin."""
-        return Attempts(
+        return RetryState(
             call,
             endpoints=self.endpoints,
             first=self.preferred,
@@ -175,7 +177,7 @@ class Shell:
         )
 
 
-def remaining(deadline: float, now: float) -> float:
+def remaining_s(deadline: float, now: float) -> float:
     """What is left of a call's time; never nothing, so that the call ends where calls end."""
     return max(0.001, deadline - now)
 
@@ -187,7 +189,7 @@ def answer_of(payload: bytes | None, *, endpoint: str) -> bytes | Failure:
     return payload
 
 
-def failure_of(error: grpc.RpcError, *, endpoint: str) -> Failure:
+def to_failure(error: grpc.RpcError, *, endpoint: str) -> Failure:
     """grpc's exception in our words. Both of its kinds carry a status, though only the class ``Call`` is typed so."""
     status = cast("grpc.Call", error)
     return Failure(Code[status.code().name], " ".join((status.details() or "").split()), endpoint)
@@ -195,7 +197,7 @@ def failure_of(error: grpc.RpcError, *, endpoint: str) -> Failure:
 
 def closed_failure(endpoint: str) -> Failure:
     """The call was under way when the client was closed."""
-    return Failure(Code.CANCELLED, CLOSED_DURING_THE_CALL, endpoint)
+    return Failure(Code.CANCELLED, CLOSED_DURING_CALL, endpoint)
 
 
 _Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
@@ -203,18 +205,18 @@ _Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 _NEEDS_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 
-class AnswerStream:
+class ResponseStream:
     """Used as a context manager: it ends with the block, however that ends.
 
     ``keeps_asking``: our side stays open after the request, for a server that takes its end for the end of everything.
     """
 
     def __init__(
-        self, channel: "grpc.aio.Channel", endpoint: str, method: str, request: bytes, *, keeps_asking: bool
+        self, channel: "grpc.aio.Channel", endpoint: str, method: str, request: bytes, *, keep_open: bool
     ) -> None:
         self._endpoint = endpoint
         self._request: bytes | None = request
-        self._keeps_asking = keeps_asking
+        self._keep_open = keep_open
         self._call: _Call = channel.stream_stream(method, None, None)(
             None, metadata=_NEEDS_LEADER, wait_for_ready=False
         )
@@ -232,25 +234,25 @@ class AnswerStream:
         try:
             request, self._request = self._request, None
             if request is not None:
-                await self._ask(request)
+                await self._send_request(request)
             payload = await self._call.read()
-            return payload if isinstance(payload, bytes) else await self._end()
+            return payload if isinstance(payload, bytes) else await self._final_status()
         except grpc.RpcError as error:
-            return failure_of(error, endpoint=self._endpoint)
+            return to_failure(error, endpoint=self._endpoint)
         except KeyError as status:  # how grpc.aio takes a status that it has no name for
             return Failure(Code.UNKNOWN, f"status {status}", self._endpoint)
         except (grpc.aio.BaseError, asyncio.InvalidStateError):  # the call or its channel was closed meanwhile
             return Failure(Code.UNAVAILABLE, "the connection was closed", self._endpoint)
 
-    async def _ask(self, request: bytes) -> None:
+    async def _send_request(self, request: bytes) -> None:
         try:
             await self._call.write(request)
-            if not self._keeps_asking:
+            if not self._keep_open:
                 await self._call.done_writing()
         except asyncio.InvalidStateError:
             pass  # the server has ended it already; reading says how
 
-    async def _end(self) -> Failure | None:
+    async def _final_status(self) -> Failure | None:
         """``read`` of grpc.aio says that there is no more, not whether all is well."""
         status = await self._call.code()
         if status is grpc.StatusCode.OK:

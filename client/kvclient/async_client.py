@@ -14,17 +14,17 @@ from typing import Any, Self, TypeVar, Unpack
 
 from kvclient import _calls
 from kvclient._calls import Call, RangeOptions, Scan
-from kvclient._connection import Core, StreamUnsupported
-from kvclient._session.pending import REQUEST_BYTES_MAX, Pending, carries
+from kvclient._connection import ConnectionManager, StreamUnsupported
+from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import Pipeline
-from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, Shell, remaining
+from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient.concurrency import AsyncElection, AsyncLock
-from kvclient.keys import Interval, Text, between, one, starting_with, to_bytes
+from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
-from kvclient.transaction import TransactionParts
-from kvclient.watch import AsyncWatch, Cursor
+from kvclient.transaction import TransactionBuilder
+from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = ["AsyncClient", "AsyncTransaction"]
 
@@ -49,13 +49,13 @@ class AsyncClient:
         timeout: float = DEFAULT_TIMEOUT_S,
         pipelined: bool = True,
     ) -> None:
-        self._shell = Shell(endpoints, timeout_s=timeout)
-        self._core = Core(self._shell, pipelined=pipelined)
+        self._context = ClientContext(endpoints, timeout_s=timeout)
+        self._connections = ConnectionManager(self._context, pipelined=pipelined)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The servers, as host:port."""
-        return self._shell.endpoints
+        return self._context.endpoints
 
     async def __aenter__(self) -> Self:
         return self
@@ -67,7 +67,7 @@ class AsyncClient:
 
     async def close(self) -> None:
         """Close the connections. Calls that are under way end with an error."""
-        await self._core.close()
+        await self._connections.close()
 
     # Reads
 
@@ -79,14 +79,14 @@ class AsyncClient:
         The read is linearizable: it sees every write that was answered before it began. With ``serializable`` the
         endpoint answers at once from its own copy, which may be old.
         """
-        pipeline = self._core.pipeline()
+        pipeline = self._connections.pipeline()
         if pipeline is None or revision or serializable or len(key) > REQUEST_BYTES_MAX:
             return await self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         loop = pipeline.loop  # to ask which one runs costs more than all the rest
-        deadline = loop.time() + self._shell.timeout(timeout)
-        call = Pending.get(to_bytes(key), deadline=deadline, handle=loop.create_future())
-        found: KeyValue | None = await self._through(pipeline, call)
-        return found
+        deadline = loop.time() + self._context.timeout(timeout)
+        call = PendingCall.get(to_bytes(key), deadline=deadline, future=loop.create_future())
+        result: KeyValue | None = await self._run_pipelined(pipeline, call)
+        return result
 
     async def range(
         self, start: Text, end: Text | None, *, timeout: float | None = None, **options: Unpack[RangeOptions]
@@ -95,13 +95,13 @@ class AsyncClient:
 
         For ``options`` see ``RangeOptions``.
         """
-        return await self._run(_calls.range_(between(start, end), **options), timeout)
+        return await self._run(_calls.range_(bounded_range(start, end), **options), timeout)
 
     async def get_prefix(
         self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
         """All keys that begin with ``prefix``, in order; with an empty one every key. See ``RangeOptions``."""
-        return await self._run(_calls.range_(starting_with(prefix), **options), timeout)
+        return await self._run(_calls.range_(prefix_range(prefix), **options), timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
@@ -110,7 +110,7 @@ class AsyncClient:
 
         ``timeout`` is for each page. Raises ``Compacted`` if that revision is compacted away meanwhile.
         """
-        return self._scan(starting_with(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
+        return self._scan(prefix_range(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
 
     def watch(
         self,
@@ -128,9 +128,9 @@ class AsyncClient:
         They are those from now on, or from ``start_revision`` on, that revision included. ``timeout`` is how many
         seconds it may take until a server watches.
         """
-        interval = starting_with(key) if prefix else one(key)
-        cursor = Cursor(interval, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
-        return AsyncWatch(self._core, cursor, timeout_s=self._shell.timeout(timeout))
+        key_range = prefix_range(key) if prefix else single_key(key)
+        cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
+        return AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout(timeout))
 
     # Writes
 
@@ -140,30 +140,30 @@ class AsyncClient:
         """Set the key's value. The key is deleted when its ``lease`` ends, or after ``ttl`` seconds; with 0, never."""
         if ttl:
             write = partial(_calls.put, key, value)
-            return await write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout))
+            return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
         if lease:
             return await self._run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
-        timeout_s = self._shell.timeout(timeout)
-        pipeline = self._core.pipeline()
+        timeout_s = self._context.timeout(timeout)
+        pipeline = self._connections.pipeline()
         if pipeline is None or len(key) + len(value) > REQUEST_BYTES_MAX:
-            return await self._core.run_alone(_calls.put(key, value), timeout_s)
+            return await self._connections.run_unary(_calls.put(key, value), timeout_s)
         loop = pipeline.loop
-        call = Pending.put(key, value, deadline=loop.time() + timeout_s, handle=loop.create_future())
-        done: PutResult = await self._through(pipeline, call)
-        return done
+        call = PendingCall.put(key, value, deadline=loop.time() + timeout_s, future=loop.create_future())
+        result: PutResult = await self._run_pipelined(pipeline, call)
+        return result
 
     async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete one key; ``deleted`` is 0 if it was absent."""
-        return await self._run(_calls.delete(one(key)), timeout)
+        return await self._run(_calls.delete(single_key(key)), timeout)
 
     async def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys that begin with ``prefix``; every key for the empty one."""
-        return await self._run(_calls.delete(starting_with(prefix)), timeout)
+        return await self._run(_calls.delete(prefix_range(prefix)), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys k with ``start`` ≤ k < ``end``; from ``start`` on with ``end`` None."""
-        return await self._run(_calls.delete(between(start, end)), timeout)
+        return await self._run(_calls.delete(bounded_range(start, end)), timeout)
 
     async def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
@@ -174,7 +174,7 @@ class AsyncClient:
         """
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
-            return await write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout))
+            return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
         return await self._run(_calls.compare_and_swap(key, expected, new), timeout)
 
     def txn(self) -> "AsyncTransaction":
@@ -186,14 +186,14 @@ class AsyncClient:
     @property
     def leases(self) -> AsyncLeases:
         """Grant, revoke, renew and look at leases by single calls. ``lease`` does what most programs need."""
-        return AsyncLeases(self._core)
+        return AsyncLeases(self._connections)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> AsyncLease:
         """A lease of ``ttl`` seconds that is renewed as long as its block runs: see ``AsyncLease``.
 
         ``timeout`` is how many seconds it may take to get it.
         """
-        return AsyncLease(self._core, ttl_s=ttl, timeout_s=self._shell.timeout(timeout))
+        return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout(timeout))
 
     def lock(
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
@@ -203,62 +203,62 @@ class AsyncClient:
         ``wait``: how many seconds to wait for it at most; None: as long as it takes. ``timeout`` is for each single
         call to a server.
         """
-        return AsyncLock(self._core, name, ttl_s=ttl, wait_s=wait, timeout_s=self._shell.timeout(timeout))
+        return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=self._context.timeout(timeout))
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> AsyncElection:
         """One leader among many candidates: see ``AsyncElection``. ``timeout`` is for each single call to a server."""
-        return AsyncElection(self._core, name, ttl_s=ttl, timeout_s=self._shell.timeout(timeout))
+        return AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=self._context.timeout(timeout))
 
     # The cluster
 
     async def status(self, *, timeout: float | None = None) -> tuple[EndpointStatus, ...]:
         """What each endpoint says about itself, asked all at once; one that does not answer has its ``error`` set."""
-        return await self._core.statuses(self._shell.timeout(timeout))
+        return await self._connections.fetch_statuses(self._context.timeout(timeout))
 
     async def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
         """The nodes of the cluster, with their addresses."""
-        return await self._core.run_alone(_calls.members(), timeout)
+        return await self._connections.run_unary(_calls.members(), timeout)
 
     @property
     def maintenance(self) -> AsyncMaintenance:
         """Compaction, snapshots, alarms: what operators do."""
-        return AsyncMaintenance(self._core)
+        return AsyncMaintenance(self._connections)
 
     # On their way
 
     async def _scan(
-        self, interval: Interval, *, revision: int, keys_only: bool, timeout: float | None
+        self, key_range: KeyRange, *, revision: int, keys_only: bool, timeout: float | None
     ) -> AsyncIterator[KeyValue]:
-        scan = Scan(interval, revision=revision, keys_only=keys_only)
+        scan = Scan(key_range, revision=revision, keys_only=keys_only)
         while scan.call is not None:
             page = await self._run(scan.call, timeout)
-            for kv in scan.received(page):
+            for kv in scan.advance(page):
                 yield kv
 
     async def _run(self, call: Call[T], timeout: float | None) -> T:
-        timeout_s = self._shell.timeout(timeout)
-        pipeline = self._core.pipeline()
-        if pipeline is None or not carries(call, is_open=pipeline.is_open):
-            return await self._core.run_alone(call, timeout_s)
+        timeout_s = self._context.timeout(timeout)
+        pipeline = self._connections.pipeline()
+        if pipeline is None or not can_pipeline(call, is_open=pipeline.is_open):
+            return await self._connections.run_unary(call, timeout_s)
         loop = pipeline.loop
-        pending = Pending.of(call, deadline=loop.time() + timeout_s, handle=loop.create_future())
-        result: T = await self._through(pipeline, pending)
+        pending = PendingCall.from_call(call, deadline=loop.time() + timeout_s, future=loop.create_future())
+        result: T = await self._run_pipelined(pipeline, pending)
         return result
 
-    async def _through(self, pipeline: Pipeline, call: Pending) -> Any:
+    async def _run_pipelined(self, pipeline: Pipeline, call: PendingCall) -> Any:
         """The call's result, by way of the stream; where the servers know none it travels alone."""
         pipeline.submit(call)
         try:
-            return await call.handle
+            return await call.future
         except asyncio.CancelledError:
             pipeline.abandon(call)
             raise
         except StreamUnsupported:
             pass
-        return await self._core.run_alone(call.alone(), remaining(call.deadline, pipeline.loop.time()))
+        return await self._connections.run_unary(call.to_unary(), remaining_s(call.deadline, pipeline.loop.time()))
 
 
-class AsyncTransaction(TransactionParts):
+class AsyncTransaction(TransactionBuilder):
     """A transaction of an ``AsyncClient``, being built; see ``kvclient.transaction``."""
 
     def __init__(self, client: AsyncClient) -> None:

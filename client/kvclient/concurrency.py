@@ -20,8 +20,8 @@ from typing import Self
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import Call, key_value
-from kvclient._connection import Core
+from kvclient._calls import Call, parse_key_value
+from kvclient._connection import ConnectionManager
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -33,57 +33,57 @@ from kvclient.errors import (
     NotAcquired,
     Unavailable,
 )
-from kvclient.keys import Interval, Text, one, readable, starting_with, to_bytes
-from kvclient.lease import AsyncHolding, Holding, clock, repeatedly
+from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
+from kvclient.lease import AsyncLeaseHolder, LeaseHolder, clock, run_idempotent
 from kvclient.results import KeyValue
-from kvclient.watch import AsyncWatch, Cursor
+from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = [
     "AsyncElection",
-    "AsyncLeaders",
+    "AsyncLeaderObserver",
     "AsyncLeadership",
     "AsyncLock",
     "Election",
-    "Leaders",
+    "LeaderObserver",
     "Leadership",
     "Lock",
-    "View",
-    "announce",
-    "below",
-    "enter",
+    "_QueuePosition",
+    "_enqueue_call",
+    "_holder_call",
+    "_position_call",
+    "_proclaim_call",
+    "_queue_range",
     "key_of",
-    "look",
-    "oldest",
 ]
 
-TXN = "/etcdserverpb.KV/Txn"
+_TXN_METHOD = "/etcdserverpb.KV/Txn"
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class _QueuePosition:
     """The queue at ``revision``: one's own ``number``, 0 if the key is gone, and who is before it, if anyone."""
 
-    number: int
-    before: KeyValue | None
+    create_revision: int
+    predecessor: KeyValue | None
     revision: int
 
 
-def below(name: Text) -> Interval:
+def _queue_range(name: Text) -> KeyRange:
     """Where the keys of all who want it lie."""
     if not name:
         raise ValueError("a lock needs a name: without one every key of the store would stand in its queue")
-    return starting_with(to_bytes(name) + b"/")
+    return prefix_range(to_bytes(name) + b"/")
 
 
 def key_of(name: Text, lease_id: int) -> bytes:
     """The key of whoever has this lease."""
-    return below(name).key + b"%x" % lease_id
+    return _queue_range(name).key + b"%x" % lease_id
 
 
-def enter(key: bytes, value: bytes, lease_id: int) -> Call[int]:
+def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
     """Join the queue, unless that was done already; returns the number."""
 
-    def read(response: rpc.TxnResponse) -> int:
+    def parse(response: rpc.TxnResponse) -> int:
         if response.succeeded:
             return response.header.revision
         return response.responses[0].response_range.kvs[0].create_revision
@@ -94,54 +94,56 @@ def enter(key: bytes, value: bytes, lease_id: int) -> Call[int]:
         success=[rpc.RequestOp(request_put=put)],
         failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))],
     )
-    return Call(TXN, request, rpc.TxnResponse, read, is_read=False)
+    return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False)
 
 
-def look(queue: Interval, key: bytes, number: int) -> Call[View]:
+def _position_call(queue: KeyRange, key: bytes, create_revision: int) -> Call[_QueuePosition]:
     """The queue from one's own place in it, at one revision."""
 
-    def read(response: rpc.TxnResponse) -> View:
-        own, before = (answer.response_range.kvs for answer in response.responses)
-        return View(
-            number=number if own and own[0].create_revision == number else 0,
-            before=key_value(before[0]) if before else None,
+    def parse(response: rpc.TxnResponse) -> _QueuePosition:
+        own, predecessor = (result.response_range.kvs for result in response.responses)
+        return _QueuePosition(
+            create_revision=create_revision if own and own[0].create_revision == create_revision else 0,
+            predecessor=parse_key_value(predecessor[0]) if predecessor else None,
             revision=response.header.revision,
         )
 
-    before = _by_age(queue, "DESCEND")
-    before.max_create_revision = number - 1
+    predecessor = _first_by_create_revision(queue, "DESCEND")
+    predecessor.max_create_revision = create_revision - 1
     request = rpc.TxnRequest(
         success=[
             rpc.RequestOp(request_range=rpc.RangeRequest(key=key)),
-            rpc.RequestOp(request_range=before),
+            rpc.RequestOp(request_range=predecessor),
         ]
     )
-    return Call(TXN, request, rpc.TxnResponse, read, is_read=True)
+    return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True)
 
 
-def oldest(queue: Interval) -> Call[tuple[KeyValue | None, int]]:
+def _holder_call(queue: KeyRange) -> Call[tuple[KeyValue | None, int]]:
     """Who holds it, if anyone, and at which revision that was so."""
 
-    def read(response: rpc.RangeResponse) -> tuple[KeyValue | None, int]:
-        return (key_value(response.kvs[0]) if response.kvs else None), response.header.revision
+    def parse(response: rpc.RangeResponse) -> tuple[KeyValue | None, int]:
+        return (parse_key_value(response.kvs[0]) if response.kvs else None), response.header.revision
 
-    return Call("/etcdserverpb.KV/Range", _by_age(queue, "ASCEND"), rpc.RangeResponse, read, is_read=True)
+    return Call(
+        "/etcdserverpb.KV/Range", _first_by_create_revision(queue, "ASCEND"), rpc.RangeResponse, parse, is_read=True
+    )
 
 
-def announce(key: bytes, value: bytes, lease_id: int, number: int) -> Call[bool]:
+def _proclaim_call(key: bytes, value: bytes, lease_id: int, create_revision: int) -> Call[bool]:
     """Another value for one's key, if it is still the same one."""
 
-    def read(response: rpc.TxnResponse) -> bool:
+    def parse(response: rpc.TxnResponse) -> bool:
         return response.succeeded
 
     request = rpc.TxnRequest(
-        compare=[rpc.Compare(key=key, target="CREATE", result="EQUAL", create_revision=number)],
+        compare=[rpc.Compare(key=key, target="CREATE", result="EQUAL", create_revision=create_revision)],
         success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease_id))],
     )
-    return Call(TXN, request, rpc.TxnResponse, read, is_read=False)
+    return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False)
 
 
-def _by_age(queue: Interval, order: str) -> rpc.RangeRequest:
+def _first_by_create_revision(queue: KeyRange, order: str) -> rpc.RangeRequest:
     return rpc.RangeRequest(
         key=queue.key,
         range_end=queue.range_end,
@@ -151,7 +153,7 @@ def _by_age(queue: Interval, order: str) -> rpc.RangeRequest:
     )
 
 
-class AsyncLock(AsyncHolding):
+class AsyncLock(AsyncLeaseHolder):
     """Only one program holds the lock at a time. The ``async with`` block begins as soon as this one does.
 
         async with client.lock("nightly-report", ttl=10) as lock:
@@ -162,14 +164,21 @@ class AsyncLock(AsyncHolding):
     """
 
     def __init__(
-        self, core: Core, name: Text, *, ttl_s: int, wait_s: float | None, timeout_s: float, value: Text = b""
+        self,
+        connections: ConnectionManager,
+        name: Text,
+        *,
+        ttl_s: int,
+        wait_s: float | None,
+        timeout_s: float,
+        value: Text = b"",
     ) -> None:
-        super().__init__(core, ttl_s=ttl_s, timeout_s=timeout_s)
-        self._queue = below(name)
+        super().__init__(connections, ttl_s=ttl_s, timeout_s=timeout_s)
+        self._queue = _queue_range(name)
         self._name = name
         self._value = to_bytes(value)
         self._wait_s = wait_s
-        self._number = 0
+        self._create_revision = 0
 
     @property
     def key(self) -> bytes:
@@ -181,53 +190,63 @@ class AsyncLock(AsyncHolding):
         """Grows from holder to holder. Hand it over with every request to what the lock guards, and have requests
         refused there whose token is lower than one seen before: they are from somebody who had lost the lock.
         """
-        if not self._number:
+        if not self._create_revision:
             raise RuntimeError("the lock is not held yet: use it in a with block")
-        return self._number
+        return self._create_revision
 
-    async def begin(self) -> None:
+    async def acquire(self) -> None:
         """Joins the queue and waits for its end. Raises a ``KvError``."""
-        keeper = await self._begin_lease()
+        keep_alive = await self._start_lease()
         try:
-            number = await repeatedly(self._core, enter(self.key, self._value, keeper.lease_id), self._timeout_s)
-            if keeper.is_lost:
-                raise keeper.error()
-            await keeper.while_held(self._wait_for_turn(number))
+            create_revision = await run_idempotent(
+                self._connections, _enqueue_call(self.key, self._value, keep_alive.lease_id), self._timeout_s
+            )
+            if keep_alive.is_lost:
+                raise keep_alive.error()
+            await keep_alive.run_while_held(self._wait_until_first(create_revision))
         except BaseException:
-            await self.end()  # deletes the key, and makes a put that is still in flight fail
+            await self.release()  # deletes the key, and makes a put that is still in flight fail
             raise
-        self._number = number
+        self._create_revision = create_revision
 
-    async def _wait_for_turn(self, number: int) -> None:
-        until = math.inf if self._wait_s is None else clock() + self._wait_s
+    async def _wait_until_first(self, create_revision: int) -> None:
+        deadline = math.inf if self._wait_s is None else clock() + self._wait_s
         while True:
             try:
-                view = await self._core.run_alone(look(self._queue, self.key, number), self._timeout_s)
+                position = await self._connections.run_unary(
+                    _position_call(self._queue, self.key, create_revision), self._timeout_s
+                )
             except (Unavailable, DeadlineExceeded):
-                if clock() >= until:
+                if clock() >= deadline:
                     raise
                 continue  # the place in the queue stays for as long as the lease lives
-            if not view.number:
-                raise self._error(LeaseLost, Code.NOT_FOUND, f"{readable(self.key)} was deleted")
-            if view.before is None:
+            if not position.create_revision:
+                raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self.key)} was deleted")
+            if position.predecessor is None:
                 return
-            if clock() >= until:
-                text = f"after {self._wait_s} s it is held, or waited for, by {readable(view.before.key)}"
-                raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, text)
-            await self._until_deleted(view.before.key, since=view.revision, until=until)
+            if clock() >= deadline:
+                message = (
+                    f"after {self._wait_s} s it is held, or waited for, by {to_printable(position.predecessor.key)}"
+                )
+                raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
+            await self._wait_for_delete(position.predecessor.key, since=position.revision, deadline=deadline)
 
-    async def _until_deleted(self, key: bytes, *, since: int, until: float) -> None:
+    async def _wait_for_delete(self, key: bytes, *, since: int, deadline: float) -> None:
         """Or until it is time. May come back too early."""
-        cursor = Cursor(one(key), start_revision=since + 1, prev_kv=False, puts=False)
+        cursor = WatchCursor(single_key(key), start_revision=since + 1, prev_kv=False, puts=False)
         with suppress(Compacted, Unavailable, DeadlineExceeded):
-            async with AsyncWatch(self._core, cursor, timeout_s=self._timeout_s) as watch:
-                await watch.next(timeout=None if until == math.inf else until - clock())
+            async with AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s) as watch:
+                await watch.next(timeout=None if deadline == math.inf else deadline - clock())
 
-    def _error(self, kind: type[KvError], code: Code, text: str) -> KvError:
-        return kind(code=code, text=f"{readable(to_bytes(self._name))}: {text}", endpoint=self._core.shell.endpoints[0])
+    def _error(self, kind: type[KvError], code: Code, message: str) -> KvError:
+        return kind(
+            code=code,
+            message=f"{to_printable(to_bytes(self._name))}: {message}",
+            endpoint=self._connections.context.endpoints[0],
+        )
 
 
-class Lock(Holding):
+class Lock(LeaseHolder):
     """Only one program holds the lock at a time. The ``with`` block begins as soon as this one does.
 
         with client.lock("nightly-report", ttl=10) as lock:
@@ -238,23 +257,23 @@ class Lock(Holding):
     ``NotAcquired`` if ``wait`` seconds were not enough.
     """
 
-    _holding: AsyncLock
+    _inner: AsyncLock
 
     def __init__(self, lock: AsyncLock, run: Runner) -> None:
         super().__init__(run)
-        self._holding = lock
+        self._inner = lock
 
     @property
     def key(self) -> bytes:
         """The key that stands for the lock: it exists for as long as the lock is held."""
-        return self._holding.key
+        return self._inner.key
 
     @property
     def fencing_token(self) -> int:
         """Grows from holder to holder. Hand it over with every request to what the lock guards, and have requests
         refused there whose token is lower than one seen before: they are from somebody who had lost the lock.
         """
-        return self._holding.fencing_token
+        return self._inner.fencing_token
 
 
 class AsyncElection:
@@ -265,30 +284,30 @@ class AsyncElection:
         await schedule(token=leadership.fencing_token)
     """
 
-    def __init__(self, core: Core, name: Text, *, ttl_s: int, timeout_s: float) -> None:
-        self._core = core
+    def __init__(self, connections: ConnectionManager, name: Text, *, ttl_s: int, timeout_s: float) -> None:
+        self._connections = connections
         self._name = name
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._queue = below(name)
+        self._queue = _queue_range(name)
 
     def campaign(self, value: Text, *, wait: float | None = None) -> "AsyncLeadership":
         """The leadership, to be entered; ``value`` is what others see of the leader. ``wait``: see ``AsyncLock``."""
         return AsyncLeadership(
-            self._core, self._name, ttl_s=self._ttl_s, wait_s=wait, timeout_s=self._timeout_s, value=value
+            self._connections, self._name, ttl_s=self._ttl_s, wait_s=wait, timeout_s=self._timeout_s, value=value
         )
 
     async def leader(self) -> KeyValue | None:
         """The present leader: its key, and the value that it campaigned with. None if nobody campaigns."""
-        leader, _ = await self._core.run_alone(oldest(self._queue), self._timeout_s)
+        leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
         return leader
 
-    def observe(self) -> "AsyncLeaders":
+    def observe(self) -> "AsyncLeaderObserver":
         """An iterator over the leaders: the present one first, then each new one; None while nobody leads.
 
         Where the leader changes faster than they are taken, some are left out, but never the last.
         """
-        return AsyncLeaders(self._core, self._queue, timeout_s=self._timeout_s)
+        return AsyncLeaderObserver(self._connections, self._queue, timeout_s=self._timeout_s)
 
 
 class AsyncLeadership(AsyncLock):
@@ -296,24 +315,24 @@ class AsyncLeadership(AsyncLock):
 
     async def proclaim(self, value: Text) -> None:
         """Change the value that others see of the leader. Raises ``LeaseLost`` if somebody else leads by now."""
-        call = announce(self.key, to_bytes(value), self.lease_id, self.fencing_token)
-        keeper = self._held()
+        call = _proclaim_call(self.key, to_bytes(value), self.lease_id, self.fencing_token)
+        keep_alive = self._require_lease()
         with suppress(ClusterChanged):  # reported as the loss of the leadership
-            if await repeatedly(self._core, call, self._timeout_s, cluster_id=keeper.cluster_id):
+            if await run_idempotent(self._connections, call, self._timeout_s, cluster_id=keep_alive.cluster_id):
                 return
-        raise keeper.error()
+        raise keep_alive.error()
 
 
-class AsyncLeaders:
+class AsyncLeaderObserver:
     """What ``AsyncElection.observe`` gives: an iterator that goes on until it is closed, or garbage."""
 
-    def __init__(self, core: Core, interval: Interval, *, timeout_s: float) -> None:
-        self._core = core
-        self._interval = interval
+    def __init__(self, connections: ConnectionManager, key_range: KeyRange, *, timeout_s: float) -> None:
+        self._connections = connections
+        self._key_range = key_range
         self._timeout_s = timeout_s
         self._watch: AsyncWatch | None = None
         self._cluster_id = 0
-        self._seen = False
+        self._has_yielded = False
         self._leader: KeyValue | None = None
 
     def __aiter__(self) -> Self:
@@ -321,16 +340,16 @@ class AsyncLeaders:
 
     async def __anext__(self) -> KeyValue | None:
         while True:
-            if self._watch is not None and not await self._has_changed(self._watch):
+            if self._watch is not None and not await self._wait_for_change(self._watch):
                 raise StopAsyncIteration
-            call = oldest(self._interval)
-            leader, revision = await self._core.run_alone(call, self._timeout_s, cluster_id=self._cluster_id)
-            self._cluster_id = self._core.shell.cluster.id
+            call = _holder_call(self._key_range)
+            leader, revision = await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
+            self._cluster_id = self._connections.context.cluster.id
             if self._watch is None:
-                cursor = Cursor(self._interval, start_revision=revision + 1, prev_kv=False)
-                self._watch = AsyncWatch(self._core, cursor, timeout_s=self._timeout_s)
-            if leader != self._leader or not self._seen:
-                self._leader, self._seen = leader, True
+                cursor = WatchCursor(self._key_range, start_revision=revision + 1, prev_kv=False)
+                self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
+            if leader != self._leader or not self._has_yielded:
+                self._leader, self._has_yielded = leader, True
                 return leader
 
     async def close(self) -> None:
@@ -338,14 +357,14 @@ class AsyncLeaders:
         if self._watch is not None:
             await self._watch.close()
 
-    async def _has_changed(self, watch: AsyncWatch) -> bool:
+    async def _wait_for_change(self, watch: AsyncWatch) -> bool:
         """Waits for any change of the queue; False if there will be none."""
         try:
             event = await watch.next()
         except Compacted:
             self._watch = None
             return True
-        while watch.take() is not None:
+        while watch.next_nowait() is not None:
             pass  # one look is enough for all of them
         return event is not None
 
@@ -370,33 +389,33 @@ class Election:
         """The present leader: its key, and the value that it campaigned with. None if nobody campaigns."""
         return self._run(self._election.leader())
 
-    def observe(self) -> "Leaders":
+    def observe(self) -> "LeaderObserver":
         """An iterator over the leaders: the present one first, then each new one; None while nobody leads.
 
         Where the leader changes faster than they are taken, some are left out, but never the last.
         """
-        return Leaders(self._election.observe(), self._run)
+        return LeaderObserver(self._election.observe(), self._run)
 
 
 class Leadership(Lock):
     """A ``Lock`` with a value that others see."""
 
-    _holding: AsyncLeadership
+    _inner: AsyncLeadership
 
     def __init__(self, leadership: AsyncLeadership, run: Runner) -> None:
         super().__init__(leadership, run)
-        self._holding = leadership
+        self._inner = leadership
 
     def proclaim(self, value: Text) -> None:
         """Change the value that others see of the leader. Raises ``LeaseLost`` if somebody else leads by now."""
-        self._run(self._holding.proclaim(value))
+        self._run(self._inner.proclaim(value))
 
 
-class Leaders:
+class LeaderObserver:
     """What ``Election.observe`` gives: an iterator that goes on until it is closed, or garbage."""
 
-    def __init__(self, leaders: AsyncLeaders, run: Runner) -> None:
-        self._leaders = leaders
+    def __init__(self, observer: AsyncLeaderObserver, run: Runner) -> None:
+        self._observer = observer
         self._run = run
 
     def __iter__(self) -> Self:
@@ -411,9 +430,9 @@ class Leaders:
     def close(self) -> None:
         """End the iteration, also in another thread that waits for the next leader."""
         with suppress(ClientClosed):
-            self._run(self._leaders.close())
+            self._run(self._observer.close())
 
     async def _next(self) -> tuple[bool, KeyValue | None]:
-        async for leader in self._leaders:
+        async for leader in self._observer:
             return True, leader
         return False, None

@@ -47,7 +47,7 @@ __all__ = [
     "NotFound",
     "OutOfRange",
     "PermissionDenied",
-    "Refused",
+    "RequestRejected",
     "ResourceExhausted",
     "ServerFailed",
     "SessionExpired",
@@ -61,18 +61,18 @@ __all__ = [
 class KvError(Exception):
     """Base of all. ``text`` is exactly what the server, or the local library, said; ``endpoint`` is who was asked."""
 
-    def __init__(self, *, code: Code, text: str, endpoint: str) -> None:
-        super().__init__(text)
+    def __init__(self, *, code: Code, message: str, endpoint: str) -> None:
+        super().__init__(message)
         self.code = code
-        self.text = text
+        self.message = message
         self.endpoint = endpoint
 
     def __str__(self) -> str:
-        return f"{self.endpoint}: {self.text or self.code.phrase}"
+        return f"{self.endpoint}: {self.message or self.code.phrase}"
 
     def __reduce__(self) -> "tuple[partial[KvError], tuple[()]]":
         """Keyword-only constructors need this to cross process boundaries (pickle, multiprocessing)."""
-        return partial(type(self), code=self.code, text=self.text, endpoint=self.endpoint), ()
+        return partial(type(self), code=self.code, message=self.message, endpoint=self.endpoint), ()
 
 
 class Unavailable(KvError):
@@ -96,34 +96,34 @@ class UnknownOutcome(KvError):
     """
 
     def __str__(self) -> str:
-        return f"{self.endpoint}: whether the write was done is unknown: {self.text or self.code.phrase}"
+        return f"{self.endpoint}: whether the write was done is unknown: {self.message or self.code.phrase}"
 
 
 class SessionExpired(UnknownOutcome):
     """The write was sent more than once, and the servers have forgotten the session that told its copies apart."""
 
 
-class Refused(KvError):
+class RequestRejected(KvError):
     """The server said no, and nothing was changed. The same request will be refused again."""
 
 
-class InvalidArgument(Refused):
+class InvalidArgument(RequestRejected):
     """The request is malformed: an empty key, a key put twice in one transaction, too large a value."""
 
 
-class NotFound(Refused):
+class NotFound(RequestRejected):
     """A lease or a member that the request names does not exist. (An absent key is no error.)"""
 
 
-class AlreadyExists(Refused):
+class AlreadyExists(RequestRejected):
     """What the request would create is there already."""
 
 
-class FailedPrecondition(Refused):
+class FailedPrecondition(RequestRejected):
     """The server is not in the state that the request needs."""
 
 
-class OutOfRange(Refused):
+class OutOfRange(RequestRejected):
     """A revision outside of what the store keeps."""
 
 
@@ -134,36 +134,36 @@ class Compacted(OutOfRange):
     read the keys anew, and watch from the revision after that read's.
     """
 
-    def __init__(self, *, code: Code, text: str, endpoint: str, compact_revision: int = 0) -> None:
-        super().__init__(code=code, text=text, endpoint=endpoint)
+    def __init__(self, *, code: Code, message: str, endpoint: str, compact_revision: int = 0) -> None:
+        super().__init__(code=code, message=message, endpoint=endpoint)
         self.compact_revision = compact_revision
 
     def __str__(self) -> str:
-        kept = f"; kept are those from {self.compact_revision} on" if self.compact_revision else ""
-        return super().__str__() + kept
+        suffix = f"; kept are those from {self.compact_revision} on" if self.compact_revision else ""
+        return super().__str__() + suffix
 
     def __reduce__(self) -> "tuple[partial[KvError], tuple[()]]":
-        restore, nothing = super().__reduce__()
-        return partial(restore, compact_revision=self.compact_revision), nothing
+        restore, args = super().__reduce__()
+        return partial(restore, compact_revision=self.compact_revision), args
 
 
 class FutureRevision(OutOfRange):
     """The revision asked for does not exist yet."""
 
 
-class ResourceExhausted(Refused):
+class ResourceExhausted(RequestRejected):
     """The server is at one of its limits: too many requests, no space, or a request that reads or returns too much."""
 
 
-class PermissionDenied(Refused):
+class PermissionDenied(RequestRejected):
     """This user may not do that."""
 
 
-class Unauthenticated(Refused):
+class Unauthenticated(RequestRejected):
     """The server does not know who asks."""
 
 
-class Unsupported(Refused):
+class Unsupported(RequestRejected):
     """The server does not offer this call."""
 
 
@@ -199,6 +199,6 @@ class ClientClosed(KvError):
     """The client was closed before the call, or during a read. (A write under way then is an ``UnknownOutcome``.)"""
 
     def __init__(
-        self, *, code: Code = Code.CANCELLED, text: str = "the client is closed", endpoint: str = "kvclient"
+        self, *, code: Code = Code.CANCELLED, message: str = "the client is closed", endpoint: str = "kvclient"
     ) -> None:
-        super().__init__(code=code, text=text, endpoint=endpoint)
+        super().__init__(code=code, message=message, endpoint=endpoint)

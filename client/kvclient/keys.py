@@ -7,12 +7,12 @@ wire they would silently name one key, or everything: they are refused here.
 
 from typing import NamedTuple
 
-__all__ = ["Interval", "Text", "between", "one", "readable", "starting_with", "to_bytes"]
+__all__ = ["KeyRange", "Text", "bounded_range", "prefix_range", "single_key", "to_bytes", "to_printable"]
 
 Text = str | bytes
 
 
-class Interval(NamedTuple):
+class KeyRange(NamedTuple):
     """The wire's form."""
 
     key: bytes
@@ -36,31 +36,31 @@ def to_bytes(text: Text) -> bytes:
     raise TypeError(f"keys and values are str or bytes, not {type(text).__name__}: {text!r}")
 
 
-def one(key: Text) -> Interval:
+def single_key(key: Text) -> KeyRange:
     """Just this key."""
-    return Interval(to_bytes(key), b"")
+    return KeyRange(to_bytes(key), b"")
 
 
-def between(start: Text, end: Text | None) -> Interval:
+def bounded_range(start: Text, end: Text | None) -> KeyRange:
     """All keys k with ``start`` ≤ k < ``end``; with ``end`` None, all from ``start`` on."""
     first = to_bytes(start) or b"\0"  # the empty key cannot be stored; this is the first that can
     if end is None:
-        return Interval(first, _NO_END)
+        return KeyRange(first, _NO_END)
     last = to_bytes(end)
     if last in (b"", b"\0"):
         raise ValueError(f"no key lies below the end {last!r} of this range; for a range without an end pass None")
-    return Interval(first, last)
+    return KeyRange(first, last)
 
 
-def starting_with(prefix: Text) -> Interval:
+def prefix_range(prefix: Text) -> KeyRange:
     """All keys that begin with ``prefix``; all keys at all for the empty one."""
     first = to_bytes(prefix)
     stem = first.rstrip(b"\xff")  # the next key without this prefix: its last byte that can grow grows
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else _NO_END
-    return Interval(first or b"\0", end)
+    return KeyRange(first or b"\0", end)
 
 
-def readable(raw: bytes) -> str:
+def to_printable(raw: bytes) -> str:
     """For messages and tables: text as it is; control characters and what is no UTF-8, in escapes."""
     text = raw.decode("utf-8", "backslashreplace")
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

@@ -35,8 +35,8 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
 from kvclient._calls import Call
-from kvclient._connection import Core
-from kvclient._retry import Failure, new_cluster_id
+from kvclient._connection import ConnectionManager
+from kvclient._retry import Failure, parse_new_cluster_id
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -52,101 +52,103 @@ from kvclient.results import LeaseStatus
 
 __all__ = [
     "DEFAULT_TTL_S",
-    "PARTS",
-    "AsyncHolding",
+    "RENEWALS_PER_TTL",
     "AsyncLease",
+    "AsyncLeaseHolder",
     "AsyncLeases",
-    "Body",
-    "Holding",
-    "Keeper",
+    "CancelScope",
+    "KeepAlive",
     "Lease",
+    "LeaseDeadline",
+    "LeaseHolder",
     "Leases",
-    "Term",
-    "all_leases",
+    "_grant_call",
+    "_grant_idempotent",
+    "_keep_alive_call",
+    "_list_call",
+    "_revoke_call",
+    "_time_to_live_call",
     "clock",
-    "grant",
-    "grant_keeper",
-    "keep_alive",
-    "repeatedly",
-    "revoke",
-    "time_to_live",
+    "run_idempotent",
     "write_with_ttl",
 ]
 
 
-def grant(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
+def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
     """A new lease under an id that is still free; the server picks one for 0. It may grant longer than asked for."""
 
-    def read(response: rpc.LeaseGrantResponse) -> LeaseStatus:
+    def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
 
     request = rpc.LeaseGrantRequest(TTL=ttl_s, ID=lease_id)
-    return Call("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, read, is_read=False)
+    return Call("/etcdserverpb.Lease/LeaseGrant", request, rpc.LeaseGrantResponse, parse, is_read=False)
 
 
-def revoke(lease_id: int) -> Call[int]:
+def _revoke_call(lease_id: int) -> Call[int]:
     """End a lease, and delete all its keys at one revision, which is returned."""
 
-    def read(response: rpc.LeaseRevokeResponse) -> int:
+    def parse(response: rpc.LeaseRevokeResponse) -> int:
         return response.header.revision
 
     request = rpc.LeaseRevokeRequest(ID=lease_id)
-    return Call("/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse, read, is_read=False)
+    return Call("/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse, parse, is_read=False)
 
 
-def keep_alive(lease_id: int) -> Call[int]:
+def _keep_alive_call(lease_id: int) -> Call[int]:
     """Begin the lease's time anew; the seconds that it has now, 0 if there is no such lease.
 
     On the wire this is a stream of requests and answers; a stream of one request and its answer looks like any call.
     """
 
-    def read(response: rpc.LeaseKeepAliveResponse) -> int:
+    def parse(response: rpc.LeaseKeepAliveResponse) -> int:
         return response.TTL
 
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
-    return Call("/etcdserverpb.Lease/LeaseKeepAlive", request, rpc.LeaseKeepAliveResponse, read, is_read=True)
+    return Call("/etcdserverpb.Lease/LeaseKeepAlive", request, rpc.LeaseKeepAliveResponse, parse, is_read=True)
 
 
-def time_to_live(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
+def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
     """What is left of a lease, with the names of its keys if asked for; None if there is no such lease."""
 
-    def read(response: rpc.LeaseTimeToLiveResponse) -> LeaseStatus | None:
+    def parse(response: rpc.LeaseTimeToLiveResponse) -> LeaseStatus | None:
         if response.TTL < 0:
             return None
         return LeaseStatus(response.ID, response.grantedTTL, response.TTL, tuple(response.keys))
 
     request = rpc.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
-    return Call("/etcdserverpb.Lease/LeaseTimeToLive", request, rpc.LeaseTimeToLiveResponse, read, is_read=True)
+    return Call("/etcdserverpb.Lease/LeaseTimeToLive", request, rpc.LeaseTimeToLiveResponse, parse, is_read=True)
 
 
-def all_leases() -> Call[tuple[int, ...]]:
+def _list_call() -> Call[tuple[int, ...]]:
     """The ids of all leases."""
 
-    def read(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
+    def parse(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
         return tuple(lease.ID for lease in response.leases)
 
     return Call(
-        "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, read, is_read=True
+        "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, parse, is_read=True
     )
 
 
-PARTS: Final = 3  # of the time to live: after the first one more is asked for, the others are for trying again
+RENEWALS_PER_TTL: Final = (
+    3  # of the time to live: after the first one more is asked for, the others are for trying again
+)
 
 
-class Term:
+class LeaseDeadline:
     """``ends_at``: nobody may count on the lease from then on."""
 
     def __init__(self) -> None:
-        self.ends_at = 0.0
+        self.expires_at = 0.0
         self.renew_at = 0.0
 
-    def begins(self, ttl_s: float, *, asked_at: float) -> None:
+    def reset(self, ttl_s: float, *, requested_at: float) -> None:
         """The servers gave so many seconds, some time after ``asked_at``; 0 if they know the lease no more."""
-        self.ends_at = asked_at + ttl_s
-        self.renew_at = asked_at + ttl_s / PARTS
+        self.expires_at = requested_at + ttl_s
+        self.renew_at = requested_at + ttl_s / RENEWALS_PER_TTL
 
 
-class Body:
+class CancelScope:
     """Cancels the task that made it, and takes its own cancellation back: what ``asyncio.timeout`` does, for another
     reason than time.
     """
@@ -156,18 +158,18 @@ class Body:
         assert task is not None, "a coroutine runs in a task"
         self._task = task
         self._cancelling = task.cancelling()
-        self._is_over = False
+        self._has_exited = False
         self._was_cancelled = False
 
     def cancel(self) -> None:
         """Whatever the block waits for is cancelled, unless it is over."""
-        if not self._is_over:
+        if not self._has_exited:
             self._was_cancelled = True
             self._task.cancel()
 
-    async def end(self, kind: type[BaseException] | None) -> bool:
+    async def exit(self, kind: type[BaseException] | None) -> bool:
         """The block is over, by such an exception; returns whether that was our cancellation and nobody else's."""
-        self._is_over = True
+        self._has_exited = True
         if not self._was_cancelled:
             return False
         is_ours = self._task.uncancel() <= self._cancelling
@@ -181,7 +183,7 @@ class Body:
         return is_ours
 
 
-PAUSE_S: Final = 0.05
+RETRY_INTERVAL_S: Final = 0.05
 ATTEMPT_MIN_S: Final = 0.5
 
 T = TypeVar("T")
@@ -190,88 +192,92 @@ T = TypeVar("T")
 clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
 
 
-async def repeatedly(core: Core, call: Call[T], timeout_s: float, *, cluster_id: int = 0) -> T:
+async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_s: float, *, cluster_id: int = 0) -> T:
     """A write that may be done twice: sent again where nobody knows whether it was done. Raises a ``KvError``."""
     deadline = clock() + timeout_s
-    share_s = max(ATTEMPT_MIN_S, timeout_s / (len(core.shell.endpoints) + 1))
-    cluster_id = cluster_id or core.shell.cluster.id
+    share_s = max(ATTEMPT_MIN_S, timeout_s / (len(connections.context.endpoints) + 1))
+    cluster_id = cluster_id or connections.context.cluster.id
     in_doubt = False
     while True:
         try:
-            return await core.run_alone(call, min(share_s, max(0.001, deadline - clock())), cluster_id=cluster_id)
+            return await connections.run_unary(
+                call, min(share_s, max(0.001, deadline - clock())), cluster_id=cluster_id
+            )
         except ClusterChanged as error:
             if in_doubt:
-                raise ClusterChangedUnknownOutcome(code=error.code, text=error.text, endpoint=error.endpoint) from None
+                raise ClusterChangedUnknownOutcome(
+                    code=error.code, message=error.message, endpoint=error.endpoint
+                ) from None
             raise
         except UnknownOutcome:
             in_doubt = True
-            if clock() + PAUSE_S >= deadline:
+            if clock() + RETRY_INTERVAL_S >= deadline:
                 raise
-        await asyncio.sleep(PAUSE_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-async def grant_keeper(core: Core, lease_id: int, ttl_s: int, timeout_s: float) -> int:
+async def _grant_idempotent(connections: ConnectionManager, lease_id: int, ttl_s: int, timeout_s: float) -> int:
     """A lease under an id that nobody else has; returns its seconds. Raises a ``KvError``."""
     try:
-        return (await repeatedly(core, grant(ttl_s, lease_id=lease_id), timeout_s)).granted_ttl_s
+        return (await run_idempotent(connections, _grant_call(ttl_s, lease_id=lease_id), timeout_s)).granted_ttl_s
     except FailedPrecondition:  # it exists: a copy of the request was done, and its answer lost
         return ttl_s
 
 
-class Keeper:
+class KeepAlive:
     """Of one lease."""
 
-    def __init__(self, core: Core, *, ttl_s: int) -> None:
-        self.lease_id = core.shell.new_lease_id()
+    def __init__(self, connections: ConnectionManager, *, ttl_s: int) -> None:
+        self.lease_id = connections.context.new_lease_id()
         self.cluster_id = 0  # of the cluster that granted the lease
         self.ttl_s = ttl_s
-        self.is_over = asyncio.Event()
+        self.stopped = asyncio.Event()
         self.when_lost: Callable[[], None] | None = None
-        self._was_given_back = False
-        self._failure = Failure(Code.NOT_FOUND, "its time is over", core.shell.endpoints[0])
-        self._core = core
-        self._term = Term()
+        self._was_released = False
+        self._failure = Failure(Code.NOT_FOUND, "its time is over", connections.context.endpoints[0])
+        self._connections = connections
+        self._deadline = LeaseDeadline()
         self._revocation: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
     def is_held(self) -> bool:
         """Whether the lease certainly lives at this moment. Any thread may ask."""
-        return not self.is_over.is_set() and clock() < self._term.ends_at
+        return not self.stopped.is_set() and clock() < self._deadline.expires_at
 
     @property
     def is_lost(self) -> bool:
         """Whether it ended before its owner gave it back."""
-        return not self._was_given_back and not self.is_held
+        return not self._was_released and not self.is_held
 
     def error(self) -> LeaseLost:
         """How it was lost."""
         failure = self._failure
-        text = f"lease {self.lease_id:x} of {self.ttl_s} s is lost: {failure.text}"
-        kind = ClusterChangedLeaseLost if new_cluster_id(failure) else LeaseLost
-        return kind(code=failure.code, text=text, endpoint=failure.endpoint)
+        message = f"lease {self.lease_id:x} of {self.ttl_s} s is lost: {failure.message}"
+        kind = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
+        return kind(code=failure.code, message=message, endpoint=failure.endpoint)
 
-    async def begin(self, timeout_s: float) -> None:
+    async def start(self, timeout_s: float) -> None:
         """Gets the lease. Raises a ``KvError``."""
-        asked_at = clock()
-        self.ttl_s = await grant_keeper(self._core, self.lease_id, self.ttl_s, timeout_s)
-        self._term.begins(self.ttl_s, asked_at=asked_at)
-        self._task = self._core.spawn(self._keep())
-        cluster = self._core.shell.cluster
+        requested_at = clock()
+        self.ttl_s = await _grant_idempotent(self._connections, self.lease_id, self.ttl_s, timeout_s)
+        self._deadline.reset(self.ttl_s, requested_at=requested_at)
+        self._task = self._connections.spawn(self._renew_loop())
+        cluster = self._connections.context.cluster
         self.cluster_id = cluster.id
-        cluster.listeners.add(self._cluster_changed)
-        self._task.add_done_callback(lambda _: cluster.listeners.discard(self._cluster_changed))
+        cluster.listeners.add(self._on_cluster_changed)
+        self._task.add_done_callback(lambda _: cluster.listeners.discard(self._on_cluster_changed))
 
-    async def end(self, timeout_s: float) -> None:
+    async def stop(self, timeout_s: float) -> None:
         """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
 
         Cancellation does not interrupt the revocation, and a second call waits for the same one.
         """
         if self.is_held:
-            self._was_given_back = True
+            self._was_released = True
             with suppress(ClientClosed):
-                self._revocation = self._core.spawn(self._revoke(timeout_s))
-        self.is_over.set()
+                self._revocation = self._connections.spawn(self._revoke(timeout_s))
+        self.stopped.set()
         if self._task is not None:
             self._task.cancel()
         if self._revocation is not None:
@@ -279,31 +285,31 @@ class Keeper:
 
     async def _revoke(self, timeout_s: float) -> None:
         with suppress(KvError, asyncio.CancelledError):  # a stored traceback would keep connections alive
-            await repeatedly(self._core, revoke(self.lease_id), timeout_s)
+            await run_idempotent(self._connections, _revoke_call(self.lease_id), timeout_s)
 
-    async def while_held(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run_while_held(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """The work's result. It is cancelled if the lease is lost; raises ``LeaseLost`` then."""
-        body = Body()
-        self.when_lost = body.cancel
+        scope = CancelScope()
+        self.when_lost = scope.cancel
         try:
-            result = await work
+            result = await coroutine
         except BaseException as error:
-            if await body.end(type(error)) or isinstance(error, ClusterChanged):
+            if await scope.exit(type(error)) or isinstance(error, ClusterChanged):
                 raise self.error() from None
             raise
         finally:
             self.when_lost = None
-        await body.end(None)
+        await scope.exit(None)
         if self.is_lost:
             raise self.error()
         return result
 
-    async def _keep(self) -> None:
+    async def _renew_loop(self) -> None:
         """Until the lease is lost."""
         try:
-            while (now := clock()) < self._term.ends_at:
-                if now < self._term.renew_at:
-                    await asyncio.sleep(self._term.renew_at - now)
+            while (now := clock()) < self._deadline.expires_at:
+                if now < self._deadline.renew_at:
+                    await asyncio.sleep(self._deadline.renew_at - now)
                 else:
                     await self._renew(now)
         except asyncio.CancelledError:
@@ -311,7 +317,7 @@ class Keeper:
         finally:
             self._mark_lost()
 
-    def _cluster_changed(self, failure: Failure) -> None:
+    def _on_cluster_changed(self, failure: Failure) -> None:
         """Give the lease up even if the backup contains it: the data that it guarded has been rolled back."""
         assert self._task is not None, "the listener is registered after the task starts"
         self._failure = failure
@@ -319,129 +325,131 @@ class Keeper:
         self._mark_lost()
 
     def _mark_lost(self) -> None:
-        if not self.is_over.is_set():
-            self.is_over.set()
+        if not self.stopped.is_set():
+            self.stopped.set()
             if self.when_lost is not None:
                 self.when_lost()
 
     async def _renew(self, now: float) -> None:
         """Asks for more time, for as long as there is some."""
         try:
-            call = keep_alive(self.lease_id)
-            ttl_s = await self._core.run_alone(call, self._term.ends_at - now, cluster_id=self.cluster_id)
+            call = _keep_alive_call(self.lease_id)
+            ttl_s = await self._connections.run_unary(call, self._deadline.expires_at - now, cluster_id=self.cluster_id)
         except ClusterChanged:
-            self._term.begins(0, asked_at=now)  # `_cluster_changed` has recorded the reason
+            self._deadline.reset(0, requested_at=now)  # `_cluster_changed` has recorded the reason
         except KvError as error:
-            self._failure = Failure(error.code, f"nobody kept it alive in time: {error.text}", error.endpoint)
-            await asyncio.sleep(min(PAUSE_S, max(0.0, self._term.ends_at - clock())))
+            self._failure = Failure(error.code, f"nobody kept it alive in time: {error.message}", error.endpoint)
+            await asyncio.sleep(min(RETRY_INTERVAL_S, max(0.0, self._deadline.expires_at - clock())))
         else:
-            self._term.begins(ttl_s, asked_at=now)
+            self._deadline.reset(ttl_s, requested_at=now)
             if not ttl_s:
                 self._failure = Failure(Code.NOT_FOUND, "the servers know it no more", self._failure.endpoint)
 
 
-async def write_with_ttl(core: Core, ttl_s: int, write: Callable[[int], Call[T]], timeout_s: float) -> T:
+async def write_with_ttl(
+    connections: ConnectionManager, ttl_s: int, write: Callable[[int], Call[T]], timeout_s: float
+) -> T:
     """The result of ``write`` with such a lease. Where that is False, nothing was written, and the lease goes at once;
     after an error it ends with its time.
     """
-    until = clock() + timeout_s
-    lease_id = core.shell.new_lease_id()
-    await grant_keeper(core, lease_id, ttl_s, timeout_s)
-    result = await core.run_alone(write(lease_id), max(0.001, until - clock()))
+    deadline = clock() + timeout_s
+    lease_id = connections.context.new_lease_id()
+    await _grant_idempotent(connections, lease_id, ttl_s, timeout_s)
+    result = await connections.run_unary(write(lease_id), max(0.001, deadline - clock()))
     if result is False:
         with suppress(KvError):
-            await core.run_alone(revoke(lease_id), timeout_s)
+            await connections.run_unary(_revoke_call(lease_id), timeout_s)
     return result
 
 
 DEFAULT_TTL_S: Final = 10  # long enough for a change of leader, short enough to wait for after a crash
 
 
-class AsyncHolding(ABC):
+class AsyncLeaseHolder(ABC):
     """Held from the beginning of an ``async with`` block to its end, which is also where it is given back.
 
     Where the lease is lost meanwhile, the block is cancelled, and ``LeaseLost`` is raised after it.
     """
 
-    def __init__(self, core: Core, *, ttl_s: int, timeout_s: float) -> None:
+    def __init__(self, connections: ConnectionManager, *, ttl_s: int, timeout_s: float) -> None:
         if ttl_s < 1:
             raise ValueError(f"a lease lives for at least 1 second, not for {ttl_s}")
-        self._core = core
+        self._connections = connections
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._keeper: Keeper | None = None
-        self._body: Body | None = None
+        self._keep_alive: KeepAlive | None = None
+        self._scope: CancelScope | None = None
 
     @property
     def is_held(self) -> bool:
         """Whether it is certainly held at this moment, as far as clocks can tell."""
-        return self._keeper is not None and self._keeper.is_held
+        return self._keep_alive is not None and self._keep_alive.is_held
 
     @property
     def lease_id(self) -> int:
         """The lease's id, for ``put(..., lease=...)``."""
-        return self._held().lease_id
+        return self._require_lease().lease_id
 
     async def wait_until_lost(self, *, timeout: float | None = None) -> bool:
         """Returns True as soon as it is not held any more, and False after ``timeout`` seconds."""
         try:
             async with asyncio.timeout(timeout):
-                return await self._held().is_over.wait()
+                return await self._require_lease().stopped.wait()
         except TimeoutError:
             return False
 
     async def __aenter__(self) -> Self:
         try:
-            await self.begin()
+            await self.acquire()
         except BaseException:
-            await self.end()
+            await self.release()
             raise
-        keeper = self._held()
-        self._body = body = Body()
-        keeper.when_lost = body.cancel
-        if keeper.is_lost:
-            body.cancel()
+        keep_alive = self._require_lease()
+        self._scope = scope = CancelScope()
+        keep_alive.when_lost = scope.cancel
+        if keep_alive.is_lost:
+            scope.cancel()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        keeper, body = self._held(), self._body
-        assert body is not None, "entered"
-        was_lost = keeper.is_lost
-        self._body = keeper.when_lost = None
-        was_cancelled = await body.end(kind)
-        await self.end()
+        keep_alive, scope = self._require_lease(), self._scope
+        assert scope is not None, "entered"
+        was_lost = keep_alive.is_lost
+        self._scope = keep_alive.when_lost = None
+        was_cancelled = await scope.exit(kind)
+        await self.release()
         if was_cancelled or (was_lost and kind is None):
-            raise keeper.error() from None
+            raise keep_alive.error() from None
 
     @abstractmethod
-    async def begin(self) -> None:
+    async def acquire(self) -> None:
         """What the beginning of the block does. Raises a ``KvError``."""
 
-    async def end(self) -> None:
+    async def release(self) -> None:
         """What the end of the block does: gives the lease back, and raises nothing."""
-        if self._keeper is not None:
-            await self._keeper.end(self._timeout_s)
+        if self._keep_alive is not None:
+            await self._keep_alive.stop(self._timeout_s)
 
-    def lost(self) -> LeaseLost | None:
+    def loss_error(self) -> LeaseLost | None:
         """How it was lost, if it was."""
-        keeper = self._held()
-        return keeper.error() if keeper.is_lost else None
+        keep_alive = self._require_lease()
+        return keep_alive.error() if keep_alive.is_lost else None
 
-    async def _begin_lease(self) -> Keeper:
-        assert self._keeper is None or not self._keeper.is_held, "not held twice"
-        self._keeper = keeper = Keeper(self._core, ttl_s=self._ttl_s)
-        await keeper.begin(self._timeout_s)
-        return keeper
+    async def _start_lease(self) -> KeepAlive:
+        assert self._keep_alive is None or not self._keep_alive.is_held, "not held twice"
+        self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
+        await keep_alive.start(self._timeout_s)
+        return keep_alive
 
-    def _held(self) -> Keeper:
-        if self._keeper is None:
+    def _require_lease(self) -> KeepAlive:
+        if self._keep_alive is None:
             raise RuntimeError("it has not begun: use it in a with block")
-        return self._keeper
+        return self._keep_alive
 
 
-class AsyncLease(AsyncHolding):
+class AsyncLease(AsyncLeaseHolder):
     """A lease that is renewed as long as its ``async with`` block runs. Keys put with it are deleted when it ends.
 
         async with client.lease(ttl=10) as lease:
@@ -452,19 +460,19 @@ class AsyncLease(AsyncHolding):
     is raised after it.
     """
 
-    async def begin(self) -> None:
+    async def acquire(self) -> None:
         """Gets the lease. Raises a ``KvError``."""
-        await self._begin_lease()
+        await self._start_lease()
 
 
-class Holding:
+class LeaseHolder:
     """Held from the beginning of a ``with`` block to its end, which is also where it is given back.
 
     No thread can be stopped from outside: whoever works for long asks ``is_held`` before each step that counts on it.
     Where it was lost before the block's end, ``LeaseLost`` is raised there.
     """
 
-    _holding: AsyncHolding
+    _inner: AsyncLeaseHolder
 
     def __init__(self, run: Runner) -> None:
         self._run = run
@@ -472,44 +480,44 @@ class Holding:
     @property
     def is_held(self) -> bool:
         """Whether it is certainly held at this moment, as far as clocks can tell."""
-        return self._holding.is_held
+        return self._inner.is_held
 
     @property
     def lease_id(self) -> int:
         """The lease's id, for ``put(..., lease=...)``."""
-        return self._holding.lease_id
+        return self._inner.lease_id
 
     def wait_until_lost(self, *, timeout: float | None = None) -> bool:
         """Returns True as soon as it is not held any more, and False after ``timeout`` seconds."""
-        return self._run(self._holding.wait_until_lost(timeout=timeout))
+        return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     def __enter__(self) -> Self:
         try:
-            self.begin()
+            self.acquire()
         except BaseException:
-            self.end()
+            self.release()
             raise
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        lost = self._holding.lost()
-        self.end()
-        if lost is not None and kind is None:
-            raise lost
+        loss_error = self._inner.loss_error()
+        self.release()
+        if loss_error is not None and kind is None:
+            raise loss_error
 
-    def begin(self) -> None:
+    def acquire(self) -> None:
         """What the beginning of the block does. Raises a ``KvError``."""
-        self._run(self._holding.begin())
+        self._run(self._inner.acquire())
 
-    def end(self) -> None:
+    def release(self) -> None:
         """What the end of the block does: gives the lease back, and raises nothing."""
         with suppress(ClientClosed):
-            self._run(self._holding.end())
+            self._run(self._inner.release())
 
 
-class Lease(Holding):
+class Lease(LeaseHolder):
     """A lease that is renewed as long as its ``with`` block runs. Keys put with it are deleted when it ends.
 
         with client.lease(ttl=10) as lease:
@@ -522,36 +530,38 @@ class Lease(Holding):
 
     def __init__(self, lease: AsyncLease, run: Runner) -> None:
         super().__init__(run)
-        self._holding = lease
+        self._inner = lease
 
 
 class AsyncLeases:
     """``client.leases``. Every method raises a ``KvError``; a lease that must exist and does not is ``NotFound``."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
 
     async def grant(self, ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> LeaseStatus:
         """A new lease of at least ``ttl`` seconds that nobody keeps alive; under this id, if one is given."""
-        return await self._core.run_alone(grant(ttl, lease_id=lease_id), timeout)
+        return await self._connections.run_unary(_grant_call(ttl, lease_id=lease_id), timeout)
 
     async def revoke(self, lease_id: int, *, timeout: float | None = None) -> int:
         """End a lease and delete its keys. Returns the revision at which that happened."""
-        return await self._core.run_alone(revoke(lease_id), timeout)
+        return await self._connections.run_unary(_revoke_call(lease_id), timeout)
 
     async def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> int:
         """Renew the lease once. Returns how many seconds it has left now; 0 if there is no such lease."""
-        return await self._core.run_alone(keep_alive(lease_id), timeout, cluster_id=self._core.shell.cluster.id)
+        return await self._connections.run_unary(
+            _keep_alive_call(lease_id), timeout, cluster_id=self._connections.context.cluster.id
+        )
 
     async def time_to_live(
         self, lease_id: int, *, keys: bool = False, timeout: float | None = None
     ) -> LeaseStatus | None:
         """How long the lease has left, and with ``keys`` which keys end with it; None if there is no such lease."""
-        return await self._core.run_alone(time_to_live(lease_id, keys=keys), timeout)
+        return await self._connections.run_unary(_time_to_live_call(lease_id, keys=keys), timeout)
 
     async def all(self, *, timeout: float | None = None) -> tuple[int, ...]:
         """The ids of all leases."""
-        return await self._core.run_alone(all_leases(), timeout)
+        return await self._connections.run_unary(_list_call(), timeout)
 
 
 class Leases:

@@ -19,11 +19,11 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
 from kvclient._calls import Call, range_
-from kvclient._connection import Core
-from kvclient._retry import Failure, decide, error_of
-from kvclient._transport import AnswerStream
+from kvclient._connection import ConnectionManager
+from kvclient._retry import Failure, decide_retry, to_error
+from kvclient._transport import ResponseStream
 from kvclient.errors import Code, FutureRevision, NoLeader
-from kvclient.keys import one
+from kvclient.keys import single_key
 from kvclient.results import Alarm, EndpointHash
 
 __all__ = [
@@ -32,19 +32,19 @@ __all__ = [
     "Maintenance",
     "Progress",
     "TrailingDigest",
-    "alarms",
-    "compact",
-    "defragment",
-    "disarm",
-    "hash_kv",
-    "move_leader",
+    "_alarms_call",
+    "_compact_call",
+    "_defragment_call",
+    "_disarm_call",
+    "_hash_kv_call",
+    "_move_leader_call",
     "save",
 ]
 
-ALARM = "/etcdserverpb.Maintenance/Alarm"
+_ALARM_METHOD = "/etcdserverpb.Maintenance/Alarm"
 
 
-def compact(revision: int, *, physical: bool) -> Call[int]:
+def _compact_call(revision: int, *, physical: bool) -> Call[int]:
     """Forget what was before ``revision``; returns the store's."""
 
     def read(response: rpc.CompactionResponse) -> int:
@@ -54,18 +54,18 @@ def compact(revision: int, *, physical: bool) -> Call[int]:
     return Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, read, is_read=False)
 
 
-def alarms() -> Call[tuple[Alarm, ...]]:
+def _alarms_call() -> Call[tuple[Alarm, ...]]:
     """Those that are raised."""
-    return Call(ALARM, rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _alarms, is_read=True)
+    return Call(_ALARM_METHOD, rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True)
 
 
-def disarm(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
+def _disarm_call(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
     """Take one back; returns it, or nothing if it was not raised."""
     request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
-    return Call(ALARM, request, rpc.AlarmResponse, _alarms, is_read=False)
+    return Call(_ALARM_METHOD, request, rpc.AlarmResponse, _parse_alarms, is_read=False)
 
 
-def hash_kv(endpoint: str, revision: int) -> Call[EndpointHash]:
+def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
     """The hash of all keys and their history up to ``revision``, as this endpoint has them. It needs no leader."""
 
     def read(response: rpc.HashKVResponse) -> EndpointHash:
@@ -80,7 +80,7 @@ def hash_kv(endpoint: str, revision: int) -> Call[EndpointHash]:
     return Call("/etcdserverpb.Maintenance/HashKV", request, rpc.HashKVResponse, read, is_read=True, needs_leader=False)
 
 
-def defragment() -> Call[None]:
+def _defragment_call() -> Call[None]:
     """Give space back to the file system."""
 
     def read(_response: rpc.DefragmentResponse) -> None:
@@ -96,7 +96,7 @@ def defragment() -> Call[None]:
     )
 
 
-def move_leader(member_id: int) -> Call[None]:
+def _move_leader_call(member_id: int) -> Call[None]:
     """Have another node lead. For the one that leads now."""
 
     def read(_response: rpc.MoveLeaderResponse) -> None:
@@ -106,11 +106,11 @@ def move_leader(member_id: int) -> Call[None]:
     return Call("/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse, read, is_read=False)
 
 
-def _alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
+def _parse_alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
     return tuple(Alarm(alarm.memberID, rpc.AlarmType.Name(alarm.alarm)) for alarm in response.alarms)
 
 
-METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
+_SNAPSHOT_METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
 DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
 Progress: TypeAlias = Callable[[int, int], None]
@@ -121,27 +121,27 @@ class TrailingDigest:
 
     def __init__(self) -> None:
         self._digest = hashlib.sha256()
-        self._last = b""
+        self._tail = b""
 
-    def update(self, piece: bytes) -> None:
+    def update(self, chunk: bytes) -> None:
         """More of it."""
-        read = self._last + piece
-        self._digest.update(read[:-DIGEST_BYTES])
-        self._last = read[-DIGEST_BYTES:]
+        data = self._tail + chunk
+        self._digest.update(data[:-DIGEST_BYTES])
+        self._tail = data[-DIGEST_BYTES:]
 
     @property
-    def is_right(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether that was all, and as it should be."""
-        return self._digest.digest() == self._last
+        return self._digest.digest() == self._tail
 
 
-async def save(core: Core, path: str | os.PathLike[str], progress: Progress | None) -> int:
+async def save(connections: ConnectionManager, path: str | os.PathLike[str], progress: Progress | None) -> int:
     """From the first endpoint that can; see ``AsyncMaintenance.snapshot``."""
     target = Path(path)
     part = target.with_name(f"{target.name}.part")
     with await asyncio.to_thread(part.open, "wb") as file:
         try:
-            size = await _from_any(core, file, progress)
+            size = await _download(connections, file, progress)
             await asyncio.to_thread(_sync, file)
             part.replace(target)
         except BaseException:
@@ -150,27 +150,29 @@ async def save(core: Core, path: str | os.PathLike[str], progress: Progress | No
     return size
 
 
-async def _from_any(core: Core, file: BinaryIO, progress: Progress | None) -> int:
-    endpoints = core.shell.endpoints
-    first = core.shell.preferred
+async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
+    endpoints = connections.context.endpoints
+    first = connections.context.preferred
     result: int | Failure = 0
     for endpoint in (*endpoints[first:], *endpoints[:first]):
         file.seek(0)
         file.truncate()
-        result = await _from(core, endpoint, file, progress)
+        result = await _download_from(connections, endpoint, file, progress)
         if not isinstance(result, Failure):
             return result
     assert isinstance(result, Failure), "there is an endpoint"
-    raise error_of(result)
+    raise to_error(result)
 
 
-async def _from(core: Core, endpoint: str, file: BinaryIO, progress: Progress | None) -> int | Failure:
+async def _download_from(
+    connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
+) -> int | Failure:
     size, digest = 0, TrailingDigest()
     request = rpc.SnapshotRequest().SerializeToString()
-    with AnswerStream(core.channel(endpoint), endpoint, METHOD, request, keeps_asking=False) as answers:
-        while isinstance(answer := await answers.read(), bytes):
+    with ResponseStream(connections.channel(endpoint), endpoint, _SNAPSHOT_METHOD, request, keep_open=False) as stream:
+        while isinstance(result := await stream.read(), bytes):
             try:
-                response = rpc.SnapshotResponse.FromString(answer)
+                response = rpc.SnapshotResponse.FromString(result)
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
             digest.update(response.blob)
@@ -178,9 +180,9 @@ async def _from(core: Core, endpoint: str, file: BinaryIO, progress: Progress | 
             size += len(response.blob)
             if progress is not None:
                 progress(size, response.remaining_bytes)
-    if answer is None and not digest.is_right:
+    if result is None and not digest.is_valid:
         return Failure(Code.DATA_LOSS, f"the snapshot's last {DIGEST_BYTES} bytes are not its SHA-256", endpoint)
-    return size if answer is None else answer
+    return size if result is None else result
 
 
 def _sync(file: BinaryIO) -> None:
@@ -188,7 +190,7 @@ def _sync(file: BinaryIO) -> None:
     os.fsync(file.fileno())
 
 
-LOOK_AGAIN_S: Final = 0.02
+_CATCH_UP_POLL_S: Final = 0.02
 
 T = TypeVar("T")
 
@@ -196,23 +198,23 @@ T = TypeVar("T")
 class AsyncMaintenance:
     """What operators do. Every method raises a ``KvError``."""
 
-    def __init__(self, core: Core) -> None:
-        self._core = core
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
         """Forget all that was before ``revision``: reads at older ones, and watches from them, are ``Compacted`` then.
 
         ``physical`` waits until the data are gone too.
         """
-        await self._core.run_alone(compact(revision, physical=physical), timeout)
+        await self._connections.run_unary(_compact_call(revision, physical=physical), timeout)
 
     async def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
         """The alarms that are raised: while there is one, the cluster refuses writes."""
-        return await self._core.run_alone(alarms(), timeout)
+        return await self._connections.run_unary(_alarms_call(), timeout)
 
     async def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
         """Take an alarm back, once its cause is gone."""
-        await self._core.run_alone(disarm(alarm), timeout)
+        await self._connections.run_unary(_disarm_call(alarm), timeout)
 
     async def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
         """The hash of all data up to one revision, by default the newest, as each endpoint has them.
@@ -220,47 +222,51 @@ class AsyncMaintenance:
         Hashes at the same revision and compact revision are equal, or data are damaged. An endpoint that does not
         answer has its ``error`` set.
         """
-        timeout_s = self._core.shell.timeout(timeout)
-        until = asyncio.get_running_loop().time() + timeout_s
+        timeout_s = self._connections.context.timeout(timeout)
+        deadline = asyncio.get_running_loop().time() + timeout_s
         revision = revision or await self._newest_revision(timeout_s)
 
-        async def ask(endpoint: str) -> EndpointHash:
+        async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
-                answer = await self._core.ask(hash_kv(endpoint, revision), endpoint, timeout_s)
-                if not isinstance(answer, Failure):
-                    return answer
-                error = error_of(answer)
-                if not isinstance(error, FutureRevision) or asyncio.get_running_loop().time() >= until:
+                result = await self._connections.call_endpoint(_hash_kv_call(endpoint, revision), endpoint, timeout_s)
+                if not isinstance(result, Failure):
+                    return result
+                error = to_error(result)
+                if not isinstance(error, FutureRevision) or asyncio.get_running_loop().time() >= deadline:
                     return EndpointHash(endpoint, error)
-                await asyncio.sleep(LOOK_AGAIN_S)  # it is a little behind
+                await asyncio.sleep(_CATCH_UP_POLL_S)  # it is a little behind
 
-        return tuple(await asyncio.gather(*map(ask, self._core.shell.endpoints)))
+        return tuple(await asyncio.gather(*map(fetch_hash, self._connections.context.endpoints)))
 
     async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
         """Have this node lead. The present leader must be among the endpoints, because it alone can hand over."""
-        timeout_s = self._core.shell.timeout(timeout)
-        leading = [status for status in await self._core.statuses(timeout_s) if status.member_id == status.leader != 0]
-        if not leading:
+        timeout_s = self._connections.context.timeout(timeout)
+        leaders = [
+            status
+            for status in await self._connections.fetch_statuses(timeout_s)
+            if status.member_id == status.leader != 0
+        ]
+        if not leaders:
             text = "none of the endpoints is the leader's"
-            raise NoLeader(code=Code.UNAVAILABLE, text=text, endpoint=",".join(self._core.shell.endpoints))
-        leader = max(leading, key=lambda status: status.ballot_round)
-        await self._ask(move_leader(member_id), leader.endpoint, timeout_s)
+            raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
+        leader = max(leaders, key=lambda status: status.ballot_round)
+        await self._call_endpoint(_move_leader_call(member_id), leader.endpoint, timeout_s)
 
     async def defragment(self, *, timeout: float | None = None) -> None:
         """Have every endpoint give unused space back to the file system, one after the other. etcd stops meanwhile."""
-        for endpoint in self._core.shell.endpoints:
-            await self._ask(defragment(), endpoint, self._core.shell.timeout(timeout))
+        for endpoint in self._connections.context.endpoints:
+            await self._call_endpoint(_defragment_call(), endpoint, self._connections.context.timeout(timeout))
 
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
         """Save a consistent copy of all data in a file, which appears when it is whole; returns its size in bytes.
 
         ``progress`` is called with the bytes that have come and those that are left. Raises OSError too.
         """
-        return await save(self._core, path, progress)
+        return await save(self._connections, path, progress)
 
     async def _newest_revision(self, timeout_s: float) -> int:
         call = range_(
-            one(b"\0"),
+            single_key(b"\0"),
             limit=0,
             revision=0,
             keys_only=False,
@@ -268,13 +274,13 @@ class AsyncMaintenance:
             serializable=False,
             descending=False,
         )
-        return (await self._core.run_alone(call, timeout_s)).revision
+        return (await self._connections.run_unary(call, timeout_s)).revision
 
-    async def _ask(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
-        answer = await self._core.ask(call, endpoint, timeout_s)
-        if isinstance(answer, Failure):
-            raise decide(answer, is_read=call.is_read).error
-        return answer
+    async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
+        result = await self._connections.call_endpoint(call, endpoint, timeout_s)
+        if isinstance(result, Failure):
+            raise decide_retry(result, is_read=call.is_read).error
+        return result
 
 
 class Maintenance:

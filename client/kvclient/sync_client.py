@@ -15,19 +15,19 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
 from kvclient import _calls
-from kvclient._bridge import Background, Turnstile, check_not_forked, is_forked
+from kvclient._bridge import CallBridge, LoopThread, check_not_forked, is_forked
 from kvclient._calls import Call, RangeOptions, Scan
-from kvclient._connection import Core, StreamUnsupported
-from kvclient._session.pending import REQUEST_BYTES_MAX, Pending, carries
-from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, Shell, remaining
+from kvclient._connection import ConnectionManager, StreamUnsupported
+from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
+from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
 from kvclient.errors import ClientClosed
-from kvclient.keys import Interval, Text, between, one, starting_with, to_bytes
+from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, Lease, Leases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance, Maintenance
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
-from kvclient.transaction import TransactionParts
-from kvclient.watch import AsyncWatch, Cursor, Watch
+from kvclient.transaction import TransactionBuilder
+from kvclient.watch import AsyncWatch, Watch, WatchCursor
 
 __all__ = ["Client", "Transaction"]
 
@@ -52,19 +52,19 @@ class Client:
         timeout: float = DEFAULT_TIMEOUT_S,
         pipelined: bool = True,
     ) -> None:
-        self._shell = Shell(endpoints, timeout_s=timeout)
-        self._core = Core(self._shell, pipelined=pipelined)
+        self._context = ClientContext(endpoints, timeout_s=timeout)
+        self._connections = ConnectionManager(self._context, pipelined=pipelined)
         self._is_pipelined = pipelined
         self._lock = threading.Lock()
-        self._background: Background | None = Background.acquire()
-        self._turnstile = Turnstile(self._core, self._background.loop)
-        self._finalizer = weakref.finalize(self, _drop, self._core, self._background)
+        self._loop_thread: LoopThread | None = LoopThread.acquire()
+        self._bridge = CallBridge(self._connections, self._loop_thread.loop)
+        self._finalizer = weakref.finalize(self, _drop, self._connections, self._loop_thread)
         self._finalizer.atexit = False  # the background has its own way to end then
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The servers, as host:port."""
-        return self._shell.endpoints
+        return self._context.endpoints
 
     def __enter__(self) -> Self:
         return self
@@ -79,12 +79,12 @@ class Client:
         check_not_forked()
         with self._lock:
             self._finalizer.detach()
-            background, self._background = self._background, None
-        if background is not None:
+            loop_thread, self._loop_thread = self._loop_thread, None
+        if loop_thread is not None:
             try:
-                background.run(self._close())
+                loop_thread.run(self._close())
             finally:
-                background.release()
+                loop_thread.release()
 
     # Reads
 
@@ -98,9 +98,9 @@ class Client:
         """
         if not self._is_pipelined or revision or serializable or len(key) > REQUEST_BYTES_MAX:
             return self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
-        deadline = time.monotonic() + self._shell.timeout(timeout)
-        found: KeyValue | None = self._through(Pending.get(to_bytes(key), deadline=deadline))
-        return found
+        deadline = time.monotonic() + self._context.timeout(timeout)
+        result: KeyValue | None = self._run_pipelined(PendingCall.get(to_bytes(key), deadline=deadline))
+        return result
 
     def range(
         self, start: Text, end: Text | None, *, timeout: float | None = None, **options: Unpack[RangeOptions]
@@ -109,11 +109,11 @@ class Client:
 
         For ``options`` see ``RangeOptions``.
         """
-        return self._run(_calls.range_(between(start, end), **options), timeout)
+        return self._run(_calls.range_(bounded_range(start, end), **options), timeout)
 
     def get_prefix(self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]) -> RangeResult:
         """All keys that begin with ``prefix``, in order; with an empty one every key. See ``RangeOptions``."""
-        return self._run(_calls.range_(starting_with(prefix), **options), timeout)
+        return self._run(_calls.range_(prefix_range(prefix), **options), timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
@@ -122,7 +122,7 @@ class Client:
 
         ``timeout`` is for each page. Raises ``Compacted`` if that revision is compacted away meanwhile.
         """
-        return self._scan(starting_with(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
+        return self._scan(prefix_range(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
 
     def watch(
         self,
@@ -140,9 +140,9 @@ class Client:
         They are those from now on, or from ``start_revision`` on, that revision included. ``timeout`` is how many
         seconds it may take until a server watches.
         """
-        interval = starting_with(key) if prefix else one(key)
-        cursor = Cursor(interval, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
-        return Watch(AsyncWatch(self._core, cursor, timeout_s=self._shell.timeout(timeout)), self._await)
+        key_range = prefix_range(key) if prefix else single_key(key)
+        cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
+        return Watch(AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout(timeout)), self._await)
 
     # Writes
 
@@ -150,27 +150,27 @@ class Client:
         """Set the key's value. The key is deleted when its ``lease`` ends, or after ``ttl`` seconds; with 0, never."""
         if ttl:
             write = partial(_calls.put, key, value)
-            return self._await(write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout)))
+            return self._await(write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout)))
         if lease:
             return self._run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
-        deadline = time.monotonic() + self._shell.timeout(timeout)
+        deadline = time.monotonic() + self._context.timeout(timeout)
         if not self._is_pipelined or len(key) + len(value) > REQUEST_BYTES_MAX:
-            return self._alone(_calls.put(key, value), deadline)
-        done: PutResult = self._through(Pending.put(key, value, deadline=deadline))
-        return done
+            return self._run_unary(_calls.put(key, value), deadline)
+        result: PutResult = self._run_pipelined(PendingCall.put(key, value, deadline=deadline))
+        return result
 
     def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete one key; ``deleted`` is 0 if it was absent."""
-        return self._run(_calls.delete(one(key)), timeout)
+        return self._run(_calls.delete(single_key(key)), timeout)
 
     def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys that begin with ``prefix``; every key for the empty one."""
-        return self._run(_calls.delete(starting_with(prefix)), timeout)
+        return self._run(_calls.delete(prefix_range(prefix)), timeout)
 
     def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
         """Delete all keys k with ``start`` ≤ k < ``end``; from ``start`` on with ``end`` None."""
-        return self._run(_calls.delete(between(start, end)), timeout)
+        return self._run(_calls.delete(bounded_range(start, end)), timeout)
 
     def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
@@ -181,7 +181,7 @@ class Client:
         """
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
-            return self._await(write_with_ttl(self._core, ttl, write, self._shell.timeout(timeout)))
+            return self._await(write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout)))
         return self._run(_calls.compare_and_swap(key, expected, new), timeout)
 
     def txn(self) -> "Transaction":
@@ -193,14 +193,14 @@ class Client:
     @property
     def leases(self) -> Leases:
         """Grant, revoke, renew and look at leases by single calls. ``lease`` does what most programs need."""
-        return Leases(AsyncLeases(self._core), self._await)
+        return Leases(AsyncLeases(self._connections), self._await)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Lease:
         """A lease of ``ttl`` seconds that is renewed as long as its block runs: see ``Lease``.
 
         ``timeout`` is how many seconds it may take to get it.
         """
-        return Lease(AsyncLease(self._core, ttl_s=ttl, timeout_s=self._shell.timeout(timeout)), self._await)
+        return Lease(AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout(timeout)), self._await)
 
     def lock(
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
@@ -211,76 +211,81 @@ class Client:
         call to a server.
         """
         return Lock(
-            AsyncLock(self._core, name, ttl_s=ttl, wait_s=wait, timeout_s=self._shell.timeout(timeout)), self._await
+            AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=self._context.timeout(timeout)),
+            self._await,
         )
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Election:
         """One leader among many candidates: see ``Election``. ``timeout`` is for each single call to a server."""
-        return Election(AsyncElection(self._core, name, ttl_s=ttl, timeout_s=self._shell.timeout(timeout)), self._await)
+        return Election(
+            AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=self._context.timeout(timeout)), self._await
+        )
 
     # The cluster
 
     def status(self, *, timeout: float | None = None) -> tuple[EndpointStatus, ...]:
         """What each endpoint says about itself, asked all at once; one that does not answer has its ``error`` set."""
-        return self._await(self._core.statuses(self._shell.timeout(timeout)))
+        return self._await(self._connections.fetch_statuses(self._context.timeout(timeout)))
 
     def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
         """The nodes of the cluster, with their addresses."""
-        return self._alone(_calls.members(), time.monotonic() + self._shell.timeout(timeout))
+        return self._run_unary(_calls.members(), time.monotonic() + self._context.timeout(timeout))
 
     @property
     def maintenance(self) -> Maintenance:
         """Compaction, snapshots, alarms: what operators do."""
-        return Maintenance(AsyncMaintenance(self._core), self._await)
+        return Maintenance(AsyncMaintenance(self._connections), self._await)
 
     # On their way
 
-    def _scan(self, interval: Interval, *, revision: int, keys_only: bool, timeout: float | None) -> Iterator[KeyValue]:
-        scan = Scan(interval, revision=revision, keys_only=keys_only)
+    def _scan(
+        self, key_range: KeyRange, *, revision: int, keys_only: bool, timeout: float | None
+    ) -> Iterator[KeyValue]:
+        scan = Scan(key_range, revision=revision, keys_only=keys_only)
         while scan.call is not None:
-            yield from scan.received(self._run(scan.call, timeout))
+            yield from scan.advance(self._run(scan.call, timeout))
 
     def _run(self, call: Call[T], timeout: float | None) -> T:
-        deadline = time.monotonic() + self._shell.timeout(timeout)
-        if not self._is_pipelined or not carries(call, is_open=self._core.is_open):
-            return self._alone(call, deadline)
-        result: T = self._through(Pending.of(call, deadline=deadline))
+        deadline = time.monotonic() + self._context.timeout(timeout)
+        if not self._is_pipelined or not can_pipeline(call, is_open=self._connections.is_open):
+            return self._run_unary(call, deadline)
+        result: T = self._run_pipelined(PendingCall.from_call(call, deadline=deadline))
         return result
 
-    def _through(self, call: Pending) -> Any:
+    def _run_pipelined(self, call: PendingCall) -> Any:
         """The call's result, by way of the stream; where the servers know none it travels alone."""
         check_not_forked()
         try:
-            return self._turnstile.through(call)
+            return self._bridge.execute(call)
         except StreamUnsupported:
             self._is_pipelined = False
-        return self._alone(call.alone(), call.deadline)
+        return self._run_unary(call.to_unary(), call.deadline)
 
-    def _alone(self, call: Call[T], deadline: float) -> T:
-        return self._await(self._core.run_alone(call, remaining(deadline, time.monotonic())))
+    def _run_unary(self, call: Call[T], deadline: float) -> T:
+        return self._await(self._connections.run_unary(call, remaining_s(deadline, time.monotonic())))
 
-    def _await(self, work: Coroutine[Any, Any, T]) -> T:
+    def _await(self, coroutine: Coroutine[Any, Any, T]) -> T:
         if is_forked():
-            work.close()
+            coroutine.close()
             check_not_forked()
         with self._lock:
-            background = self._background
-        if background is None:
-            work.close()
+            loop_thread = self._loop_thread
+        if loop_thread is None:
+            coroutine.close()
             raise ClientClosed
-        return background.run(work)
+        return loop_thread.run(coroutine)
 
     async def _close(self) -> None:
-        self._turnstile.close()
-        await self._core.close()
+        self._bridge.close()
+        await self._connections.close()
 
 
-def _drop(core: Core, background: Background) -> None:
+def _drop(connections: ConnectionManager, loop_thread: LoopThread) -> None:
     """The client is garbage, and nobody has closed it."""
-    background.dismiss(core.close)
+    loop_thread.close_and_release(connections.close)
 
 
-class Transaction(TransactionParts):
+class Transaction(TransactionBuilder):
     """A transaction of a ``Client``, being built; see ``kvclient.transaction``."""
 
     def __init__(self, client: Client) -> None:

@@ -14,9 +14,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, Self
 
-from kvclient.keys import Interval, Text, one, starting_with, to_bytes
+from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes
 
-__all__ = ["Compare", "Comparison", "Delete", "Get", "Operation", "Put", "TransactionParts"]
+__all__ = ["Compare", "Comparison", "Delete", "Get", "Operation", "Put", "TransactionBuilder"]
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]
@@ -37,7 +37,7 @@ class Comparison:
         )
 
 
-class _ValueOf:
+class _ValueTarget:
     """A key's value, waiting for what to compare it with."""
 
     __hash__ = None  # type: ignore[assignment]  # == has another meaning here
@@ -61,7 +61,7 @@ class _ValueOf:
         return Comparison(self._key, "VALUE", relation, to_bytes(value))
 
 
-class _NumberOf:
+class _NumberTarget:
     """A key's version, revision or lease, waiting for what to compare it with."""
 
     __hash__ = None  # type: ignore[assignment]
@@ -92,29 +92,29 @@ class Compare:
     """Makes the comparisons of a transaction: ``Compare.version("k") > 3``, also with ``<``, ``==`` and ``!=``."""
 
     @staticmethod
-    def value(key: Text) -> _ValueOf:
+    def value(key: Text) -> _ValueTarget:
         """The key's value. For an absent key every comparison with it is false."""
-        return _ValueOf(key)
+        return _ValueTarget(key)
 
     @staticmethod
-    def version(key: Text) -> _NumberOf:
+    def version(key: Text) -> _NumberTarget:
         """How often the key was put since it was created; 0 if absent."""
-        return _NumberOf(key, "VERSION")
+        return _NumberTarget(key, "VERSION")
 
     @staticmethod
-    def create(key: Text) -> _NumberOf:
+    def create(key: Text) -> _NumberTarget:
         """The revision that created the key; 0 if absent."""
-        return _NumberOf(key, "CREATE")
+        return _NumberTarget(key, "CREATE")
 
     @staticmethod
-    def mod(key: Text) -> _NumberOf:
+    def mod(key: Text) -> _NumberTarget:
         """The revision of the key's last put; 0 if absent."""
-        return _NumberOf(key, "MOD")
+        return _NumberTarget(key, "MOD")
 
     @staticmethod
-    def lease(key: Text) -> _NumberOf:
+    def lease(key: Text) -> _NumberTarget:
         """The lease attached to the key; 0 if none."""
-        return _NumberOf(key, "LEASE")
+        return _NumberTarget(key, "LEASE")
 
     @staticmethod
     def exists(key: Text) -> Comparison:
@@ -144,8 +144,8 @@ class Get:
     prefix: bool = False
 
     @property
-    def interval(self) -> Interval:
-        return starting_with(self.key) if self.prefix else one(self.key)
+    def key_range(self) -> KeyRange:
+        return prefix_range(self.key) if self.prefix else single_key(self.key)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,14 +156,14 @@ class Delete:
     prefix: bool = False
 
     @property
-    def interval(self) -> Interval:
-        return starting_with(self.key) if self.prefix else one(self.key)
+    def key_range(self) -> KeyRange:
+        return prefix_range(self.key) if self.prefix else single_key(self.key)
 
 
 Operation = Put | Get | Delete
 
 
-class TransactionParts:
+class TransactionBuilder:
     """The pure half of a transaction; ``commit`` is the client's. Each method adds to what was there before."""
 
     def __init__(self) -> None:
@@ -181,16 +181,16 @@ class TransactionParts:
 
     def then(self, *operations: Operation) -> Self:
         """Adds what to do if all comparisons hold."""
-        self.success.extend(_checked(operations))
+        self.success.extend(_validate_operations(operations))
         return self
 
     def otherwise(self, *operations: Operation) -> Self:
         """Adds what to do if a comparison does not hold."""
-        self.failure.extend(_checked(operations))
+        self.failure.extend(_validate_operations(operations))
         return self
 
 
-def _checked(operations: Iterable[Operation]) -> list[Operation]:
+def _validate_operations(operations: Iterable[Operation]) -> list[Operation]:
     checked = list(operations)
     for operation in checked:
         if not isinstance(operation, Put | Get | Delete):

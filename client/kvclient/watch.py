@@ -37,21 +37,21 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import key_value
-from kvclient._connection import Core
-from kvclient._retry import Failure, SendAgain, decide
-from kvclient._session.pipeline import Route
-from kvclient._transport import AnswerStream
-from kvclient.errors import ClientClosed, Code, Compacted, KvError, Refused
-from kvclient.keys import Interval
+from kvclient._calls import parse_key_value
+from kvclient._connection import ConnectionManager
+from kvclient._retry import Failure, Retry, decide_retry
+from kvclient._session.pipeline import EndpointSelector
+from kvclient._transport import ResponseStream
+from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected
+from kvclient.keys import KeyRange
 from kvclient.results import Event
 
-__all__ = ["AsyncWatch", "Cursor", "Reader", "Watch", "Watcher"]
+__all__ = ["AsyncWatch", "EventBuffer", "Watch", "WatchCursor", "_WatchTask"]
 
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 
 
-class Cursor:
+class WatchCursor:
     """``next_revision``: the first one that may still bring events; 0 while the watch waits to be told what is now.
 
     ``has_begun``: a server has agreed once. Those that do not agree later are only the wrong ones.
@@ -59,14 +59,14 @@ class Cursor:
     """
 
     def __init__(
-        self, interval: Interval, *, start_revision: int, prev_kv: bool, puts: bool = True, deletes: bool = True
+        self, key_range: KeyRange, *, start_revision: int, prev_kv: bool, puts: bool = True, deletes: bool = True
     ) -> None:
         self.next_revision = start_revision
-        self.has_begun = False
+        self.is_created = False
         self.cluster_id = 0
         self._request = rpc.WatchCreateRequest(
-            key=interval.key,
-            range_end=interval.range_end,
+            key=key_range.key,
+            range_end=key_range.range_end,
             start_revision=start_revision,
             prev_kv=prev_kv,
             progress_notify=True,
@@ -81,22 +81,22 @@ class Cursor:
         self._request.start_revision = self.next_revision
         return rpc.WatchRequest(create_request=self._request).SerializeToString()
 
-    def received(self, response: rpc.WatchResponse, *, endpoint: str) -> tuple[Event, ...] | Failure:
+    def advance(self, response: rpc.WatchResponse, *, endpoint: str) -> tuple[Event, ...] | Failure:
         """The events that are new; or a failure, after which another stream may go on.
 
         Raises the ``KvError`` after which there is nothing to go on with.
         """
         if response.compact_revision:
             raise Compacted(
-                code=Code.OUT_OF_RANGE, text=COMPACTED, endpoint=endpoint, compact_revision=response.compact_revision
+                code=Code.OUT_OF_RANGE, message=COMPACTED, endpoint=endpoint, compact_revision=response.compact_revision
             )
         if response.canceled:
             reason = response.cancel_reason or "the server canceled the watch"
-            if response.created and not self.has_begun:
-                raise Refused(code=Code.INVALID_ARGUMENT, text=reason, endpoint=endpoint)
+            if response.created and not self.is_created:
+                raise RequestRejected(code=Code.INVALID_ARGUMENT, message=reason, endpoint=endpoint)
             return Failure(Code.UNAVAILABLE, reason, endpoint)
         if response.created:
-            self.has_begun = True
+            self.is_created = True
             self.next_revision = self.next_revision or response.header.revision + 1
             return ()
         if not response.events:
@@ -104,10 +104,10 @@ class Cursor:
             return ()
         first = self.next_revision
         self.next_revision = max(first, response.events[-1].kv.mod_revision + 1)
-        return tuple(_event(message) for message in response.events if message.kv.mod_revision >= first)
+        return tuple(_parse_event(message) for message in response.events if message.kv.mod_revision >= first)
 
 
-class Reader:
+class EventBuffer:
     """What has come and was not handed out yet, and how far the caller is.
 
     ``revision``: everything up to it has been handed out; whoever keeps it goes on at the next one.
@@ -116,14 +116,14 @@ class Reader:
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self._events: deque[Event] = deque()
-        self._complete = revision
+        self._complete_revision = revision
 
-    def add(self, events: Iterable[Event], *, complete: int) -> None:
+    def add(self, events: Iterable[Event], *, complete_revision: int) -> None:
         """More, and the revision up to which nothing is missing now."""
         self._events.extend(events)
-        self._complete = complete
+        self._complete_revision = complete_revision
         if not self._events:
-            self.revision = complete
+            self.revision = complete_revision
 
     def take(self) -> Event | None:
         """The next event, or None if there is none yet."""
@@ -131,55 +131,55 @@ class Reader:
             return None
         event = self._events.popleft()
         if not self._events:
-            self.revision = self._complete
+            self.revision = self._complete_revision
         elif self._events[0].revision != event.revision:
             self.revision = event.revision
         return event
 
 
-def _event(message: rpc.Event) -> Event:
-    changed = message.kv
+def _parse_event(message: rpc.Event) -> Event:
+    kv = message.kv
     return Event(
-        key=changed.key,
-        revision=changed.mod_revision,
-        kv=None if message.type == rpc.Event.DELETE else key_value(changed),
-        prev_kv=key_value(message.prev_kv) if message.HasField("prev_kv") else None,
+        key=kv.key,
+        revision=kv.mod_revision,
+        kv=None if message.type == rpc.Event.DELETE else parse_key_value(kv),
+        prev_kv=parse_key_value(message.prev_kv) if message.HasField("prev_kv") else None,
     )
 
 
-METHOD: Final = "/etcdserverpb.Watch/Watch"
-STEADY_S: Final = 1.0  # a stream that ends sooner was none: pauses between attempts go on growing
+_WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
+_STABLE_STREAM_S: Final = 1.0  # a stream that ends sooner was none: pauses between attempts go on growing
 
 
-class Watcher:
+class _WatchTask:
     """Make it on the loop that it shall run on. ``timeout_s`` is what it may take to begin."""
 
-    def __init__(self, core: Core, cursor: Cursor, *, timeout_s: float) -> None:
-        shell = core.shell
-        self._core = core
+    def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
+        context = connections.context
+        self._connections = connections
         self._cursor = cursor
-        self._route = Route(shell.endpoints, first=shell.preferred, rng=shell.rng)
-        self._silence_s = min(shell.silence_s, timeout_s)
-        self._begin_until = asyncio.get_running_loop().time() + timeout_s
+        self._selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
+        self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
+        self._create_deadline = asyncio.get_running_loop().time() + timeout_s
         self._batch: tuple[tuple[Event, ...], int] | None = None
         self._error: KvError | None = None
         self._is_stopped = False
-        self._news = asyncio.Event()  # a batch, the beginning, the end
-        self._taken = asyncio.Event()
-        self._task = core.spawn(self._run())
+        self._state_changed = asyncio.Event()  # a batch, the beginning, the end
+        self._batch_consumed = asyncio.Event()
+        self._task = connections.spawn(self._run())
 
-    async def begin(self) -> int:
+    async def wait_created(self) -> int:
         """Waits until a server watches; returns the revision after which everything will be handed out.
 
         Raises a ``KvError`` if that takes too long, or will never be.
         """
-        while not self._cursor.has_begun:
-            await self._hear()
+        while not self._cursor.is_created:
+            await self._wait_for_change()
             if self._error is not None:
                 raise copy(self._error)
         return self._cursor.next_revision - 1
 
-    async def fill(self, reader: Reader) -> bool:
+    async def fill(self, buffer: EventBuffer) -> bool:
         """Waits for what comes next, which may be no event but news of the revision; False once it was stopped.
 
         Raises the ``KvError`` after which nothing more will come.
@@ -189,10 +189,10 @@ class Watcher:
                 return False
             if self._error is not None:
                 raise copy(self._error)
-            await self._hear()
-        (events, complete), self._batch = self._batch, None
-        self._taken.set()
-        reader.add(events, complete=complete)
+            await self._wait_for_change()
+        (events, complete_revision), self._batch = self._batch, None
+        self._batch_consumed.set()
+        buffer.add(events, complete_revision=complete_revision)
         return True
 
     def cancel(self) -> None:
@@ -200,77 +200,79 @@ class Watcher:
         self._is_stopped = True
         self._batch = None
         self._task.cancel()
-        self._news.set()
+        self._state_changed.set()
 
     async def stop(self) -> None:
         """The same, and the stream is over."""
         self.cancel()
         await asyncio.wait([self._task])
 
-    async def _hear(self) -> None:
-        await self._news.wait()
-        self._news.clear()
+    async def _wait_for_change(self) -> None:
+        await self._state_changed.wait()
+        self._state_changed.clear()
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         try:
             while True:
-                endpoint, began_at = self._route.endpoint, loop.time()
-                failure = await self._follow(endpoint)
-                if loop.time() - began_at > STEADY_S:
-                    self._route.opened(endpoint)
-                pause_s = self._route.failed(endpoint)
-                self._check(failure, pause_s)
-                await asyncio.sleep(pause_s)
+                endpoint, started_at = self._selector.endpoint, loop.time()
+                failure = await self._read_stream(endpoint)
+                if loop.time() - started_at > _STABLE_STREAM_S:
+                    self._selector.on_connected(endpoint)
+                backoff_s = self._selector.on_failure(endpoint)
+                self._raise_if_fatal(failure, backoff_s)
+                await asyncio.sleep(backoff_s)
         except KvError as error:
             self._error = copy(error)  # without its traceback, which would keep all of this alive
         except asyncio.CancelledError:  # kept by the task, its traceback too would keep all of this alive
             self._error = ClientClosed()
         finally:
-            self._news.set()
+            self._state_changed.set()
 
-    def _check(self, failure: Failure, pause_s: float) -> None:
+    def _raise_if_fatal(self, failure: Failure, backoff_s: float) -> None:
         """Raises if it makes no sense to go on."""
-        decision = decide(failure, is_read=True)
-        if self._cursor.has_begun:  # then even a server that is full, or older than the others, is only the wrong one
+        decision = decide_retry(failure, is_read=True)
+        if self._cursor.is_created:  # then even a server that is full, or older than the others, is only the wrong one
             return
-        if decision.send_again is SendAgain.NEVER or asyncio.get_running_loop().time() + pause_s >= self._begin_until:
+        if decision.retry is Retry.NEVER or asyncio.get_running_loop().time() + backoff_s >= self._create_deadline:
             raise decision.error
 
-    async def _follow(self, endpoint: str) -> Failure:
+    async def _read_stream(self, endpoint: str) -> Failure:
         """One stream, from its beginning to its end."""
-        channel = self._core.channel(endpoint)
-        with AnswerStream(channel, endpoint, METHOD, self._cursor.request(), keeps_asking=True) as answers:
+        channel = self._connections.channel(endpoint)
+        with ResponseStream(channel, endpoint, _WATCH_METHOD, self._cursor.request(), keep_open=True) as stream:
             try:
-                async with asyncio.timeout(self._silence_s):
-                    answer = await answers.read()
+                async with asyncio.timeout(self._stall_timeout_s):
+                    payload = await stream.read()
             except TimeoutError:
                 return Failure(Code.UNAVAILABLE, "the watch was not begun in time", endpoint)
-            while isinstance(answer, bytes):
+            while isinstance(payload, bytes):
                 try:
-                    response = rpc.WatchResponse.FromString(answer)
+                    response = rpc.WatchResponse.FromString(payload)
                 except DecodeError as error:
                     return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
                 if response.created:
                     cluster_id = response.header.cluster_id
-                    self._core.shell.cluster.observe(cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id)
+                    self._connections.context.cluster.observe(
+                        cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
+                    )
                     self._cursor.cluster_id = cluster_id
-                events = self._cursor.received(response, endpoint=endpoint)
+                events = self._cursor.advance(response, endpoint=endpoint)
                 if isinstance(events, Failure):
                     return events
                 if response.created:
-                    self._news.set()
+                    self._state_changed.set()
                 else:
-                    await self._hand_out(events)
-                answer = await answers.read()
-            return answer or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
+                    await self._deliver(events)
+                payload = await stream.read()
+            return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
 
-    async def _hand_out(self, events: tuple[Event, ...]) -> None:
+    async def _deliver(self, events: tuple[Event, ...]) -> None:
         self._batch = (events, self._cursor.next_revision - 1)
-        self._news.set()
+        self._state_changed.set()
         while self._batch is not None:
-            self._taken.clear()
-            await self._taken.wait()
+            self._batch_consumed.clear()
+            await self._batch_consumed.wait()
 
 
 class AsyncWatch:
@@ -286,14 +288,14 @@ class AsyncWatch:
     ``ClientClosed``. One reader at a time.
     """
 
-    def __init__(self, core: Core, cursor: Cursor, *, timeout_s: float) -> None:
-        self._core = core
+    def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
+        self._connections = connections
         self._cursor = cursor
         if cursor.next_revision:
-            cursor.cluster_id = core.shell.cluster.id  # a start revision comes from an earlier response
+            cursor.cluster_id = connections.context.cluster.id  # a start revision comes from an earlier response
         self._timeout_s = timeout_s
-        self._reader = Reader(max(0, cursor.next_revision - 1))
-        self._watcher: Watcher | None = None
+        self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
+        self._task: _WatchTask | None = None
         self._is_closed = False
 
     @property
@@ -302,10 +304,10 @@ class AsyncWatch:
 
         All changes of a transaction have one revision, which counts as handed out with the last of them.
         """
-        return self._reader.revision
+        return self._buffer.revision
 
     async def __aenter__(self) -> Self:
-        await self.begin()
+        await self.start()
         return self
 
     async def __aexit__(
@@ -324,34 +326,34 @@ class AsyncWatch:
 
     async def next(self, *, timeout: float | None = None) -> Event | None:
         """The next event; None if none came within ``timeout`` seconds, or if the watch is closed."""
-        event = self.take()
+        event = self.next_nowait()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while event is None and not self._is_closed:
-                    await self.begin()
-                    if self._watcher is not None and await self._watcher.fill(self._reader):
-                        event = self.take()
+                    await self.start()
+                    if self._task is not None and await self._task.fill(self._buffer):
+                        event = self.next_nowait()
         return event
 
     async def close(self) -> None:
         """End the watch, also for another task that waits for an event."""
         self._is_closed = True
-        if self._watcher is not None:
-            await self._watcher.stop()
+        if self._task is not None:
+            await self._task.stop()
 
     # The parts of these, for the blocking one
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Waits until a server watches. Raises a ``KvError`` if that takes too long."""
-        if self._watcher is None and not self._is_closed:
-            self._watcher = Watcher(self._core, self._cursor, timeout_s=self._timeout_s)
-            weakref.finalize(self, _drop, asyncio.get_running_loop(), self._watcher).atexit = False
-        if self._watcher is not None and not self._cursor.has_begun:
-            self._reader.add((), complete=await self._watcher.begin())
+        if self._task is None and not self._is_closed:
+            self._task = _WatchTask(self._connections, self._cursor, timeout_s=self._timeout_s)
+            weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task).atexit = False
+        if self._task is not None and not self._cursor.is_created:
+            self._buffer.add((), complete_revision=await self._task.wait_created())
 
-    def take(self) -> Event | None:
+    def next_nowait(self) -> Event | None:
         """An event that is here already."""
-        return None if self._is_closed else self._reader.take()
+        return None if self._is_closed else self._buffer.take()
 
 
 class Watch:
@@ -380,7 +382,7 @@ class Watch:
         return self._watch.revision
 
     def __enter__(self) -> Self:
-        self._run(self._watch.begin())
+        self._run(self._watch.start())
         return self
 
     def __exit__(
@@ -399,7 +401,7 @@ class Watch:
 
     def next(self, *, timeout: float | None = None) -> Event | None:
         """The next event; None if none came within ``timeout`` seconds, or if the watch is closed."""
-        return self._watch.take() or self._run(self._watch.next(timeout=timeout))
+        return self._watch.next_nowait() or self._run(self._watch.next(timeout=timeout))
 
     def close(self) -> None:
         """End the watch, also for another thread that waits for an event."""
@@ -407,7 +409,7 @@ class Watch:
             self._run(self._watch.close())
 
 
-def _drop(loop: asyncio.AbstractEventLoop, watcher: Watcher) -> None:
+def _cancel_threadsafe(loop: asyncio.AbstractEventLoop, task: _WatchTask) -> None:
     """Nobody has closed it, and nobody can any more. Garbage is found in any thread."""
     with suppress(RuntimeError):  # the loop is over
-        loop.call_soon_threadsafe(watcher.cancel)
+        loop.call_soon_threadsafe(task.cancel)

@@ -9,26 +9,26 @@ from dataclasses import dataclass
 import kvclient.cli
 import pytest
 
-__all__ = ["COMMAND", "Done", "KvClient", "one_line"]
+__all__ = ["COMMAND", "CliResult", "CliRunner", "error_line"]
 
 COMMAND = [sys.executable, "-W", "error", "-m", "kvclient.cli"]
 
 
 @dataclass(frozen=True)
-class Done:
+class CliResult:
     code: int
     out: bytes
     err: str
 
 
-class KvClient:
+class CliRunner:
     """Called with arguments; ``environment`` holds for every call."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **environment: str) -> None:
         self._monkeypatch = monkeypatch
         self.environment = environment
 
-    def __call__(self, *arguments: str, stdin: bytes = b"") -> Done:
+    def __call__(self, *arguments: str, stdin: bytes = b"") -> CliResult:
         out, err = io.BytesIO(), io.BytesIO()
         with self._monkeypatch.context() as patch:
             for name, value in {"COLUMNS": "120", "GRPC_VERBOSITY": "NONE", **self.environment}.items():
@@ -38,16 +38,16 @@ class KvClient:
             patch.setattr(sys, "stderr", io.TextIOWrapper(err, write_through=True))
             with pytest.raises(SystemExit) as exit_:
                 kvclient.cli.main(list(arguments), prog_name="kv-client")
-            return Done(int(exit_.value.code or 0), out.getvalue(), err.getvalue().decode())
+            return CliResult(int(exit_.value.code or 0), out.getvalue(), err.getvalue().decode())
 
     def ok(self, *arguments: str, stdin: bytes = b"") -> bytes:
         """What it printed, given that it went well."""
-        done = self(*arguments, stdin=stdin)
-        assert (done.code, done.err) == (0, ""), done
-        return done.out
+        result = self(*arguments, stdin=stdin)
+        assert (result.code, result.err) == (0, ""), result
+        return result.out
 
-    def process(self, *arguments: str | bytes, stdin: bytes = b"", stdout=subprocess.PIPE) -> Done:
-        done = subprocess.run(
+    def run_process(self, *arguments: str | bytes, stdin: bytes = b"", stdout=subprocess.PIPE) -> CliResult:
+        result = subprocess.run(
             [*COMMAND, *arguments],
             input=stdin,
             stdout=stdout,
@@ -56,10 +56,10 @@ class KvClient:
             check=False,
             env={**os.environ, **self.environment},
         )
-        return Done(done.returncode, done.stdout or b"", done.stderr.decode())
+        return CliResult(result.returncode, result.stdout or b"", result.stderr.decode())
 
 
-def one_line(err: str) -> str:
+def error_line(err: str) -> str:
     """What is on stderr: one line, and whose it is."""
     assert err.startswith("kv-client: "), err
     assert err.count("\n") == 1, err

@@ -9,12 +9,12 @@ import pytest
 from kvclient import AsyncClient, AsyncTransaction, Client
 
 from kvstore.testing.cluster import InProcessCluster
-from tests.client.cli import KvClient
+from tests.client.cli import CliRunner
 from tests.client.etcd import EtcdProcess, etcd
-from tests.client.servers import EventLoop, Served, served, shared_loop
+from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
 
 
-class Blocking:
+class BlockingProxy:
     """Something of the asyncio client whose coroutines are awaited elsewhere; what it gives is clothed alike."""
 
     def __init__(self, loop: EventLoop, client) -> None:
@@ -36,7 +36,7 @@ class Blocking:
         if isinstance(value, AsyncTransaction):
             return _BlockingTransaction(self._loop, value)
         is_async = type(value).__name__.startswith("Async") or hasattr(value, "__anext__")
-        return Blocking(self._loop, value) if is_async else value
+        return BlockingProxy(self._loop, value) if is_async else value
 
     def __enter__(self):
         self._loop.run(self._client.__aenter__())
@@ -82,11 +82,11 @@ def loop() -> Iterator[EventLoop]:
 @pytest.fixture(scope="package")
 def closing(loop) -> Iterator[Callable]:
     """Where clients are closed while the next test runs: each may take a moment."""
-    closings = []
+    futures = []
     with ThreadPoolExecutor() as pool:
-        yield lambda client: closings.append(pool.submit(client.close))
-    for closed in closings:
-        closed.result()
+        yield lambda client: futures.append(pool.submit(client.close))
+    for future in futures:
+        future.result()
 
 
 @pytest.fixture(scope="package")
@@ -95,20 +95,20 @@ def connecting(closing) -> Callable:
 
     @contextmanager
     def connecting(kind: str) -> Iterator[Callable]:
-        made = []
+        clients = []
         loop = shared_loop() if kind == "async" else None
 
         def make(endpoints, **options):
             if loop is None:
-                made.append(Client(endpoints, **options))
+                clients.append(Client(endpoints, **options))
             else:
-                made.append(Blocking(loop, loop.call(lambda: AsyncClient(endpoints, **options))))
-            return made[-1]
+                clients.append(BlockingProxy(loop, loop.call(lambda: AsyncClient(endpoints, **options))))
+            return clients[-1]
 
         try:
             yield make
         finally:
-            for client in made:
+            for client in clients:
                 closing(client)
 
     return connecting
@@ -122,8 +122,8 @@ def connect(request, connecting) -> Iterator[Callable]:
 
 
 @pytest.fixture
-def server() -> Iterator[Served]:
-    with served() as one:
+def server() -> Iterator[ApiServer]:
+    with api_server() as one:
         yield one
 
 
@@ -153,6 +153,6 @@ def client(request, connecting, store) -> Iterator:
 
 
 @pytest.fixture
-def kv(monkeypatch, server) -> KvClient:
+def kv(monkeypatch, server) -> CliRunner:
     """``kv-client`` with the server as its endpoint."""
-    return KvClient(monkeypatch, KV_ENDPOINTS=server.endpoint)
+    return CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)

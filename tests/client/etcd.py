@@ -38,14 +38,14 @@ class EtcdProcess:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
         with Client(self.endpoint, timeout=0.5, pipelined=False) as client:
-            until_blocking(lambda: _answers(client))
+            until_blocking(lambda: _is_serving(client))
 
     def kill(self) -> None:
         self._process.kill()
         self._process.wait()
 
 
-def _answers(client: Client) -> bool:
+def _is_serving(client: Client) -> bool:
     try:
         client.get("a")
     except KvError:

@@ -27,7 +27,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY = 0, 1, 3, 4, 6, 7
 END_STREAM, ACK, END_HEADERS = 0x1, 0x1, 0x4
 
-Act = Callable[[socket.socket, int], None]
+Fault = Callable[[socket.socket, int], None]
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
@@ -62,23 +62,23 @@ def garbage(connection: socket.socket, stream: int) -> None:
     connection.sendall(b"\xde\xad\xbe\xef" * 64)
 
 
-def reset_stream(error: int) -> Act:
+def reset_stream(error: int) -> Fault:
     """RST_STREAM with HTTP/2's number for the reason."""
 
-    def act(connection: socket.socket, stream: int) -> None:
+    def fault(connection: socket.socket, stream: int) -> None:
         connection.sendall(frame(RST_STREAM, 0, stream, struct.pack(">I", error)))
 
-    return act
+    return fault
 
 
-def go_away(last_stream: int) -> Act:
+def go_away(last_stream: int) -> Fault:
     """GOAWAY, gracefully, then the end: streams above ``last_stream`` were not looked at, it says."""
 
-    def act(connection: socket.socket, stream: int) -> None:
+    def fault(connection: socket.socket, stream: int) -> None:
         connection.sendall(frame(GOAWAY, 0, 0, struct.pack(">II", last_stream, 0)))
         close(connection, stream)
 
-    return act
+    return fault
 
 
 def go_away_with_error(connection: socket.socket, stream: int) -> None:
@@ -86,20 +86,20 @@ def go_away_with_error(connection: socket.socket, stream: int) -> None:
     close(connection, stream)
 
 
-def http_status(status: int) -> Act:
+def http_status(status: int) -> Fault:
     """What a proxy says that speaks no gRPC."""
 
-    def act(connection: socket.socket, stream: int) -> None:
+    def fault(connection: socket.socket, stream: int) -> None:
         block = header_block((":status", str(status)), ("content-type", "text/html"))
         connection.sendall(frame(HEADERS, END_HEADERS | END_STREAM, stream, block))
 
-    return act
+    return fault
 
 
-def trailers(*headers: tuple[str, str], body: bytes = b"") -> Act:
+def trailers(*headers: tuple[str, str], body: bytes = b"") -> Fault:
     """A gRPC answer whose body and trailers are as given."""
 
-    def act(connection: socket.socket, stream: int) -> None:
+    def fault(connection: socket.socket, stream: int) -> None:
         head = header_block((":status", "200"), ("content-type", "application/grpc"))
         connection.sendall(
             frame(HEADERS, END_HEADERS, stream, head)
@@ -107,7 +107,7 @@ def trailers(*headers: tuple[str, str], body: bytes = b"") -> Act:
             + frame(HEADERS, END_HEADERS | END_STREAM, stream, header_block(*headers))
         )
 
-    return act
+    return fault
 
 
 # --- the server ------------------------------------------------------------------------------------------------------
@@ -116,8 +116,8 @@ def trailers(*headers: tuple[str, str], body: bytes = b"") -> Act:
 class RawServer:
     """``requests`` counts those that have come whole, over all connections."""
 
-    def __init__(self, act: Act) -> None:
-        self._act = act
+    def __init__(self, fault: Fault) -> None:
+        self._fault = fault
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.requests = 0
@@ -148,13 +148,13 @@ class RawServer:
 
     def _serve(self, connection: socket.socket) -> None:
         with connection, suppress(OSError, EOFError):
-            read = connection.makefile("rb")
-            with read:
-                assert _exactly(read, len(PREFACE)) == PREFACE
+            reader = connection.makefile("rb")
+            with reader:
+                assert _read_exactly(reader, len(PREFACE)) == PREFACE
                 connection.sendall(frame(SETTINGS, 0, 0))
                 while True:
-                    head = _exactly(read, 9)
-                    payload = _exactly(read, int.from_bytes(head[:3], "big"))
+                    head = _read_exactly(reader, 9)
+                    payload = _read_exactly(reader, int.from_bytes(head[:3], "big"))
                     kind, flags, stream = head[3], head[4], int.from_bytes(head[5:], "big")
                     if kind == SETTINGS and not flags & ACK:
                         connection.sendall(frame(SETTINGS, ACK, 0))
@@ -163,19 +163,19 @@ class RawServer:
                     elif kind in (DATA, HEADERS) and flags & END_STREAM:
                         with self._lock:
                             self.requests += 1
-                        self._act(connection, stream)
+                        self._fault(connection, stream)
 
 
-def _exactly(read, size: int) -> bytes:
-    data = read.read(size)
+def _read_exactly(reader, size: int) -> bytes:
+    data = reader.read(size)
     if len(data) < size:
         raise EOFError
     return data
 
 
 @contextmanager
-def raw_server(act: Act) -> Iterator[RawServer]:
-    server = RawServer(act)
+def raw_server(fault: Fault) -> Iterator[RawServer]:
+    server = RawServer(fault)
     try:
         yield server
     finally:

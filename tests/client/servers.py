@@ -24,15 +24,15 @@ from tests.api.fake_replica import FakeReplica
 
 __all__ = [
     "WAIT_S",
-    "Answer",
+    "ApiServer",
     "EventLoop",
     "Hang",
-    "Refuse",
-    "Scripted",
-    "Served",
-    "at_its_deadline",
-    "scripted",
-    "served",
+    "Reject",
+    "Respond",
+    "ScriptedServer",
+    "api_server",
+    "expect_error_at_deadline",
+    "scripted_server",
     "shared_loop",
     "unused_endpoint",
 ]
@@ -40,7 +40,7 @@ __all__ = [
 WAIT_S = 60.0
 
 
-def at_its_deadline(act: Callable[[float], object], kind: type[KvError]) -> KvError:
+def expect_error_at_deadline(operation: Callable[[float], object], kind: type[KvError]) -> KvError:
     """The error of a call that only its deadline ends, and that must be of this kind once a server has been heard.
 
     ``act`` takes the deadline in seconds. On a busy machine the shortest may be over before anything was sent, which is
@@ -48,7 +48,7 @@ def at_its_deadline(act: Callable[[float], object], kind: type[KvError]) -> KvEr
     """
     for timeout_s in (0.3, 3.0, 30.0):
         with pytest.raises(KvError) as error:
-            act(timeout_s)
+            operation(timeout_s)
         if type(error.value) is kind:
             return error.value
         assert type(error.value) in {DeadlineExceeded, Unavailable}, f"not {kind.__name__}: {error.value!r}"
@@ -60,7 +60,7 @@ class EventLoop:
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self.loop.set_exception_handler(_handle)
+        self.loop.set_exception_handler(_handle_exception)
         self._thread = threading.Thread(target=self.loop.run_forever)
         self._thread.start()
 
@@ -80,7 +80,7 @@ class EventLoop:
         self.loop.close()
 
 
-def _handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """grpc.aio wakes all loops of a process, and those that find nothing complain: see kvclient._bridge."""
     if not isinstance(context.get("exception"), BlockingIOError):
         loop.default_exception_handler(context)
@@ -94,14 +94,14 @@ def shared_loop() -> EventLoop:
     return EventLoop()
 
 
-class Served:
+class ApiServer:
     """One front over one fake replica. ``stop`` and ``start`` again on the same port: a restart that keeps the data."""
 
     def __init__(self, port: int = 0) -> None:
         self.loop = shared_loop()
         self.port = port
         self.replica: FakeReplica = self.loop.call(FakeReplica)
-        self._front: Front | None = None
+        self._frontend: Front | None = None
         self.start()
 
     @property
@@ -110,25 +110,25 @@ class Served:
 
     def start(self) -> None:
         async def work() -> None:
-            self._front = Front(etcd_methods(self.replica))
-            self.port = self._front.listen(self.endpoint)
-            await self._front.start()
+            self._frontend = Front(etcd_methods(self.replica))
+            self.port = self._frontend.listen(self.endpoint)
+            await self._frontend.start()
 
         self.loop.run(work())
 
     def stop(self) -> None:
-        front, self._front = self._front, None
-        if front is not None:
-            self.loop.run(front.stop(grace_s=0))
+        frontend, self._frontend = self._frontend, None
+        if frontend is not None:
+            self.loop.run(frontend.stop(grace_s=0))
 
-    def hold_back(self) -> None:
+    def pause(self) -> None:
         """From now on nothing is answered that needs a quorum."""
         self.loop.call(self.replica.go.clear)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.loop.call(self.replica.go.set)
 
-    def wait_for_someone(self) -> None:
+    def wait_for_request(self) -> None:
         """Until a request is being held back."""
         self.loop.run(self.replica.someone_waits.wait())
 
@@ -138,14 +138,14 @@ class Served:
         return sum(len(entry.put_run.keys) or 1 for entry in self.replica.proposed)
 
     def close(self) -> None:
-        self.go_on()
+        self.resume()
         self.stop()
         self.loop.call(self.replica.store._connection.close)
 
 
 @contextmanager
-def served(port: int = 0) -> Iterator[Served]:
-    server = Served(port)
+def api_server(port: int = 0) -> Iterator[ApiServer]:
+    server = ApiServer(port)
     try:
         yield server
     finally:
@@ -153,12 +153,12 @@ def served(port: int = 0) -> Iterator[Served]:
 
 
 @dataclass(frozen=True)
-class Answer:
+class Respond:
     payload: bytes
 
 
 @dataclass(frozen=True)
-class Refuse:
+class Reject:
     code: grpc.StatusCode
     text: str
 
@@ -168,11 +168,11 @@ class Hang:
     """Never an answer."""
 
 
-Step = Answer | Refuse | Hang
+Step = Respond | Reject | Hang
 
 
 @dataclass
-class Scripted:
+class ScriptedServer:
     """The last step of the script is taken for ever after."""
 
     script: list[Step]
@@ -191,17 +191,17 @@ class Scripted:
         step = self.script[min(len(self.calls), len(self.script)) - 1]
         self.arrived.set()
         match step:
-            case Answer(payload):
+            case Respond(payload):
                 return payload
-            case Refuse(code, text):
+            case Reject(code, text):
                 await context.abort(code, text)
             case Hang():
                 await asyncio.Event().wait()
         raise AssertionError("unreachable")
 
 
-class _Everything(grpc.GenericRpcHandler):
-    def __init__(self, script: Scripted) -> None:
+class _CatchAllHandler(grpc.GenericRpcHandler):
+    def __init__(self, script: ScriptedServer) -> None:
         self._script = script
 
     def service(self, handler_call_details):
@@ -215,20 +215,20 @@ class _Everything(grpc.GenericRpcHandler):
 
 
 @contextmanager
-def scripted(*script: Step) -> Iterator[Scripted]:
+def scripted_server(*script: Step) -> Iterator[ScriptedServer]:
     loop = shared_loop()
-    made = Scripted(list(script))
+    fake = ScriptedServer(list(script))
 
     async def start() -> grpc.aio.Server:
         server = grpc.aio.server(options=[("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", -1)])
-        server.add_generic_rpc_handlers((_Everything(made),))
-        made.port = server.add_insecure_port("127.0.0.1:0")
+        server.add_generic_rpc_handlers((_CatchAllHandler(fake),))
+        fake.port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         return server
 
     server = loop.run(start())
     try:
-        yield made
+        yield fake
     finally:
         loop.run(server.stop(None))
 
@@ -236,6 +236,6 @@ def scripted(*script: Step) -> Iterator[Scripted]:
 @contextmanager
 def unused_endpoint() -> Iterator[str]:
     """Where connections are refused: the port is taken, and nobody listens on it."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{taken.getsockname()[1]}"
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{sock.getsockname()[1]}"

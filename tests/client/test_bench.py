@@ -8,7 +8,7 @@ import pytest
 from kvclient.cli.bench import KINDS, Histogram
 from kvproto.session_pb2 import ClientBatch
 
-from tests.client.cli import KvClient, one_line
+from tests.client.cli import CliRunner, error_line
 from tests.client.servers import unused_endpoint
 from tests.client.session.stream_servers import ServerBatch, StreamServer, stream_server
 
@@ -20,8 +20,8 @@ def session_server():
 
 
 @pytest.fixture
-def bench(monkeypatch, session_server) -> KvClient:
-    return KvClient(monkeypatch, KV_ENDPOINTS=session_server.endpoint)
+def bench(monkeypatch, session_server) -> CliRunner:
+    return CliRunner(monkeypatch, KV_ENDPOINTS=session_server.endpoint)
 
 
 QUICK = ("--duration", "0.2", "--keys", "20", "--inflight", "8")
@@ -69,11 +69,11 @@ def test_calls_in_flight_are_as_many_as_was_said(bench, session_server):
 
 def test_nobody_there_is_an_error_in_one_line(monkeypatch):
     with unused_endpoint() as nobody:
-        bench = KvClient(monkeypatch, KV_ENDPOINTS=nobody)
+        bench = CliRunner(monkeypatch, KV_ENDPOINTS=nobody)
         for kind in ("put", "get"):
             done = bench("--timeout", "0.2", "bench", kind, *QUICK)
             assert (done.code, done.out) == (3, b"")
-            assert nobody in one_line(done.err)
+            assert nobody in error_line(done.err)
 
 
 def test_errors_are_counted_and_end_with_exit_code_3(monkeypatch):
@@ -89,12 +89,12 @@ def test_errors_are_counted_and_end_with_exit_code_3(monkeypatch):
         return answers
 
     with stream_server(None, every_other, for_ever=True) as server:
-        done = KvClient(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *QUICK)
+        done = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *QUICK)
     document = json.loads(done.out)
     assert done.code == 3
     assert document["calls"] > 0
     assert document["errors"]["ResourceExhausted"] > 0
-    assert "ResourceExhausted" in one_line(done.err)
+    assert "ResourceExhausted" in error_line(done.err)
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_errors_are_counted_and_end_with_exit_code_3(monkeypatch):
 def test_wrong_usage(bench, session_server, arguments):
     done = bench("bench", *arguments)
     assert (done.code, done.out) == (2, b"")
-    assert one_line(done.err)
+    assert error_line(done.err)
     assert session_server.opens == []
 
 

@@ -10,7 +10,7 @@ import pytest
 from kvclient.cli import main
 from kvproto.command_pb2 import Entry, PublishMember
 
-from tests.client.cli import one_line
+from tests.client.cli import error_line
 
 EVERY_BYTE = bytes(range(1, 256))
 
@@ -47,11 +47,11 @@ def test_what_begins_with_a_dash_goes_after_two(kv):
 
 def test_an_absent_key_is_exit_code_1_and_a_line_on_stderr(kv):
     done = kv("get", "nobody")
-    assert (done.code, done.out, one_line(done.err)) == (1, b"", "nobody is absent")
+    assert (done.code, done.out, error_line(done.err)) == (1, b"", "nobody is absent")
     done = kv("get", "--keys-only", "nobody")
-    assert (done.code, done.out, one_line(done.err)) == (1, b"", "nobody is absent")
+    assert (done.code, done.out, error_line(done.err)) == (1, b"", "nobody is absent")
     done = kv("get", "caf\udce9\n\x1b[31m☃")
-    assert one_line(done.err) == r"caf\xe9\n\x1b[31m☃ is absent"
+    assert error_line(done.err) == r"caf\xe9\n\x1b[31m☃ is absent"
 
 
 def test_get_prefix_prints_keys_and_values_in_turn(kv):
@@ -75,7 +75,7 @@ def test_get_limit_keys_only_and_rev(kv):
 
 def test_get_serializable_asks_nobody_else(kv, server):
     fill(kv, "a")
-    server.hold_back()
+    server.pause()
     assert kv.ok("get", "a", "--serializable") == b"value of a\n"
     assert kv("--timeout", "0.1", "get", "a").code == 3
 
@@ -127,16 +127,16 @@ def test_cas_swaps_or_says_what_is_there(kv):
     kv.ok("put", "leader", "alice")
     assert kv.ok("cas", "leader", "alice", "bob") == b"OK\n"
     done = kv("cas", "leader", "alice", "carol")
-    assert (done.code, done.out, one_line(done.err)) == (1, b"", "leader is bob")
+    assert (done.code, done.out, error_line(done.err)) == (1, b"", "leader is bob")
     assert kv.ok("get", "leader") == b"bob\n"
     done = kv("cas", "nobody", "", "x")
-    assert (done.code, done.out, one_line(done.err)) == (1, b"", "nobody is absent")
+    assert (done.code, done.out, error_line(done.err)) == (1, b"", "nobody is absent")
 
 
 def test_cas_absent(kv):
     assert kv.ok("cas", "--absent", "leader", "alice") == b"OK\n"
     done = kv("cas", "--absent", "leader", "bob")
-    assert (done.code, one_line(done.err)) == (1, "leader is alice")
+    assert (done.code, error_line(done.err)) == (1, "leader is alice")
     document = json.loads(kv.ok("-o", "json", "cas", "leader", "alice", "bob"))
     assert (document["succeeded"], document["responses"]) == (True, [{"response_put": {"header": {"revision": 3}}}])
     assert json.loads(kv("-o", "json", "cas", "leader", "alice", "bob").out)["succeeded"] is False
@@ -144,7 +144,7 @@ def test_cas_absent(kv):
 
 def test_cas_shows_no_whole_photo(kv):
     kv.ok("put", "photo", "-", stdin=b"\xff" * 100_000)
-    err = one_line(kv("cas", "photo", "old", "new").err)
+    err = error_line(kv("cas", "photo", "old", "new").err)
     assert err == "photo is " + r"\xff" * 200 + "... (100000 bytes)"
 
 

@@ -9,9 +9,9 @@ from grpc import StatusCode
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from tests.client import raw_server as raw
-from tests.client.cli import COMMAND, KvClient, one_line
+from tests.client.cli import COMMAND, CliRunner, error_line
 from tests.client.raw_server import raw_server
-from tests.client.servers import WAIT_S, Hang, Refuse, scripted, unused_endpoint
+from tests.client.servers import WAIT_S, Hang, Reject, scripted_server, unused_endpoint
 
 NUMBER_MAX = 2**63 - 1
 
@@ -54,7 +54,7 @@ NUMBER_MAX = 2**63 - 1
 def test_wrong_usage_is_exit_code_2_and_nothing_is_sent(kv, server, arguments, says):
     done = kv(*arguments)
     assert (done.code, done.out) == (2, b"")
-    assert says in one_line(done.err)
+    assert says in error_line(done.err)
     assert "--help)" in done.err
     assert (server.writes, server.replica.confirmations) == (0, 0)
 
@@ -77,19 +77,19 @@ def test_wrong_usage_is_exit_code_2_and_nothing_is_sent(kv, server, arguments, s
 def test_what_is_no_transaction_is_wrong_usage(kv, server, text, says):
     done = kv("txn", stdin=text)
     assert (done.code, done.out) == (2, b"")
-    assert says in one_line(done.err)
+    assert says in error_line(done.err)
     assert server.writes == 0
 
 
 def test_the_environment_stands_in_for_options_and_they_go_first(monkeypatch, server):
     with unused_endpoint() as nobody:
-        kv = KvClient(monkeypatch, KV_ENDPOINTS=nobody, KV_TIMEOUT="0.1")
-        assert one_line(kv("get", "a").err).startswith(nobody)
+        kv = CliRunner(monkeypatch, KV_ENDPOINTS=nobody, KV_TIMEOUT="0.1")
+        assert error_line(kv("get", "a").err).startswith(nobody)
         assert kv.ok("--endpoints", server.endpoint, "put", "a", "1") == b"OK\n"
-    done = KvClient(monkeypatch, KV_ENDPOINTS=server.endpoint, KV_TIMEOUT="-1")("get", "a")
-    assert (done.code, "KV_TIMEOUT" in one_line(done.err)) == (2, True)
-    done = KvClient(monkeypatch, KV_ENDPOINTS="a:b")("get", "a")
-    assert (done.code, "KV_ENDPOINTS" in one_line(done.err)) == (2, True)
+    done = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint, KV_TIMEOUT="-1")("get", "a")
+    assert (done.code, "KV_TIMEOUT" in error_line(done.err)) == (2, True)
+    done = CliRunner(monkeypatch, KV_ENDPOINTS="a:b")("get", "a")
+    assert (done.code, "KV_ENDPOINTS" in error_line(done.err)) == (2, True)
 
 
 # --- errors ----------------------------------------------------------------------------------------------------------
@@ -97,30 +97,30 @@ def test_the_environment_stands_in_for_options_and_they_go_first(monkeypatch, se
 
 def test_refusals_and_unreachable_servers_are_exit_code_3(kv, server):
     done = kv("put", "", "1")
-    assert (done.code, one_line(done.err)) == (3, f"{server.endpoint}: etcdserver: key is not provided")
+    assert (done.code, error_line(done.err)) == (3, f"{server.endpoint}: etcdserver: key is not provided")
     done = kv("get", "a", "--rev", "99")
     assert (done.code, done.out) == (3, b"")
-    assert one_line(done.err) == f"{server.endpoint}: etcdserver: mvcc: required revision is a future revision"
+    assert error_line(done.err) == f"{server.endpoint}: etcdserver: mvcc: required revision is a future revision"
     with unused_endpoint() as nobody:
         done = kv("--endpoints", nobody, "--timeout", "0.1", "put", "a", "1")
     assert done.code == 3
-    assert "Connection refused" in one_line(done.err)
+    assert "Connection refused" in error_line(done.err)
 
 
 def test_a_write_of_unknown_outcome_is_exit_code_4_whichever_the_command(kv):
     writes = (["put", "a", "1"], ["del", "a"], ["cas", "a", "1", "2"], ["cas", "--absent", "a", "1"], ["txn"])
-    with scripted(Refuse(StatusCode.UNAVAILABLE, "etcdserver: request timed out")) as one:
+    with scripted_server(Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")) as one:
         for sent, write in enumerate(writes, start=1):
             done = kv("--endpoints", one.endpoint, *write, stdin=b"\nput a 1\n")
             assert (done.code, done.out) == (4, b"")
-            assert one_line(done.err) == (
+            assert error_line(done.err) == (
                 f"{one.endpoint}: whether the write was done is unknown: etcdserver: request timed out"
             )
             assert len(one.calls) == sent
 
 
 def test_the_timeout_is_kept(kv):
-    with scripted(Hang()) as silent:
+    with scripted_server(Hang()) as silent:
         assert kv("--endpoints", silent.endpoint, "--timeout", "0.1", "get", "a").code == 3
         assert kv("--endpoints", silent.endpoint, "--timeout", "0.1", "put", "a", "1").code == 4
 
@@ -131,7 +131,7 @@ def test_the_status_shows_those_that_answer_and_complains_of_the_others(kv, serv
         assert done.code == 3
         assert done.out.decode().splitlines()[0] == f"{nobody}\t" + "\t".join("-" * 7)
         assert done.out.decode().splitlines()[1].startswith(server.endpoint)
-        assert one_line(done.err).startswith(f"{nobody}: ")
+        assert error_line(done.err).startswith(f"{nobody}: ")
         assert b'"error": ' in kv("--endpoints", nobody, "-o", "json", "status").out
 
 
@@ -173,7 +173,7 @@ def test_nothing_but_our_line_is_on_stderr_when_a_connection_breaks(kv):
     with raw_server(raw.go_away_with_error) as broken:
         done = kv.process("--endpoints", broken.endpoint, "put", "a", "1")
     assert (done.code, done.out) == (4, b"")
-    one_line(done.err)
+    error_line(done.err)
 
 
 def test_a_reader_that_went_away_is_no_error(kv):
@@ -193,7 +193,7 @@ def test_an_output_that_cannot_be_written_is_an_error(kv, server):
         with open("/dev/full", "wb") as full:
             done = kv.process(*arguments, stdout=full)
         assert done.code == 3
-        assert one_line(done.err) == ("the answer could not be written to standard output: No space left on device")
+        assert error_line(done.err) == ("the answer could not be written to standard output: No space left on device")
 
 
 @pytest.mark.slow
@@ -210,14 +210,14 @@ def test_an_input_that_cannot_be_read_is_wrong_usage(kv, server):
             check=False,
         )
         assert done.returncode == 2
-        assert says in one_line(done.stderr)
+        assert says in error_line(done.stderr)
     assert server.writes == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["put", "a", "1"], ["status"]])
 def test_an_interrupt_ends_it_and_admits_the_doubt(command):
-    with scripted(Hang()) as silent:
+    with scripted_server(Hang()) as silent:
         with subprocess.Popen(
             [*COMMAND, "--endpoints", silent.endpoint, "--timeout", "600", *command],
             stdout=subprocess.PIPE,
@@ -227,7 +227,7 @@ def test_an_interrupt_ends_it_and_admits_the_doubt(command):
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=WAIT_S)
         assert (process.returncode, out) == (130, b"")
-        assert "whether a write that was under way is done is unknown" in one_line(err.decode())
+        assert "whether a write that was under way is done is unknown" in error_line(err.decode())
 
 
 @pytest.mark.slow

@@ -8,15 +8,15 @@ import sys
 import pytest
 from kvclient import Client
 
-from tests.client.cli import COMMAND, KvClient, one_line
+from tests.client.cli import COMMAND, CliRunner, error_line
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.parametrize("store", ["kvstore"], indirect=True)
 
 
 @pytest.fixture
-def kv(monkeypatch, store) -> KvClient:
-    return KvClient(monkeypatch, KV_ENDPOINTS=store)
+def kv(monkeypatch, store) -> CliRunner:
+    return CliRunner(monkeypatch, KV_ENDPOINTS=store)
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_watch_runs_a_command_for_each_change_until_one_fails(kv, client, tmp_pa
 def test_a_command_that_cannot_be_run_is_wrong_usage(kv, client):
     client.put("a", "")
     done = kv("watch", "a", "--rev", "1", "--", "/nowhere/at/all")
-    assert (done.code, one_line(done.err)[:50]) == (2, "/nowhere/at/all cannot be run: No such file or dir")
+    assert (done.code, error_line(done.err)[:50]) == (2, "/nowhere/at/all cannot be run: No such file or dir")
 
 
 # --- lease -----------------------------------------------------------------------------------------------------------
@@ -100,13 +100,13 @@ def test_a_lease_from_its_grant_to_its_end(kv, client):
     assert client.get("a") is None
     for command in ("timetolive", "keep-alive"):
         done = kv("lease", command, lease)
-        assert (done.code, one_line(done.err)) == (1, f"there is no lease {lease}")
+        assert (done.code, error_line(done.err)) == (1, f"there is no lease {lease}")
     assert kv("lease", "revoke", lease).code == 3
 
 
 def test_what_is_no_lease_is_wrong_usage(kv):
     for wrong in ("xyz", "0", "-1", "f" * 17):
-        assert "is no lease's id" in one_line(kv("lease", "revoke", "--", wrong).err)
+        assert "is no lease's id" in error_line(kv("lease", "revoke", "--", wrong).err)
 
 
 def test_put_with_a_time_to_live(kv, client):
@@ -130,7 +130,7 @@ def test_a_command_runs_while_the_lock_is_held(kv, client, tmp_path):
 def test_a_lock_that_is_not_free_in_time_is_a_no(kv, client):
     with client.lock("job") as lock:
         done = kv("lock", "job", "--wait", "0", "--", "false")
-        assert (done.code, one_line(done.err)) == (
+        assert (done.code, error_line(done.err)) == (
             1,
             f"job: after 0.0 s it is held, or waited for, by {lock.key.decode()}",
         )
@@ -156,7 +156,7 @@ def test_a_command_whose_lock_is_lost_is_told_to_end(start, client):
     (lease,) = client.leases.all()
     client.leases.revoke(lease)
     assert holder.wait(WAIT_S) == 3
-    assert "is lost: the servers know it no more" in one_line(holder.stderr.read())
+    assert "is lost: the servers know it no more" in error_line(holder.stderr.read())
 
 
 @pytest.mark.slow
@@ -172,7 +172,7 @@ def test_a_leader_is_elected_and_seen(start, client):
 
 def test_elect_takes_a_value_or_listens(kv):
     for arguments in (["scheduler"], ["--listen", "scheduler", "ada"]):
-        assert "elect takes NAME VALUE, or --listen NAME" in one_line(kv("elect", *arguments).err)
+        assert "elect takes NAME VALUE, or --listen NAME" in error_line(kv("elect", *arguments).err)
 
 
 # --- export, import --------------------------------------------------------------------------------------------------
@@ -201,7 +201,7 @@ def test_what_was_exported_is_imported(kv, client, tmp_path):
 def test_a_file_that_is_taken_for_a_prefix_is_noticed(kv, client):
     client.put("a", "1")
     done = kv("export", "everything.jsonl")
-    assert (done.code, done.out, one_line(done.err)) == (0, b"", "no key begins with everything.jsonl")
+    assert (done.code, done.out, error_line(done.err)) == (0, b"", "no key begins with everything.jsonl")
 
 
 def test_many_keys_go_in_few_transactions_and_the_last_of_two_lines_counts(kv, client):
@@ -220,12 +220,12 @@ def test_a_line_that_cannot_be_read_is_named(kv):
     ):
         done = kv("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
         assert done.code == 2
-        assert "line 3: " + why in one_line(done.err)
+        assert "line 3: " + why in error_line(done.err)
 
 
 def test_a_file_that_is_not_there_is_wrong_usage(kv):
     done = kv("import", "/nowhere/at/all")
-    assert (done.code, "No such file" in one_line(done.err)) == (2, True)
+    assert (done.code, "No such file" in error_line(done.err)) == (2, True)
 
 
 # --- snapshot --------------------------------------------------------------------------------------------------------
@@ -242,11 +242,11 @@ def test_a_snapshot_is_saved_and_looked_into(kv, client, tmp_path):
     data[size // 2] ^= 1
     file.write_bytes(data)
     done = kv("snapshot", "status", str(file))
-    assert (done.code, "is damaged or not whole" in one_line(done.err)) == (1, True)
+    assert (done.code, "is damaged or not whole" in error_line(done.err)) == (1, True)
 
 
 def test_a_snapshot_that_cannot_be_written_is_wrong_usage(kv):
-    assert "cannot be written: No such file" in one_line(kv("snapshot", "save", "/nowhere/at/all").err)
+    assert "cannot be written: No such file" in error_line(kv("snapshot", "save", "/nowhere/at/all").err)
 
 
 @pytest.mark.slow

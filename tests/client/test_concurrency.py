@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
-from tests.client.servers import WAIT_S, Hang, scripted, unused_endpoint
+from tests.client.servers import WAIT_S, Hang, scripted_server, unused_endpoint
 from tests.client.session.stream_servers import silence, stream_server
 from tests.waiting import until
 
@@ -28,7 +28,7 @@ def test_threads_share_a_client(server, closing):
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(work, range(16)))
     assert (server.writes, client.get_prefix("", count_only=True).count) == (160, 160)
-    assert len(client._core._channels) == 1
+    assert len(client._connections._channels) == 1
     closing(client)
 
 
@@ -51,13 +51,13 @@ def test_threads_count_by_compare_and_swap(server, closing):
 
 def test_closing_ends_the_calls_of_other_threads(server):
     """A read says that the client was closed; the fate of a write is unknown; neither hangs until its deadline."""
-    server.hold_back()
+    server.pause()
     client = Client(server.endpoint, timeout=WAIT_S * 10)
     with ThreadPoolExecutor() as pool:
         acts = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
         get, put, members = (pool.submit(act) for act in acts)
         while server.replica.waiting < 3:
-            server.wait_for_someone()
+            server.wait_for_request()
         client.close()
         assert type(get.exception(WAIT_S)) is ClientClosed
         assert type(put.exception(WAIT_S)) is UnknownOutcome
@@ -65,7 +65,7 @@ def test_closing_ends_the_calls_of_other_threads(server):
 
 
 def test_closing_ends_a_status_that_is_being_asked_for():
-    with scripted(Hang()) as silent, ThreadPoolExecutor() as pool:
+    with scripted_server(Hang()) as silent, ThreadPoolExecutor() as pool:
         client = Client(silent.endpoint, timeout=WAIT_S * 10)
         asked = pool.submit(client.status)
         assert silent.arrived.wait(WAIT_S)
@@ -100,7 +100,7 @@ def test_a_connection_closed_between_its_choice_and_its_use_is_a_closed_client(s
     """The narrowest place for another thread's, or task's, ``close`` to fall."""
     client = Client(server.endpoint, pipelined=False)
     client.get("a")
-    client._background.run(client._core._channels[server.endpoint].close())
+    client._loop_thread.run(client._connections._channels[server.endpoint].close())
     for act in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
         with pytest.raises(ClientClosed):
             act()
@@ -109,7 +109,7 @@ def test_a_connection_closed_between_its_choice_and_its_use_is_a_closed_client(s
     async def story() -> None:
         client = AsyncClient(server.endpoint)
         await client.get("a")
-        await client._core._channels[server.endpoint].close()
+        await client._connections._channels[server.endpoint].close()
         for act in (client.get("a"), client.put("a", "1"), client.status()):
             with pytest.raises(ClientClosed):
                 await act
@@ -123,7 +123,7 @@ def test_tasks_share_a_client(server, loop):
         async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
             await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
             assert len((await client.get_prefix("")).kvs) == 200
-            assert len(client._core._channels) == 1
+            assert len(client._connections._channels) == 1
 
     loop.run(story())
     assert server.writes == 200
@@ -145,7 +145,7 @@ def test_a_cancelled_task_is_cancelled_and_the_client_goes_on(server, loop):
             server.replica.go.set()
             assert (await client.put("b", "2")).revision > 1
 
-    server.hold_back()
+    server.pause()
     loop.run(story())
 
 
@@ -172,7 +172,7 @@ def test_closing_the_asyncio_client_ends_its_calls(server, loop):
         outcomes = await asyncio.gather(get, put, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [ClientClosed, UnknownOutcome]
 
-    server.hold_back()
+    server.pause()
     loop.run(story())
 
 
@@ -186,7 +186,7 @@ def test_a_cancelled_task_stays_cancelled_when_the_client_closes_as_well(server,
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    server.hold_back()
+    server.pause()
     loop.run(story())
 
 
@@ -299,7 +299,7 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 @pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get_prefix('')"])
 def test_an_interrupted_call_ends_and_the_client_goes_on(server, call):
     """Ctrl-C in the main thread, with the call under way, alone or on a stream."""
-    server.hold_back()
+    server.pause()
     with stream_server(None, silence, for_ever=True) as silent:
         for endpoint in (server.endpoint, silent.endpoint):
             done = python(INTERRUPTED.replace("CALL", call), endpoint)

@@ -42,7 +42,7 @@ def test_linearizable_unless_serializable(client, server):
 
 def test_without_a_quorum_serializable_reads_still_work(client, server):
     client.put("a", "1")
-    server.hold_back()
+    server.pause()
     server.replica.leads = False
     assert client.get("a", serializable=True).value == b"1"
     assert client.status()[0].leader == 0
@@ -104,7 +104,7 @@ def test_refusals_keep_the_servers_words(client, server):
         with pytest.raises(kind) as refused:
             act()
         assert type(refused.value) is kind
-        assert (refused.value.text, refused.value.endpoint) == (text, server.endpoint)
+        assert (refused.value.message, refused.value.endpoint) == (text, server.endpoint)
     assert not issubclass(FutureRevision, Compacted)
     assert server.writes == 0
 

@@ -19,7 +19,7 @@ from kvclient import (
     NotFound,
     OutOfRange,
     PermissionDenied,
-    Refused,
+    RequestRejected,
     ResourceExhausted,
     ServerFailed,
     Unauthenticated,
@@ -27,9 +27,9 @@ from kvclient import (
     UnknownOutcome,
     Unsupported,
 )
-from kvclient._retry import CLOSED_DURING_THE_CALL, Failure, SendAgain, decide
+from kvclient._retry import CLOSED_DURING_CALL, Failure, Retry, decide_retry
 
-NEVER, ELSEWHERE, ANYWHERE = SendAgain.NEVER, SendAgain.ELSEWHERE, SendAgain.ANYWHERE
+NEVER, ELSEWHERE, ANYWHERE = Retry.NEVER, Retry.UNTRIED_ENDPOINT, Retry.ANY_ENDPOINT
 TEXT = "etcdserver: some text"
 
 # code, text, then for a read and for a write: send again?, and the error
@@ -98,7 +98,7 @@ TABLE = [
     (Code.DATA_LOSS, TEXT, ELSEWHERE, ServerFailed, NEVER, UnknownOutcome),
     (Code.CANCELLED, TEXT, ELSEWHERE, ServerFailed, NEVER, UnknownOutcome),
     # nobody's fault
-    (Code.CANCELLED, CLOSED_DURING_THE_CALL, NEVER, ClientClosed, NEVER, UnknownOutcome),
+    (Code.CANCELLED, CLOSED_DURING_CALL, NEVER, ClientClosed, NEVER, UnknownOutcome),
 ]
 
 
@@ -106,12 +106,12 @@ TABLE = [
 def test_what_a_failure_means(row):
     code, text, read_again, read_error, write_again, write_error = row
     for is_read, again, kind in ((True, read_again, read_error), (False, write_again, write_error)):
-        decision = decide(Failure(code, text, "host:1"), is_read=is_read)
-        assert decision.send_again is again
+        decision = decide_retry(Failure(code, text, "host:1"), is_read=is_read)
+        assert decision.retry is again
         assert type(decision.error) is kind
-        assert (decision.error.code, decision.error.text, decision.error.endpoint) == (code, text, "host:1")
-        refused = isinstance(decision.error, Refused | ClientClosed) or (text == CLOSED_DURING_THE_CALL and is_read)
-        assert decision.avoid is not refused
+        assert (decision.error.code, decision.error.message, decision.error.endpoint) == (code, text, "host:1")
+        refused = isinstance(decision.error, RequestRejected | ClientClosed) or (text == CLOSED_DURING_CALL and is_read)
+        assert decision.switch_endpoint is not refused
 
 
 def test_the_table_leaves_out_no_code():
@@ -122,8 +122,8 @@ def test_a_write_is_sent_again_only_where_the_error_says_that_it_was_not_done():
     """Over every code and text, crossed: an error that admits a doubt comes with NEVER."""
     for code in Code:
         for text in {row[1] for row in TABLE}:
-            decision = decide(Failure(code, text, "host:1"), is_read=False)
-            assert not (isinstance(decision.error, UnknownOutcome) and decision.send_again is not NEVER), (code, text)
+            decision = decide_retry(Failure(code, text, "host:1"), is_read=False)
+            assert not (isinstance(decision.error, UnknownOutcome) and decision.retry is not NEVER), (code, text)
             assert not isinstance(decision.error, ServerFailed | DeadlineExceeded | ClientClosed), (code, text)
 
 
@@ -144,5 +144,5 @@ def test_an_error_survives_pickle_and_copy(kind):
 
 
 def test_an_error_without_a_text_says_its_code():
-    assert str(Unsupported(code=Code.UNIMPLEMENTED, text="", endpoint="host:1")) == "host:1: unimplemented"
+    assert str(Unsupported(code=Code.UNIMPLEMENTED, message="", endpoint="host:1")) == "host:1: unimplemented"
     assert str(ClientClosed()) == "kvclient: the client is closed"

@@ -29,15 +29,24 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client import raw_server as raw
 from tests.client.raw_server import raw_server
-from tests.client.servers import WAIT_S, Answer, Hang, Refuse, at_its_deadline, scripted, served, unused_endpoint
+from tests.client.servers import (
+    WAIT_S,
+    Hang,
+    Reject,
+    Respond,
+    api_server,
+    expect_error_at_deadline,
+    scripted_server,
+    unused_endpoint,
+)
 from tests.waiting import until_blocking
 
-NO_LEADER = Refuse(StatusCode.UNAVAILABLE, "etcdserver: no leader")
-NOT_PROPOSED = Refuse(StatusCode.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
-TIMED_OUT = Refuse(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
-LEADER_CHANGED = Refuse(StatusCode.UNAVAILABLE, "etcdserver: leader changed")
-PUT_DONE = Answer(rpc.PutResponse(header={"revision": 2}).SerializeToString())
-FOUND = Answer(rpc.RangeResponse(header={"revision": 2}, kvs=[{"key": b"a", "value": b"1"}]).SerializeToString())
+NO_LEADER = Reject(StatusCode.UNAVAILABLE, "etcdserver: no leader")
+NOT_PROPOSED = Reject(StatusCode.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
+TIMED_OUT = Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
+LEADER_CHANGED = Reject(StatusCode.UNAVAILABLE, "etcdserver: leader changed")
+PUT_DONE = Respond(rpc.PutResponse(header={"revision": 2}).SerializeToString())
+FOUND = Respond(rpc.RangeResponse(header={"revision": 2}, kvs=[{"key": b"a", "value": b"1"}]).SerializeToString())
 
 WRITES = {
     "put": lambda client: client.put("a", "1"),
@@ -77,10 +86,10 @@ def connect(connect):
     return partial(connect, pipelined=False)
 
 
-@pytest.mark.parametrize("fate", [TIMED_OUT, LEADER_CHANGED, Refuse(StatusCode.INTERNAL, "oh"), Answer(b"\xff\xff")])
+@pytest.mark.parametrize("fate", [TIMED_OUT, LEADER_CHANGED, Reject(StatusCode.INTERNAL, "oh"), Respond(b"\xff\xff")])
 def test_a_write_without_an_answer_is_of_unknown_outcome_and_sent_once(connect, fate):
     """Every kind of write; none of them goes to the endpoint that would have taken it."""
-    with scripted(fate) as first, scripted(PUT_DONE) as second:
+    with scripted_server(fate) as first, scripted_server(PUT_DONE) as second:
         for sent, (name, write) in enumerate(WRITES.items(), start=1):
             with pytest.raises(UnknownOutcome) as unknown:
                 write(connect([first.endpoint, second.endpoint]))
@@ -111,11 +120,11 @@ def test_a_read_that_met_a_broken_server_is_answered_elsewhere(connect, server):
 def test_a_fault_of_every_server_is_seen_at_once(connect):
     """It is not tried again until time is up, as a lost connection is."""
     for fate in (
-        Refuse(StatusCode.INTERNAL, "oh"),
-        Answer(b"\xff"),
-        Refuse(StatusCode.RESOURCE_EXHAUSTED, "not etcd's"),
+        Reject(StatusCode.INTERNAL, "oh"),
+        Respond(b"\xff"),
+        Reject(StatusCode.RESOURCE_EXHAUSTED, "not etcd's"),
     ):
-        with scripted(fate) as one, scripted(fate) as other:
+        with scripted_server(fate) as one, scripted_server(fate) as other:
             with pytest.raises(ServerFailed) as failed:
                 connect([one.endpoint, other.endpoint], timeout=20).get("a")
             assert (len(one.calls), len(other.calls)) == (1, 1)
@@ -125,7 +134,7 @@ def test_a_fault_of_every_server_is_seen_at_once(connect):
 @pytest.mark.parametrize("refusal", [NO_LEADER, NOT_PROPOSED], ids=["no leader", "not proposed"])
 def test_a_write_that_was_certainly_not_done_is_sent_again(connect, refusal):
     """To the next endpoint, and round again, until one takes it."""
-    with scripted(refusal, refusal, PUT_DONE) as first, scripted(refusal) as second:
+    with scripted_server(refusal, refusal, PUT_DONE) as first, scripted_server(refusal) as second:
         assert connect([first.endpoint, second.endpoint]).put("a", "1").revision == 2
         sent = {payload for _, payload in first.calls + second.calls}
     assert (len(first.calls), len(second.calls)) == (3, 2)
@@ -133,15 +142,15 @@ def test_a_write_that_was_certainly_not_done_is_sent_again(connect, refusal):
 
 
 def test_without_a_leader_the_deadline_ends_it_and_nothing_was_done(connect):
-    with scripted(NO_LEADER) as one, scripted(NO_LEADER) as other:
+    with scripted_server(NO_LEADER) as one, scripted_server(NO_LEADER) as other:
         client = connect([one.endpoint, other.endpoint])
         for act in (
             lambda time_s: client.put("a", "1", timeout=time_s),
             lambda time_s: client.get("a", timeout=time_s),
         ):
-            no_leader = at_its_deadline(act, NoLeader)
+            no_leader = expect_error_at_deadline(act, NoLeader)
             assert isinstance(no_leader, Unavailable)
-            assert no_leader.text == "etcdserver: no leader"
+            assert no_leader.message == "etcdserver: no leader"
         assert min(len(one.calls), len(other.calls)) >= 1
 
 
@@ -151,7 +160,7 @@ def test_where_nobody_listens_nothing_was_done(connect):
             with pytest.raises(Unavailable) as unavailable:
                 act(connect(nobody, timeout=0.3))
             assert type(unavailable.value) is Unavailable
-            assert "Connection refused" in unavailable.value.text
+            assert "Connection refused" in unavailable.value.message
             assert unavailable.value.endpoint == nobody
 
 
@@ -172,7 +181,7 @@ def test_a_name_that_does_not_exist_is_no_endpoint(connect, server):
 
 
 def test_the_endpoint_that_answered_is_asked_first_next_time(connect):
-    with scripted(NO_LEADER) as first, scripted(PUT_DONE) as second:
+    with scripted_server(NO_LEADER) as first, scripted_server(PUT_DONE) as second:
         client = connect([first.endpoint, second.endpoint])
         for _ in range(5):
             client.put("a", "1")
@@ -180,7 +189,7 @@ def test_the_endpoint_that_answered_is_asked_first_next_time(connect):
 
 
 def test_a_read_leaves_an_endpoint_that_keeps_silent_in_time(connect):
-    with scripted(Hang()) as silent, scripted(FOUND) as talks:
+    with scripted_server(Hang()) as silent, scripted_server(FOUND) as talks:
         client = connect([silent.endpoint, talks.endpoint], timeout=3.0)
         assert client.get("a").value == b"1"
         assert client.get_prefix("a").kvs[0].value == b"1", "and the next one does not try it first"
@@ -188,11 +197,11 @@ def test_a_read_leaves_an_endpoint_that_keeps_silent_in_time(connect):
 
 
 def test_deadlines_hold(connect):
-    with scripted(Hang()) as silent:
+    with scripted_server(Hang()) as silent:
         client = connect(silent.endpoint)
-        at_its_deadline(lambda time_s: client.get("a", timeout=time_s), DeadlineExceeded)
-        at_its_deadline(lambda time_s: client.delete("a", timeout=time_s), UnknownOutcome)
-        at_its_deadline(lambda time_s: client.put("a", "1", timeout=time_s), UnknownOutcome)
+        expect_error_at_deadline(lambda time_s: client.get("a", timeout=time_s), DeadlineExceeded)
+        expect_error_at_deadline(lambda time_s: client.delete("a", timeout=time_s), UnknownOutcome)
+        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), UnknownOutcome)
         began = time.monotonic()
         with pytest.raises(DeadlineExceeded):
             connect(silent.endpoint, timeout=0.3).get("a")
@@ -202,9 +211,9 @@ def test_deadlines_hold(connect):
 def is_connected(client, endpoint: str) -> bool:
     """What the client knows without trying: to try is to notice."""
     if isinstance(client, Client):
-        channel = client._core._channels[endpoint]
-        return client._background.run(state(channel)) is grpc.ChannelConnectivity.READY
-    channel = client._client._core._channels[endpoint]
+        channel = client._connections._channels[endpoint]
+        return client._loop_thread.run(state(channel)) is grpc.ChannelConnectivity.READY
+    channel = client._client._connections._channels[endpoint]
     return client._loop.run(state(channel)) is grpc.ChannelConnectivity.READY
 
 
@@ -214,7 +223,7 @@ async def state(channel) -> grpc.ChannelConnectivity:
 
 def test_a_server_that_went_between_two_calls_costs_no_write_its_certainty(connect):
     """The client notices while it is idle: the next write has no connection to be lost on."""
-    with served() as first, served() as second:
+    with api_server() as first, api_server() as second:
         client = connect([first.endpoint, second.endpoint])
         client.put("a", "1")
         until_blocking(lambda: is_connected(client, first.endpoint))
@@ -246,7 +255,7 @@ def test_refusals_are_not_sent_again(connect):
         (StatusCode.UNIMPLEMENTED, "", Unsupported),
     ]
     for code, text, kind in cases:
-        with scripted(Refuse(code, text)) as first, scripted(PUT_DONE) as second:
+        with scripted_server(Reject(code, text)) as first, scripted_server(PUT_DONE) as second:
             for act in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
                 with pytest.raises(kind) as refused:
                     act(connect([first.endpoint, second.endpoint]))
@@ -263,7 +272,7 @@ def test_a_request_above_grpcs_own_limit_was_refused(connect, server):
 
 def test_whoever_needs_a_leader_says_so(connect):
     """Then a node without one refuses at once, and what was refused at once may be sent elsewhere."""
-    with scripted(FOUND) as one:
+    with scripted_server(FOUND) as one:
         client = connect(one.endpoint)
         client.get("a")
         client.get("a", serializable=True)
@@ -272,7 +281,7 @@ def test_whoever_needs_a_leader_says_so(connect):
 
 
 def test_the_status_of_a_silent_or_absent_endpoint_is_an_error_among_the_others(connect, server):
-    with scripted(Hang()) as silent, scripted(Answer(b"\xff")) as lies, unused_endpoint() as nobody:
+    with scripted_server(Hang()) as silent, scripted_server(Respond(b"\xff")) as lies, unused_endpoint() as nobody:
         client = connect([silent.endpoint, nobody, lies.endpoint, server.endpoint], timeout=2.0)
         statuses = client.status()
     assert [status.endpoint for status in statuses] == list(client.endpoints)
@@ -282,7 +291,10 @@ def test_the_status_of_a_silent_or_absent_endpoint_is_an_error_among_the_others(
 
 def test_no_exception_of_grpc_is_behind_ours(connect):
     """Not as cause, not as context: an error can be kept, printed and pickled without it."""
-    with scripted(TIMED_OUT, Refuse(StatusCode.ABORTED, "oh"), Answer(b"\xff")) as one, unused_endpoint() as nobody:
+    with (
+        scripted_server(TIMED_OUT, Reject(StatusCode.ABORTED, "oh"), Respond(b"\xff")) as one,
+        unused_endpoint() as nobody,
+    ):
         client, lost = connect(one.endpoint, timeout=0.2), connect(nobody, timeout=0.2)
         closed = connect(one.endpoint)
         closed.close()

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from kvclient import Compare, Delete, Get, KeyValue, Put, PutResult, RangeResult, _calls
 from kvclient._calls import PAGE_KEYS_MAX, Scan
 from kvclient._transport import channel_options, parse_endpoints
-from kvclient.keys import between, one, starting_with, to_bytes
-from kvclient.transaction import TransactionParts
+from kvclient.keys import bounded_range, prefix_range, single_key, to_bytes
+from kvclient.transaction import TransactionBuilder
 from kvproto.etcd import rpc_pb2 as rpc
 
 # --- endpoints -------------------------------------------------------------------------------------------------------
@@ -100,22 +100,22 @@ KEYS = st.lists(st.sampled_from([b"\0", b"a", b"b", b"\xfe", b"\xff"]), min_size
 
 @given(prefix=KEYS | st.just(b""), key=KEYS)
 def test_a_prefix_holds_the_keys_that_begin_with_it_and_no_other(prefix, key):
-    assert inside(starting_with(prefix), key) == key.startswith(prefix)
+    assert inside(prefix_range(prefix), key) == key.startswith(prefix)
 
 
 @given(start=KEYS | st.just(b""), end=st.none() | KEYS.filter(lambda key: key != b"\0"), key=KEYS)
 def test_a_range_holds_the_keys_from_its_start_to_before_its_end(start, end, key):
-    assert inside(between(start, end), key) == (start <= key and (end is None or key < end))
+    assert inside(bounded_range(start, end), key) == (start <= key and (end is None or key < end))
 
 
 def test_one_key_is_no_interval():
-    assert one("a") == (b"a", b"")
+    assert single_key("a") == (b"a", b"")
 
 
 @pytest.mark.parametrize("end", ["", b"\0"])
 def test_an_end_below_which_there_is_no_key_would_mean_something_else_on_the_wire(end):
     with pytest.raises(ValueError, match="for a range without an end pass None"):
-        between("a", end)
+        bounded_range("a", end)
 
 
 # --- transactions ----------------------------------------------------------------------------------------------------
@@ -123,7 +123,7 @@ def test_an_end_below_which_there_is_no_key_would_mean_something_else_on_the_wir
 
 def test_a_transaction_adds_up_in_order():
     parts = (
-        TransactionParts()
+        TransactionBuilder()
         .when(Compare.value("a") == "1")
         .then(Put("a", "2"))
         .when(Compare.mod("b") > 3, Compare.lease("c") < 4)
@@ -147,7 +147,7 @@ def test_a_transaction_adds_up_in_order():
 
 def test_zero_is_compared_with_zero_and_not_with_nothing():
     """On the wire an operand that is left out, and one that is 0, differ for a server that looks."""
-    payload = _calls.transaction(TransactionParts().when(Compare.absent("a"), Compare.value("a") == "")).payload
+    payload = _calls.transaction(TransactionBuilder().when(Compare.absent("a"), Compare.value("a") == "")).payload
     absent, empty = rpc.TxnRequest.FromString(payload).compare
     assert (absent.WhichOneof("target_union"), empty.WhichOneof("target_union")) == ("version", "value")
 
@@ -155,11 +155,11 @@ def test_zero_is_compared_with_zero_and_not_with_nothing():
 @pytest.mark.parametrize(
     ("parts", "is_read"),
     [
-        (TransactionParts(), True),
-        (TransactionParts().when(Compare.exists("a")).then(Get("a")).otherwise(Get("b")), True),
-        (TransactionParts().then(Get("a"), Put("a", "1")), False),
-        (TransactionParts().otherwise(Put("a", "1")), False),
-        (TransactionParts().then(Delete("a")), False),
+        (TransactionBuilder(), True),
+        (TransactionBuilder().when(Compare.exists("a")).then(Get("a")).otherwise(Get("b")), True),
+        (TransactionBuilder().then(Get("a"), Put("a", "1")), False),
+        (TransactionBuilder().otherwise(Put("a", "1")), False),
+        (TransactionBuilder().then(Delete("a")), False),
     ],
 )
 def test_a_transaction_is_a_read_if_no_branch_could_write(parts, is_read):
@@ -186,9 +186,9 @@ def test_a_comparison_is_no_bool():
         lambda: Compare.value("a") == 1,
         lambda: Compare.mod("a") == "1",
         lambda: Compare.mod(1) == 1,
-        lambda: TransactionParts().when("a == 1"),
-        lambda: TransactionParts().then(Compare.exists("a")),
-        lambda: TransactionParts().otherwise(None),
+        lambda: TransactionBuilder().when("a == 1"),
+        lambda: TransactionBuilder().then(Compare.exists("a")),
+        lambda: TransactionBuilder().otherwise(None),
     ],
 )
 def test_a_wrong_part_is_refused_where_it_is_written(wrong):
@@ -204,14 +204,14 @@ def page(*kvs: KeyValue, more: bool, revision: int = 7) -> RangeResult:
 
 
 def test_a_scan_goes_on_after_the_last_key_at_the_revision_of_its_first_page():
-    scan = Scan(starting_with("k"), revision=0, keys_only=True)
+    scan = Scan(prefix_range("k"), revision=0, keys_only=True)
     first = scan.call.request
     assert (first.key, first.range_end, first.revision, first.keys_only) == (b"k", b"l", 0, True)
     found = KeyValue(b"k/1", b"", 2, 2, 1, lease=0)
-    assert scan.received(page(found, more=True)) == (found,)
+    assert scan.advance(page(found, more=True)) == (found,)
     second = scan.call.request
     assert (second.key, second.range_end, second.revision, second.keys_only) == (b"k/1\0", b"l", 7, True)
-    scan.received(page(found, more=False, revision=9))
+    scan.advance(page(found, more=False, revision=9))
     assert scan.call is None
 
 
@@ -219,8 +219,8 @@ def test_a_scan_goes_on_after_the_last_key_at_the_revision_of_its_first_page():
     ("value_bytes", "limit"), [(0, PAGE_KEYS_MAX), (1021, 1024), (1 << 20, 1), (1 << 24, 1)], ids="{} bytes".format
 )
 def test_a_page_is_as_long_as_fits_into_a_mebibyte(value_bytes, limit):
-    scan = Scan(starting_with("k"), revision=0, keys_only=False)
-    scan.received(page(*[KeyValue(b"k/1", bytes(value_bytes), 2, 2, 1, lease=0)] * 2, more=True))
+    scan = Scan(prefix_range("k"), revision=0, keys_only=False)
+    scan.advance(page(*[KeyValue(b"k/1", bytes(value_bytes), 2, 2, 1, lease=0)] * 2, more=True))
     assert scan.call.request.limit == limit
 
 
@@ -231,11 +231,11 @@ def test_reads_and_writes_are_known_as_such():
     options = {"limit": 0, "revision": 0, "keys_only": False, "count_only": False, "descending": False}
     reads = [
         _calls.get("a", revision=0, serializable=False),
-        _calls.range_(one("a"), serializable=True, **options),
+        _calls.range_(single_key("a"), serializable=True, **options),
         _calls.status("a:1"),
         _calls.members(),
     ]
-    writes = [_calls.put("a", "1"), _calls.delete(one("a")), _calls.compare_and_swap("a", None, "1")]
+    writes = [_calls.put("a", "1"), _calls.delete(single_key("a")), _calls.compare_and_swap("a", None, "1")]
     assert [call.is_read for call in reads + writes] == [True] * 4 + [False] * 3
     assert [call.needs_leader for call in reads + writes] == [True, False, False, True, True, True, True]
 
@@ -243,7 +243,7 @@ def test_reads_and_writes_are_known_as_such():
 def test_an_answer_to_another_question_is_unreadable():
     answer = rpc.TxnResponse(responses=[rpc.ResponseOp()]).SerializeToString()
     with pytest.raises(ValueError, match="not asked for"):
-        _calls.transaction(TransactionParts()).decode(answer)
+        _calls.transaction(TransactionBuilder()).decode(answer)
 
 
 def test_results_are_values():

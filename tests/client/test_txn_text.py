@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kvclient import Compare, Delete, Get, Put
-from kvclient.cli.txn_text import TxnTextError, parse_transaction
+from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 
 
 def parsed(text: bytes):
@@ -95,6 +95,6 @@ def test_any_text_is_a_transaction_or_says_why_not(text):
     try:
         parse_transaction(text)
         said = "line 0"
-    except TxnTextError as error:
+    except TxnSyntaxError as error:
         said = str(error)
     assert said.startswith("line ")

@@ -121,10 +121,10 @@ class WriteLoad:
             self.acknowledged_at[node_id] += 1
         except UnknownOutcome as error:
             fate = Fate.UNKNOWN
-            self.errors[f"unknown: {error.text}"] += 1
+            self.errors[f"unknown: {error.message}"] += 1
         except KvError as error:
             fate = Fate.NOT_DONE
-            self.errors[f"not done: {error.text}"] += 1
+            self.errors[f"not done: {error.message}"] += 1
         finally:
             self.in_flight -= 1
         self.writes.append(Write(value, keys, fate, revision, invoked, time.monotonic()))

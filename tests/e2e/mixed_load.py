@@ -116,9 +116,9 @@ class MixedLoad:
             if isinstance(action, Range) and not action.range_end:
                 seen[action.key] = outcome.entries[0].value if outcome.entries else None
         except UnknownOutcome as error:
-            outcome = linearizability.Unknown(error.text)
+            outcome = linearizability.Unknown(error.message)
         except KvError as error:
-            outcome = linearizability.Failed(error.text)
+            outcome = linearizability.Failed(error.message)
         self._recorder.returned(ticket, outcome, at=time.monotonic())
 
 

@@ -127,7 +127,7 @@ def test_leases_locks_elections_and_commands_end(single: LocalCluster, monkeypat
         leadership = clients[0].election("election", TTL_S).campaign("me")
         held = [leadership, clients[1].lease(TTL_S), clients[2].lock("lock", TTL_S)]
         for holding in held:
-            holding.begin()
+            holding.acquire()
         leaders = clients[3].election("election").observe()
         assert next(leaders).value == b"me"
         observing = pool.submit(next, leaders)

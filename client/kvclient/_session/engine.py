@@ -23,66 +23,66 @@ from typing import Any, Final
 from kvproto.session_pb2 import ClientBatch, Opened, ReadAnswer, Refusal, ServerBatch, WriteAnswer
 
 from kvclient import errors
-from kvclient._calls import put_result
-from kvclient._retry import TOO_EXPENSIVE, Failure, code_of
+from kvclient._calls import parse_put
+from kvclient._retry import TOO_EXPENSIVE, Failure, to_error_code
 from kvclient._session import pending
-from kvclient._session.in_flight import Patience, Reads, Window, Writes
-from kvclient._session.pending import Batch, Kind, Pending, State, answer_in
+from kvclient._session.in_flight import BackoffQueue, InFlightReads, InFlightWrites, SendWindow
+from kvclient._session.pending import BatchBuilder, Kind, PendingCall, State, parse_response
 from kvclient.errors import Code, KvError
 from kvclient.results import PutResult
 
-__all__ = ["BATCH_BYTES_MAX", "WAITING_MAX", "Engine", "Leave"]
+__all__ = ["BATCH_BYTES_MAX", "QUEUED_CALLS_MAX", "DisconnectReason", "SessionEngine"]
 
-WAITING_MAX: Final = 100_000  # calls that wait to be sent
+QUEUED_CALLS_MAX: Final = 100_000  # calls that wait to be sent
 BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # gRPC servers refuse messages above 2 MiB or so
-DEADLINE_GRAIN_S: Final = 0.01
+DEADLINE_RESOLUTION_S: Final = 0.01
 
-_SENT, _DONE, _WAITING, _AGAIN = State.SENT, State.DONE, State.WAITING, State.AGAIN
+_SENT, _DONE, _QUEUED, _RETRY = State.SENT, State.DONE, State.QUEUED, State.RETRY
 
 
-class Leave(enum.Enum):
+class DisconnectReason(enum.Enum):
     """Why the present stream had better be left."""
 
-    SILENT = "the server does not answer"
-    REFUSING = "the server refuses for want of a leader"
-    RENEW = "the session has expired or was idle for long"
+    STALLED = "the server does not answer"
+    NO_LEADER = "the server refuses for want of a leader"
+    RENEW_SESSION = "the session has expired or was idle for long"
 
 
-class Engine:
+class SessionEngine:
     """``silence_s``: how long a server may keep silent with requests before it. ``alone``: it is the only one known.
 
     ``endpoint`` is who serves the stream, or did last: for errors' sake.
     """
 
-    def __init__(self, *, endpoint: str, silence_s: float, alone: bool, rng: Random) -> None:
+    def __init__(self, *, endpoint: str, stall_timeout_s: float, single_endpoint: bool, rng: Random) -> None:
         self.endpoint = endpoint
-        self._window = Window(silence_s=silence_s)
-        self._patience = Patience(alone=alone, rng=rng)
+        self._window = SendWindow(stall_timeout_s=stall_timeout_s)
+        self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
         self._failure: Failure | None = None  # of the last stream, while none is open
-        self._queue: deque[Pending] = deque()  # some may be done: they are passed over when their turn comes
-        self._writes = Writes()
+        self._queue: deque[PendingCall] = deque()  # some may be done: they are passed over when their turn comes
+        self._writes = InFlightWrites()
         self._token = b""  # required to resume the session
-        self._reads = Reads()
+        self._reads = InFlightReads()
         self._deadline = math.inf  # not later than any call's
-        self._done: list[tuple[Pending, Any]] = []
-        self._failed: list[tuple[Pending, KvError]] = []
+        self._results: list[tuple[PendingCall, Any]] = []
+        self._errors: list[tuple[PendingCall, KvError]] = []
 
     # Calls
 
-    def submit(self, call: Pending) -> None:
+    def submit(self, call: PendingCall) -> None:
         """A call begins. Raises ``ResourceExhausted`` if too many wait already."""
-        if len(self._queue) >= WAITING_MAX:
+        if len(self._queue) >= QUEUED_CALLS_MAX:
             raise errors.ResourceExhausted(
-                code=Code.RESOURCE_EXHAUSTED, text=f"{WAITING_MAX} calls wait already", endpoint=self.endpoint
+                code=Code.RESOURCE_EXHAUSTED, message=f"{QUEUED_CALLS_MAX} calls wait already", endpoint=self.endpoint
             )
         self._queue.append(call)
         if call.deadline < self._deadline:  # noqa: PLR1730  # half the price of min()
             self._deadline = call.deadline
 
-    def abandon(self, call: Pending) -> None:
+    def abandon(self, call: PendingCall) -> None:
         """Nobody waits for it any more. If it was not sent, it will not be."""
-        if call.state is _AGAIN:
-            self._writes.forget(call)
+        if call.state is _RETRY:
+            self._writes.remove(call)
         call.state = _DONE
 
     # The stream
@@ -93,107 +93,107 @@ class Engine:
         return self._window.is_open
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """There is a stream, and nothing before the server."""
         return self._window.is_open and not self._window.requests
 
     @property
-    def wants_stream(self) -> bool:
+    def needs_stream(self) -> bool:
         """There is something to send, or to wait for."""
-        waiting = (self._writes.again, self._patience.calls, self._queue)
-        return any(call.state is not _DONE for calls in waiting for call in calls)
+        queues = (self._writes.retries, self._backoff.calls, self._queue)
+        return any(call.state is not _DONE for calls in queues for call in calls)
 
     def open_request(self, now: float) -> ClientBatch:
         """What a new stream begins with."""
         if not self._window.is_open and self._writes.is_idle(now):
-            self._renew("the session was idle")
+            self._reset_session("the session was idle")
         batch = ClientBatch()
         batch.open.session = self._writes.session
         if self._writes.session:
             batch.open.token = self._token
         return batch
 
-    def opened(self, opened: Opened, *, endpoint: str, now: float) -> None:
+    def on_opened(self, opened: Opened, *, endpoint: str, now: float) -> None:
         """A stream serves this session; if it is another one than was asked for, the old one is gone."""
-        self._window.opened(opened, now)
+        self._window.open(opened, now)
         if opened.session != self._writes.session:
-            self._renew("the session is not known any more")
+            self._reset_session("the session is not known any more")
             self._writes.session = opened.session
             self._token = opened.token
-            self._writes.written_at = now
+            self._writes.last_write_at = now
         self.endpoint = endpoint
         self._failure = None
-        self._patience.succeeded()
+        self._backoff.reset()
 
-    def received(self, batch: ServerBatch, now: float) -> None:
+    def on_batch(self, batch: ServerBatch, now: float) -> None:
         """Answers."""
-        self._window.quiet_since = now
-        for run in zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=False):
-            self._put_answers(*run)
+        self._window.last_activity_at = now
+        for put_batch in zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=False):
+            self._on_put_results(*put_batch)
         if batch.HasField("found"):
-            self._reads.found(batch.found, self._window, self._done)
-            self._patience.succeeded()
+            self._reads.on_get_results(batch.found, self._window, self._results)
+            self._backoff.reset()
         for write in batch.writes:
             call = self._writes.by_sequence.get(write.sequence)
-            if call is not None and self._returned(call):
-                self._answered(call, write, now)
+            if call is not None and self._release_window(call):
+                self._on_response(call, write, now)
         for read in batch.reads:
             call = self._reads.by_number.get(read.number)
-            if call is not None and self._returned(call):
-                self._answered(call, read, now)
+            if call is not None and self._release_window(call):
+                self._on_response(call, read, now)
 
-    def lost(self, failure: Failure | None, now: float) -> None:
+    def on_stream_lost(self, failure: Failure | None, now: float) -> None:
         """The stream has ended, or none could be had. What was before the server goes out again."""
         self._failure = failure or self._failure
-        self._window.closed()
-        self._writes.stream_lost()
-        reads = self._reads.stream_lost()
-        reads += [call for call in self._patience.take() if call.is_read]
+        self._window.close()
+        self._writes.on_stream_lost()
+        reads = self._reads.on_stream_lost()
+        reads += [call for call in self._backoff.take() if call.is_read]
         for call in reads:
-            call.state = _WAITING
+            call.state = _QUEUED
         self._queue.extendleft(reversed(reads))
-        if self._writes.is_over:
-            self._renew("the session has expired")
+        if self._writes.needs_renewal:
+            self._reset_session("the session has expired")
         self.tick(now)
 
-    def resume_rejected(self, failure: Failure) -> None:
+    def on_resume_rejected(self, failure: Failure) -> None:
         """Abandon a session that the server no longer knows. Call only while no stream is open."""
-        self._renew(failure.text)
+        self._reset_session(failure.message)
 
-    def cluster_changed(self, failure: Failure) -> None:
+    def on_cluster_changed(self, failure: Failure) -> None:
         """Fail all pending writes and abandon the session; reads are retried. Call only while no stream is open."""
-        for call in list(self._living()):
+        for call in list(self._active_calls()):
             if not call.is_read:
-                kind = errors.ClusterChangedUnknownOutcome if call.doubted else errors.ClusterChanged
-                self._fail(call, kind(code=failure.code, text=failure.text, endpoint=failure.endpoint))
-        self._renew(failure.text)
+                kind = errors.ClusterChangedUnknownOutcome if call.in_doubt else errors.ClusterChanged
+                self._fail(call, kind(code=failure.code, message=failure.message, endpoint=failure.endpoint))
+        self._reset_session(failure.message)
 
-    def hold(self, now: float) -> None:
+    def pause(self, now: float) -> None:
         """Before a move: sends nothing new, until the stream is drained or time is up; see ``is_drained``."""
-        self._window.hold(now)
+        self._window.pause(now)
 
-    def release(self) -> None:
+    def resume(self) -> None:
         """There will be no move after all."""
-        if not self._writes.is_over:
-            self._window.release()
+        if not self._writes.needs_renewal:
+            self._window.resume()
 
     def is_drained(self, now: float) -> bool:
         """Held back long enough: nothing that somebody waits for is before the server, or that took too long."""
-        if self._window.is_held_long_enough(now):
+        if self._window.is_drain_finished(now):
             return True
-        before_server = (*self._writes.by_sequence.values(), *self._reads.by_number.values())
-        return self._window.is_held and not any(call.state is _SENT for call in before_server)
+        in_flight = (*self._writes.by_sequence.values(), *self._reads.by_number.values())
+        return self._window.is_paused and not any(call.state is _SENT for call in in_flight)
 
-    def leave(self, now: float) -> Leave | None:
+    def disconnect_reason(self, now: float) -> DisconnectReason | None:
         """Whether to leave the stream; if so, end it and say so to ``lost``."""
         if not self._window.is_open:
             return None
-        if self._writes.is_over:
-            return Leave.RENEW if self.is_drained(now) else None
-        if self._window.is_silent(now):
-            return Leave.SILENT
-        if now >= self._patience.ends_at:
-            return Leave.REFUSING
+        if self._writes.needs_renewal:
+            return DisconnectReason.RENEW_SESSION if self.is_drained(now) else None
+        if self._window.is_stalled(now):
+            return DisconnectReason.STALLED
+        if now >= self._backoff.failover_at:
+            return DisconnectReason.NO_LEADER
         return None
 
     # Outputs
@@ -201,80 +201,80 @@ class Engine:
     def take_batch(self, now: float) -> ClientBatch | None:
         """All that waits and has room, in one message; None if that is nothing."""
         window, writes = self._window, self._writes
-        if now >= self._patience.again_at:
-            for call in self._patience.take():
-                (writes.again if call.state is _AGAIN else self._queue).append(call)
-        writes.keep_back(now)
-        if not window.is_open or not (writes.again or self._queue):
+        if now >= self._backoff.retry_at:
+            for call in self._backoff.take():
+                (writes.retries if call.state is _RETRY else self._queue).append(call)
+        writes.drop_late_retries(now)
+        if not window.is_open or not (writes.retries or self._queue):
             return None
         self._renew_if_idle(now)
-        if window.is_held:
+        if window.is_paused:
             return None
-        batch = Batch(writes.session)
+        batch = BatchBuilder(writes.session)
         requests = window.requests
-        self._fill(batch, writes.again)
-        if not writes.again:
+        self._fill(batch, writes.retries)
+        if not writes.retries:
             self._fill(batch, self._queue)
         if window.requests == requests:
             return None
-        batch.end()
+        batch.finish()
         message = batch.message
         if not requests:
-            window.quiet_since = now
+            window.last_activity_at = now
         if message.entries:
-            writes.written_at = now
-        message.unanswered_from = writes.unanswered_from()
+            writes.last_write_at = now
+        message.unanswered_from = writes.first_unacknowledged()
         return message
 
-    def take_done(self) -> list[tuple[Pending, Any]]:
+    def take_results(self) -> list[tuple[PendingCall, Any]]:
         """Calls that have a result."""
-        done, self._done = self._done, []
-        return done
+        results, self._results = self._results, []
+        return results
 
-    def take_failed(self) -> list[tuple[Pending, KvError]]:
+    def take_errors(self) -> list[tuple[PendingCall, KvError]]:
         """Calls that have an error."""
-        failed, self._failed = self._failed, []
-        return failed
+        failures, self._errors = self._errors, []
+        return failures
 
     def tick(self, now: float) -> None:
         """Ends the calls whose time is up."""
         if now < self._deadline:
             return
         next_deadline = math.inf
-        for call in self._living():
+        for call in self._active_calls():
             if call.deadline <= now:
-                error = pending.late(call, stream=self._failure, endpoint=self.endpoint)
-                self._fail(call, error, sent=call.state is _SENT)
+                error = pending.timeout_error(call, stream_failure=self._failure, endpoint=self.endpoint)
+                self._fail(call, error, in_flight=call.state is _SENT)
             elif call.deadline < next_deadline:
                 next_deadline = call.deadline
-        self._deadline = max(next_deadline, now + DEADLINE_GRAIN_S)
+        self._deadline = max(next_deadline, now + DEADLINE_RESOLUTION_S)
         if self._queue:
             self._queue = deque(call for call in self._queue if call.state is not _DONE)
 
     def next_deadline(self) -> float:
         """When something changes without an input; infinity for never."""
-        deadline = min(self._deadline, self._patience.again_at, self._window.next_deadline())
-        return min(deadline, self._patience.ends_at) if self._window.is_open else deadline
+        deadline = min(self._deadline, self._backoff.retry_at, self._window.next_deadline())
+        return min(deadline, self._backoff.failover_at) if self._window.is_open else deadline
 
-    def end(self, failure: Failure, error: KvError | None = None) -> None:
+    def fail_all(self, failure: Failure, error: KvError | None = None) -> None:
         """Ends every call: with ``error``, or what the failure means; a write that may be done, as unknown."""
-        for call in list(self._living()):
-            self._fail(call, pending.ended(call, failure, error))
-        self._window.closed()
+        for call in list(self._active_calls()):
+            self._fail(call, pending.abort_error(call, failure, error))
+        self._window.close()
         self._writes.clear()
         self._reads.by_number.clear()
         self._queue.clear()
-        self._patience.take()
+        self._backoff.take()
 
     # Sending
 
-    def _fill(self, batch: Batch, source: deque[Pending]) -> None:
+    def _fill(self, batch: BatchBuilder, source: deque[PendingCall]) -> None:
         """Moves calls from the front of ``source`` into the batch, up to the first that has no room."""
         window, writes, reads = self._window, self._writes, self._reads
         by_sequence, next_sequence = writes.by_sequence, writes.next_sequence
         requests, size, requests_max = window.requests, window.size, window.requests_max
         size_max = min(window.bytes_max, size + BATCH_BYTES_MAX)
-        sequence_end = writes.unanswered_from() + requests_max
+        sequence_end = writes.first_unacknowledged() + requests_max
         while source and requests < requests_max:
             call = source[0]
             if call.state is _DONE:
@@ -283,16 +283,16 @@ class Engine:
             if size + call.size > size_max:
                 if requests or call.size <= size_max:
                     break
-                self._fail(call, pending.too_large(call, endpoint=self.endpoint, bytes_max=window.bytes_max))
+                self._fail(call, pending.too_large_error(call, endpoint=self.endpoint, bytes_max=window.bytes_max))
                 continue
             if call.is_read:
                 call.number = number = reads.next_number
                 reads.next_number = number + 1
                 reads.by_number[number] = call
                 if call.kind is Kind.GET:
-                    batch.get(call)
+                    batch.add_get(call)
                 else:
-                    batch.read(call)
+                    batch.add_read(call)
             else:
                 if not call.number:
                     if next_sequence >= sequence_end:
@@ -301,9 +301,9 @@ class Engine:
                     next_sequence = number + 1
                     by_sequence[number] = call
                 if call.kind is Kind.PUT:
-                    batch.put(call)
+                    batch.add_put(call)
                 else:
-                    batch.write(call)
+                    batch.add_write(call)
             source.popleft()
             call.state = _SENT
             requests += 1
@@ -314,112 +314,112 @@ class Engine:
     def _renew_if_idle(self, now: float) -> None:
         """A session that may soon be forgotten is not for another write."""
         if self._writes.is_idle(now) and any(not call.is_read and call.state is not _DONE for call in self._queue):
-            self._end_session(now)
+            self._schedule_renewal(now)
 
-    def _end_session(self, now: float) -> None:
+    def _schedule_renewal(self, now: float) -> None:
         """It is renewed as soon as the stream is drained."""
-        self._writes.is_over = True
-        self._window.hold(now)
+        self._writes.needs_renewal = True
+        self._window.pause(now)
 
-    def _renew(self, text: str) -> None:
+    def _reset_session(self, message: str) -> None:
         """The session is left for the next; ``text`` says why."""
-        expired = self._writes.renew()
-        self._failed += [(call, pending.expired(text, self.endpoint)) for call in expired]
+        in_doubt = self._writes.reset_session()
+        self._errors += [(call, pending.session_expired_error(message, self.endpoint)) for call in in_doubt]
 
     # Answers
 
-    def _put_answers(self, first_sequence: int, first_revision: int, count: int) -> None:
-        window, pop, done = self._window, self._writes.by_sequence.pop, self._done
+    def _on_put_results(self, first_sequence: int, first_revision: int, count: int) -> None:
+        window, pop, results = self._window, self._writes.by_sequence.pop, self._results
         requests, size = window.requests, window.size
         for revision, sequence in enumerate(range(first_sequence, first_sequence + count), start=first_revision):
             call = pop(sequence, None)
             if call is None:
                 continue
             state = call.state
-            if state is not _AGAIN:  # else the answer is as good, and this stream has no copy
+            if state is not _RETRY:  # else the answer is as good, and this stream has no copy
                 requests -= 1
                 size -= call.size
             if state is not _DONE:
-                if call.read is put_result:  # with a lease it is no Kind.PUT, and answered like one
+                if call.parse is parse_put:  # with a lease it is no Kind.PUT, and answered like one
                     call.state = _DONE
-                    done.append((call, PutResult(revision)))
+                    results.append((call, PutResult(revision)))
                 else:
-                    self._unreadable(call, "a put was answered that was none")
+                    self._fail_malformed(call, "a put was answered that was none")
         window.requests, window.size = requests, size
-        self._patience.succeeded()
+        self._backoff.reset()
 
-    def _returned(self, call: Pending) -> bool:
+    def _release_window(self, call: PendingCall) -> bool:
         """An answer to a call that is before the server gives its room back; whether somebody waits for it."""
         if call.state not in (_SENT, _DONE):
             return False
-        self._window.returned(call)
+        self._window.remove(call)
         if call.is_read:
             del self._reads.by_number[call.number]
         elif call.state is _DONE:
-            self._writes.forget(call)
+            self._writes.remove(call)
         return call.state is _SENT
 
-    def _answered(self, call: Pending, answer: WriteAnswer | ReadAnswer, now: float) -> None:
-        kind = answer.WhichOneof("answer")
+    def _on_response(self, call: PendingCall, response: WriteAnswer | ReadAnswer, now: float) -> None:
+        kind = response.WhichOneof("answer")
         if kind == "refusal":
-            self._refused(call, answer.refusal, now)
+            self._on_rejection(call, response.refusal, now)
             return
-        self._patience.succeeded()
+        self._backoff.reset()
         try:
-            result = answer_in(call, answer, kind)
-        except ValueError as unreadable:
-            self._unreadable(call, str(unreadable))
+            result = parse_response(call, response, kind)
+        except ValueError as error:
+            self._fail_malformed(call, str(error))
             return
-        self._forget(call)
-        self._done.append((call, result))
+        self._finish(call)
+        self._results.append((call, result))
 
-    def _unreadable(self, call: Pending, text: str) -> None:
-        failure = Failure(Code.INTERNAL, f"unreadable answer: {text}", self.endpoint)
-        self._fail(call, pending.error(failure, may_be_done=not call.is_read, is_read=call.is_read))
+    def _fail_malformed(self, call: PendingCall, message: str) -> None:
+        failure = Failure(Code.INTERNAL, f"unreadable answer: {message}", self.endpoint)
+        self._fail(call, pending.call_error(failure, maybe_applied=not call.is_read, is_read=call.is_read))
 
-    def _refused(self, call: Pending, refusal: Refusal, now: float) -> None:
-        failure = Failure(code_of(refusal.code), refusal.text, self.endpoint)
-        if refusal.session_expired and not call.is_read:
-            self._expired(call, refusal.text, now)
+    def _on_rejection(self, call: PendingCall, rejection: Refusal, now: float) -> None:
+        failure = Failure(to_error_code(rejection.code), rejection.text, self.endpoint)
+        if rejection.session_expired and not call.is_read:
+            self._on_session_expired(call, rejection.text, now)
         elif failure.code is Code.UNAVAILABLE:
-            call.doubted = call.doubted or refusal.unknown  # another copy will tell
+            call.in_doubt = call.in_doubt or rejection.unknown  # another copy will tell
             call.failure = failure
-            call.state = _WAITING if call.is_read else _AGAIN
-            self._patience.refused(call, now)
-        elif refusal.unknown and not call.is_read:
-            self._fail(call, pending.error(failure, may_be_done=True, is_read=False))
+            call.state = _QUEUED if call.is_read else _RETRY
+            self._backoff.add(call, now)
+        elif rejection.unknown and not call.is_read:
+            self._fail(call, pending.call_error(failure, maybe_applied=True, is_read=False))
         else:
             # These verdicts hold for every copy of the request.
-            is_final = failure.code is Code.INVALID_ARGUMENT or failure.text.startswith(TOO_EXPENSIVE)
-            may_be_done = call.doubted and not is_final
-            self._fail(call, pending.error(failure, may_be_done=may_be_done, is_read=call.is_read))
+            is_final = failure.code is Code.INVALID_ARGUMENT or failure.message.startswith(TOO_EXPENSIVE)
+            maybe_applied = call.in_doubt and not is_final
+            self._fail(call, pending.call_error(failure, maybe_applied=maybe_applied, is_read=call.is_read))
 
-    def _expired(self, call: Pending, text: str, now: float) -> None:
+    def _on_session_expired(self, call: PendingCall, message: str, now: float) -> None:
         """This copy was not applied: without another one it may go into the next session."""
-        self._end_session(now)
-        if call.doubted:
-            self._fail(call, pending.expired(text, self.endpoint))
+        self._schedule_renewal(now)
+        if call.in_doubt:
+            self._fail(call, pending.session_expired_error(message, self.endpoint))
         else:
-            call.state = _AGAIN  # until the renewal
+            call.state = _RETRY  # until the renewal
 
     # Ends
 
-    def _living(self) -> Iterable[Pending]:
+    def _active_calls(self) -> Iterable[PendingCall]:
         """All calls that somebody waits for, each once."""
-        refused_reads = [call for call in self._patience.calls if call.is_read]
-        for calls in (self._writes.by_sequence.values(), self._reads.by_number.values(), refused_reads, self._queue):
+        rejected_reads = [call for call in self._backoff.calls if call.is_read]
+        for calls in (self._writes.by_sequence.values(), self._reads.by_number.values(), rejected_reads, self._queue):
             for call in list(calls):
                 if call.state is not _DONE:
                     yield call
 
-    def _fail(self, call: Pending, error: KvError, *, sent: bool = False) -> None:
+    def _fail(self, call: PendingCall, error: KvError, *, in_flight: bool = False) -> None:
         """``sent``: the server has it still, and its room is taken."""
-        if not sent:
-            self._forget(call)
+        if not in_flight:
+            self._finish(call)
         call.state = _DONE
-        self._failed.append((call, error))
+        self._errors.append((call, error))
 
-    def _forget(self, call: Pending) -> None:
+    def _finish(self, call: PendingCall) -> None:
         call.state = _DONE
         if not call.is_read:
-            self._writes.forget(call)
+            self._writes.remove(call)

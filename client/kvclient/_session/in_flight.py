@@ -36,109 +36,118 @@ from typing import Any, Final
 
 from kvproto.session_pb2 import Found, Opened
 
-from kvclient._retry import PAUSE_FIRST_S
-from kvclient._session.pending import Kind, Pending, State
+from kvclient._retry import BACKOFF_INITIAL_S
+from kvclient._session.pending import Kind, PendingCall, State
 from kvclient.results import KeyValue
 
 __all__ = [
-    "HOLD_MAX_S",
+    "DRAIN_TIMEOUT_S",
+    "FAILOVER_AFTER_S",
     "IDLE_MAX_S",
-    "LAST_COPY_S",
-    "REFUSED_MAX_S",
     "REQUESTS_MAX",
-    "Patience",
-    "Reads",
-    "Window",
-    "Writes",
+    "WRITE_RETRY_MARGIN_S",
+    "BackoffQueue",
+    "InFlightReads",
+    "InFlightWrites",
+    "SendWindow",
 ]
 
 REQUESTS_MAX: Final = 4096  # never more between the lowest unanswered sequence and the newest, whatever the server says
-BYTES_MAX: Final = 3 * 512 * 1024  # where the server says nothing
-HOLD_MAX_S: Final = 0.5
+DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # where the server says nothing
+DRAIN_TIMEOUT_S: Final = 0.5
 
 
-class Window:
+class SendWindow:
     """``silence_s``: how long a server may keep silent with requests before it.
 
     Whoever sends and receives many keeps ``requests`` and ``size``, what is before the server, and ``quiet_since``.
     """
 
-    __slots__ = ("_held_until", "_silence_s", "bytes_max", "is_open", "quiet_since", "requests", "requests_max", "size")
+    __slots__ = (
+        "_drain_deadline",
+        "_stall_timeout_s",
+        "bytes_max",
+        "is_open",
+        "last_activity_at",
+        "requests",
+        "requests_max",
+        "size",
+    )
 
-    def __init__(self, *, silence_s: float) -> None:
-        self._silence_s = silence_s
-        self._held_until = math.inf
+    def __init__(self, *, stall_timeout_s: float) -> None:
+        self._stall_timeout_s = stall_timeout_s
+        self._drain_deadline = math.inf
         self.is_open = False
         self.requests_max = 0
         self.bytes_max = 0
         self.requests = 0
         self.size = 0
-        self.quiet_since = 0.0
+        self.last_activity_at = 0.0
 
-    def opened(self, opened: Opened, now: float) -> None:
+    def open(self, opened: Opened, now: float) -> None:
         """A stream serves."""
         assert not self.is_open, "one stream at a time"
         assert not self.requests, "nothing was sent on it"
         self.is_open = True
         self.requests_max = min(opened.requests_max or REQUESTS_MAX, REQUESTS_MAX)
-        self.bytes_max = opened.bytes_max or BYTES_MAX
-        self.quiet_since = now
+        self.bytes_max = opened.bytes_max or DEFAULT_WINDOW_BYTES
+        self.last_activity_at = now
 
-    def closed(self) -> None:
+    def close(self) -> None:
         """The stream is over, and nothing is before a server."""
         self.is_open = False
         self.requests = self.size = 0
-        self._held_until = math.inf
+        self._drain_deadline = math.inf
 
-    def returned(self, call: Pending) -> None:
+    def remove(self, call: PendingCall) -> None:
         """A call that was before the server is answered."""
         self.requests -= 1
         self.size -= call.size
 
-    def hold(self, now: float) -> None:
+    def pause(self, now: float) -> None:
         """Nothing new goes out from now on."""
-        if self._held_until == math.inf:
-            self._held_until = now + HOLD_MAX_S
+        if self._drain_deadline == math.inf:
+            self._drain_deadline = now + DRAIN_TIMEOUT_S
 
-    def release(self) -> None:
+    def resume(self) -> None:
         """It does again."""
-        self._held_until = math.inf
+        self._drain_deadline = math.inf
 
     @property
-    def is_held(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether nothing new goes out."""
-        return self._held_until < math.inf
+        return self._drain_deadline < math.inf
 
-    def is_held_long_enough(self, now: float) -> bool:
+    def is_drain_finished(self, now: float) -> bool:
         """It is held, and the server has answered everything, or takes too long."""
-        return self.is_held and (not self.requests or now >= self._held_until)
+        return self.is_paused and (not self.requests or now >= self._drain_deadline)
 
-    def is_silent(self, now: float) -> bool:
+    def is_stalled(self, now: float) -> bool:
         """The server keeps silent for too long."""
-        return self.requests > 0 and now >= self.quiet_since + self._silence_s
+        return self.requests > 0 and now >= self.last_activity_at + self._stall_timeout_s
 
     def next_deadline(self) -> float:
         """When the two above change without an input; infinity for never."""
         if not self.is_open:
             return math.inf
-        silent_at = self.quiet_since + self._silence_s if self.requests else math.inf
-        return min(silent_at, self._held_until)
+        stall_at = self.last_activity_at + self._stall_timeout_s if self.requests else math.inf
+        return min(stall_at, self._drain_deadline)
 
 
-class Reads:
+class InFlightReads:
     """``by_number`` may contain some that are done. Whoever sends many keeps ``next_number``."""
 
     __slots__ = ("by_number", "next_number")
 
     def __init__(self) -> None:
-        self.by_number: dict[int, Pending] = {}
+        self.by_number: dict[int, PendingCall] = {}
         self.next_number = 1
 
-    def found(self, found: Found, window: Window, done: list[tuple[Pending, Any]]) -> None:
+    def on_get_results(self, response: Found, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
         """Answers to gets, in columns: gives their room back, and adds those that somebody waits for to ``done``."""
         reads = self.by_number
-        numbers, values, versions, leases = found.numbers, found.values, found.versions, found.leases
-        columns = (numbers, values, found.create_revisions, found.mod_revisions, versions, leases)
+        numbers, values, versions, leases = response.numbers, response.values, response.versions, response.leases
+        columns = (numbers, values, response.create_revisions, response.mod_revisions, versions, leases)
         requests, size = window.requests, window.size
         for number, value, create_revision, mod_revision, version, lease in zip(*columns, strict=False):
             call = reads.get(number)
@@ -151,12 +160,12 @@ class Reads:
                 continue
             call.state = State.DONE
             if version:
-                done.append((call, KeyValue(call.key, value, create_revision, mod_revision, version, lease)))
+                results.append((call, KeyValue(call.key, value, create_revision, mod_revision, version, lease)))
             else:
-                done.append((call, None))
+                results.append((call, None))
         window.requests, window.size = requests, size
 
-    def stream_lost(self) -> list[Pending]:
+    def on_stream_lost(self) -> list[PendingCall]:
         """Those that somebody waits for: they are asked anew, under other numbers."""
         calls = [call for call in self.by_number.values() if call.state is not State.DONE]
         self.by_number.clear()
@@ -164,27 +173,29 @@ class Reads:
 
 
 IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
-LAST_COPY_S: Final = 0.05  # a write that is certainly not done is not sent again so shortly before its deadline
+WRITE_RETRY_MARGIN_S: Final = (
+    0.05  # a write that is certainly not done is not sent again so shortly before its deadline
+)
 
 
-class Writes:
+class InFlightWrites:
     """``session`` is 0 until a server has opened one.
 
     ``by_sequence`` is in the order of the sequences; a write there that is done is still before the server. ``again``
     are those to send once more, and may contain some that are done. Whoever sends many keeps ``next_sequence``.
     """
 
-    __slots__ = ("again", "by_sequence", "is_over", "next_sequence", "session", "written_at")
+    __slots__ = ("by_sequence", "last_write_at", "needs_renewal", "next_sequence", "retries", "session")
 
     def __init__(self) -> None:
         self.session = 0
-        self.by_sequence: dict[int, Pending] = {}
-        self.again: deque[Pending] = deque()
+        self.by_sequence: dict[int, PendingCall] = {}
+        self.retries: deque[PendingCall] = deque()
         self.next_sequence = 1
-        self.written_at = 0.0  # when the servers heard of it last
-        self.is_over = False  # the session has expired, or is about to
+        self.last_write_at = 0.0  # when the servers heard of it last
+        self.needs_renewal = False  # the session has expired, or is about to
 
-    def unanswered_from(self) -> int:
+    def first_unacknowledged(self) -> int:
         """The lowest sequence whose answer somebody waits for; the next one, if there is none."""
         for sequence, call in self.by_sequence.items():
             if call.state is not State.DONE:
@@ -193,82 +204,82 @@ class Writes:
 
     def is_idle(self, now: float) -> bool:
         """Servers may be about to forget a session that has nothing to remember."""
-        return now >= self.written_at + IDLE_MAX_S and not self.by_sequence
+        return now >= self.last_write_at + IDLE_MAX_S and not self.by_sequence
 
-    def forget(self, call: Pending) -> None:
+    def remove(self, call: PendingCall) -> None:
         """It is answered, or ends where no server has it."""
         self.by_sequence.pop(call.number, None)
 
     def clear(self) -> None:
         """Forgets all."""
         self.by_sequence.clear()
-        self.again.clear()
+        self.retries.clear()
 
-    def stream_lost(self) -> None:
+    def on_stream_lost(self) -> None:
         """All that somebody waits for goes out again; what was on the stream is doubted."""
         self.by_sequence = {number: call for number, call in self.by_sequence.items() if call.state is not State.DONE}
         for call in self.by_sequence.values():
             if call.state is State.SENT:
-                call.state = State.AGAIN
-                call.doubted = True
-        self.again = deque(self.by_sequence.values())
+                call.state = State.RETRY
+                call.in_doubt = True
+        self.retries = deque(self.by_sequence.values())
 
-    def keep_back(self, now: float) -> None:
+    def drop_late_retries(self, now: float) -> None:
         """Those that are certainly not done, and had better end like that: they wait for their deadline here."""
-        if self.again:
-            latest = now + LAST_COPY_S
-            self.again = deque(call for call in self.again if call.doubted or call.deadline >= latest)
+        if self.retries:
+            min_deadline = now + WRITE_RETRY_MARGIN_S
+            self.retries = deque(call for call in self.retries if call.in_doubt or call.deadline >= min_deadline)
 
-    def renew(self) -> list[Pending]:
+    def reset_session(self) -> list[PendingCall]:
         """Without a stream: leaves the session for the next. Returns the doubted writes: they end here."""
         calls = [call for call in self.by_sequence.values() if call.state is not State.DONE]
-        doubted = [call for call in calls if call.doubted]
-        certain = [call for call in calls if not call.doubted]
-        for call in doubted:
+        in_doubt = [call for call in calls if call.in_doubt]
+        unapplied = [call for call in calls if not call.in_doubt]
+        for call in in_doubt:
             call.state = State.DONE
-        for number, call in enumerate(certain, start=1):
-            assert call.state is State.AGAIN, f"on no stream: {call.state}"
+        for number, call in enumerate(unapplied, start=1):
+            assert call.state is State.RETRY, f"on no stream: {call.state}"
             call.number = number
-        self.by_sequence = {call.number: call for call in certain}
-        self.again = deque(certain)
-        self.next_sequence = len(certain) + 1
+        self.by_sequence = {call.number: call for call in unapplied}
+        self.retries = deque(unapplied)
+        self.next_sequence = len(unapplied) + 1
         self.session = 0
-        self.is_over = False
-        return doubted
+        self.needs_renewal = False
+        return in_doubt
 
 
-REFUSED_MAX_S: Final = 0.5
-PAUSE_MAX_S: Final = 0.25
+FAILOVER_AFTER_S: Final = 0.5
+REJECTION_BACKOFF_MAX_S: Final = 0.25
 
 
-class Patience:
+class BackoffQueue:
     """``alone``: there is no other server to go to, and patience does not end."""
 
-    def __init__(self, *, alone: bool, rng: Random) -> None:
-        self._max_s = math.inf if alone else REFUSED_MAX_S
+    def __init__(self, *, single_endpoint: bool, rng: Random) -> None:
+        self._failover_after_s = math.inf if single_endpoint else FAILOVER_AFTER_S
         self._rng = rng
         self._rounds = 0
-        self.calls: list[Pending] = []
-        self.again_at = math.inf  # when they go out
-        self.ends_at = math.inf  # when the server is left
+        self.calls: list[PendingCall] = []
+        self.retry_at = math.inf  # when they go out
+        self.failover_at = math.inf  # when the server is left
 
-    def refused(self, call: Pending, now: float) -> None:
+    def add(self, call: PendingCall, now: float) -> None:
         """One more."""
-        if self.ends_at == math.inf and not self._rounds:
-            self.ends_at = now + self._max_s
+        if self.failover_at == math.inf and not self._rounds:
+            self.failover_at = now + self._failover_after_s
         if not self.calls:
-            pause_s = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2.0 ** min(self._rounds, 10))
-            self.again_at = now + self._rng.uniform(0.5, 1.0) * pause_s
+            backoff_s = min(REJECTION_BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(self._rounds, 10))
+            self.retry_at = now + self._rng.uniform(0.5, 1.0) * backoff_s
             self._rounds += 1
         self.calls.append(call)
 
-    def succeeded(self) -> None:
+    def reset(self) -> None:
         """The server takes requests."""
-        self.ends_at = math.inf
+        self.failover_at = math.inf
         self._rounds = 0
 
-    def take(self) -> list[Pending]:
+    def take(self) -> list[PendingCall]:
         """Those that somebody still waits for; they are refused no more."""
-        taken, self.calls = self.calls, []
-        self.again_at = math.inf
-        return [call for call in taken if call.state is not State.DONE]
+        calls, self.calls = self.calls, []
+        self.retry_at = math.inf
+        return [call for call in calls if call.state is not State.DONE]

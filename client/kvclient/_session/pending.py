@@ -24,27 +24,27 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, T
 from kvproto.session_pb2 import ClientBatch, Read, ReadAnswer, WriteAnswer
 
 from kvclient import _calls, errors
-from kvclient._calls import Call, first_key_value, put_result
-from kvclient._retry import Failure, error_of
+from kvclient._calls import Call, parse_get, parse_put
+from kvclient._retry import Failure, to_error
 from kvclient.errors import Code, KvError
 
 __all__ = [
     "OVERHEAD_BYTES",
-    "PUT_RUN_MAX",
+    "PUT_BATCH_MAX",
     "REQUEST_BYTES_MAX",
-    "Batch",
+    "BatchBuilder",
     "Kind",
-    "Pending",
+    "PendingCall",
     "State",
-    "answer_in",
-    "carries",
-    "ended",
-    "error",
-    "expired",
-    "late",
-    "too_large",
-    "write_entry",
-    "write_read",
+    "_encode_read",
+    "_encode_write",
+    "abort_error",
+    "call_error",
+    "can_pipeline",
+    "parse_response",
+    "session_expired_error",
+    "timeout_error",
+    "too_large_error",
 ]
 
 OVERHEAD_BYTES: Final = 64  # of a request in a batch: numbers, tags and lengths, generously
@@ -63,13 +63,13 @@ class Kind(enum.Enum):
 class State(enum.Enum):
     """Where the call is."""
 
-    WAITING = "waiting"  # a write without a sequence, or a read
+    QUEUED = "waiting"  # a write without a sequence, or a read
     SENT = "sent"  # on the stream that is open now
-    AGAIN = "again"  # a write with a sequence that is not on this stream, or was refused there
+    RETRY = "again"  # a write with a sequence that is not on this stream, or was refused there
     DONE = "done"  # answered, failed, or nobody waits any more
 
 
-class Pending:
+class PendingCall:
     """``doubted``: a copy was sent on a stream that was lost. ``failure``: the last refusal that was not the end.
 
     ``number`` is a write's sequence or a read's number; 0 before the first sending.
@@ -78,14 +78,14 @@ class Pending:
     __slots__ = (
         "call",
         "deadline",
-        "doubted",
         "failure",
-        "handle",
+        "future",
+        "in_doubt",
         "is_read",
         "key",
         "kind",
         "number",
-        "read",
+        "parse",
         "size",
         "state",
         "value",
@@ -97,49 +97,49 @@ class Pending:
         key: bytes,
         value: bytes,
         call: Call[Any] | None,
-        read: Callable[[Any], Any],
+        parse: Callable[[Any], Any],
         *,
         size: int,
         deadline: float,
-        handle: Any = None,
+        future: Any = None,
     ) -> None:
         self.kind = kind
         self.is_read = kind is Kind.GET or kind is Kind.READ
         self.key = key
         self.value = value
         self.call = call
-        self.read = read
+        self.parse = parse
         self.size = size + OVERHEAD_BYTES
         self.deadline = deadline
-        self.handle = handle
+        self.future = future
         self.number = 0
-        self.state = State.WAITING
-        self.doubted = False
+        self.state = State.QUEUED
+        self.in_doubt = False
         self.failure: Failure | None = None
 
     @classmethod
-    def put(cls, key: bytes, value: bytes, *, deadline: float, handle: Any = None) -> "Pending":
+    def put(cls, key: bytes, value: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
         """A plain put."""
-        return cls(Kind.PUT, key, value, None, put_result, size=len(key) + len(value), deadline=deadline, handle=handle)
+        return cls(Kind.PUT, key, value, None, parse_put, size=len(key) + len(value), deadline=deadline, future=future)
 
     @classmethod
-    def get(cls, key: bytes, *, deadline: float, handle: Any = None) -> "Pending":
+    def get(cls, key: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
         """A linearizable read of one key, now."""
-        return cls(Kind.GET, key, b"", None, first_key_value, size=len(key), deadline=deadline, handle=handle)
+        return cls(Kind.GET, key, b"", None, parse_get, size=len(key), deadline=deadline, future=future)
 
     @classmethod
-    def of(cls, call: Call[Any], *, deadline: float, handle: Any = None) -> "Pending":
+    def from_call(cls, call: Call[Any], *, deadline: float, future: Any = None) -> "PendingCall":
         """Any other call that a session carries: delete, txn, range."""
         kind = Kind.READ if call.is_read else Kind.WRITE
         size = call.request.ByteSize()
-        return cls(kind, b"", b"", call, call.read, size=size, deadline=deadline, handle=handle)
+        return cls(kind, b"", b"", call, call.parse, size=size, deadline=deadline, future=future)
 
     @property
     def request(self) -> Message | None:
         """What is asked; None for those kept as bytes."""
         return None if self.call is None else self.call.request
 
-    def alone(self) -> Call[Any]:
+    def to_unary(self) -> Call[Any]:
         """The same, to travel by itself."""
         if self.call is not None:
             return self.call
@@ -148,12 +148,12 @@ class Pending:
         return _calls.put(self.key, self.value)
 
 
-def carries(call: Call[Any], *, is_open: bool) -> bool:
+def can_pipeline(call: Call[Any], *, is_open: bool) -> bool:
     """Whether a stream is for this call. One that needs no leader does not wait for a session: that would need one."""
     return (is_open or call.needs_leader) and call.request.ByteSize() <= REQUEST_BYTES_MAX
 
 
-def write_entry(call: Pending, entry: Entry) -> None:
+def _encode_write(call: PendingCall, entry: Entry) -> None:
     """A write's request into its place in a batch."""
     match call.request:
         case None:
@@ -170,7 +170,7 @@ def write_entry(call: Pending, entry: Entry) -> None:
             raise AssertionError(f"no write: {request}")
 
 
-def write_read(call: Pending, read: Read) -> None:
+def _encode_read(call: PendingCall, read: Read) -> None:
     """A read's request into its place in a batch."""
     match call.request:
         case RangeRequest() as request:
@@ -181,15 +181,15 @@ def write_read(call: Pending, read: Read) -> None:
             raise AssertionError(f"no read: {request}")
 
 
-def answer_in(call: Pending, answer: WriteAnswer | ReadAnswer, kind: str | None) -> Any:
+def parse_response(call: PendingCall, response: WriteAnswer | ReadAnswer, kind: str | None) -> Any:
     """The result in an answer whose set field is ``kind``; raises ValueError if it answers something else."""
-    expected = _expected(call)
+    expected = _response_field(call)
     if kind != expected:
         raise ValueError(f"a {expected} was answered with a {kind}")
-    return call.read(getattr(answer, expected))
+    return call.parse(getattr(response, expected))
 
 
-def _expected(call: Pending) -> str:
+def _response_field(call: PendingCall) -> str:
     match call.kind, call.request:
         case Kind.PUT, _:
             return "put"
@@ -205,112 +205,121 @@ def _expected(call: Pending) -> str:
             return "range"
 
 
-PUT_RUN_MAX: Final = 512  # servers take no longer ones
+PUT_BATCH_MAX: Final = 512  # servers take no longer ones
 
 
-class Batch:
+class BatchBuilder:
     """Calls go in in the order of their numbers; ``message`` is whole after ``end``."""
 
-    __slots__ = ("_end", "_got", "_keys", "_numbers", "_sequence", "_session", "_values", "message")
+    __slots__ = (
+        "_get_keys",
+        "_get_numbers",
+        "_put_end",
+        "_put_keys",
+        "_put_start",
+        "_put_values",
+        "_session",
+        "message",
+    )
 
     def __init__(self, session: int) -> None:
         self.message = ClientBatch()
         self._session = session
-        self._sequence = self._end = 0  # of the run of puts that is not in the message yet
-        self._keys: list[bytes] = []
-        self._values: list[bytes] = []
-        self._numbers: list[int] = []  # of the gets that are not in the message yet
-        self._got: list[bytes] = []
+        self._put_start = self._put_end = 0  # of the run of puts that is not in the message yet
+        self._put_keys: list[bytes] = []
+        self._put_values: list[bytes] = []
+        self._get_numbers: list[int] = []  # of the gets that are not in the message yet
+        self._get_keys: list[bytes] = []
 
-    def put(self, call: Pending) -> None:
+    def add_put(self, call: PendingCall) -> None:
         """A plain put."""
         number = call.number
-        if number != self._end or number - self._sequence >= PUT_RUN_MAX:
-            self._end_run()
-            self._sequence = number
-        self._keys.append(call.key)
-        self._values.append(call.value)
-        self._end = number + 1
+        if number != self._put_end or number - self._put_start >= PUT_BATCH_MAX:
+            self._flush_puts()
+            self._put_start = number
+        self._put_keys.append(call.key)
+        self._put_values.append(call.value)
+        self._put_end = number + 1
 
-    def write(self, call: Pending) -> None:
+    def add_write(self, call: PendingCall) -> None:
         """Any other write."""
-        self._end_run()
+        self._flush_puts()
         entry = self.message.entries.add()
         entry.session = self._session
         entry.sequence = call.number
-        write_entry(call, entry)
+        _encode_write(call, entry)
 
-    def get(self, call: Pending) -> None:
+    def add_get(self, call: PendingCall) -> None:
         """A linearizable read of one key."""
-        self._numbers.append(call.number)
-        self._got.append(call.key)
+        self._get_numbers.append(call.number)
+        self._get_keys.append(call.key)
 
-    def read(self, call: Pending) -> None:
+    def add_read(self, call: PendingCall) -> None:
         """Any other read."""
         read = self.message.reads.add()
         read.number = call.number
-        write_read(call, read)
+        _encode_read(call, read)
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Nothing more comes."""
-        self._end_run()
-        if self._numbers:
+        self._flush_puts()
+        if self._get_numbers:
             gets = self.message.gets
-            gets.numbers.extend(self._numbers)
-            gets.keys.extend(self._got)
+            gets.numbers.extend(self._get_numbers)
+            gets.keys.extend(self._get_keys)
 
-    def _end_run(self) -> None:
-        if not self._keys:
+    def _flush_puts(self) -> None:
+        if not self._put_keys:
             return
         entry = self.message.entries.add()
         entry.session = self._session
-        entry.sequence = self._sequence
-        run = entry.put_run
-        run.keys.extend(self._keys)
-        run.values.extend(self._values)
-        self._keys.clear()
-        self._values.clear()
-        self._end = 0
+        entry.sequence = self._put_start
+        puts = entry.put_run
+        puts.keys.extend(self._put_keys)
+        puts.values.extend(self._put_values)
+        self._put_keys.clear()
+        self._put_values.clear()
+        self._put_end = 0
 
 
-def error(failure: Failure, *, may_be_done: bool, is_read: bool) -> KvError:
+def call_error(failure: Failure, *, maybe_applied: bool, is_read: bool) -> KvError:
     """A write that may be done is an ``UnknownOutcome``; any other error of a write means that it was not done."""
-    if may_be_done:
-        return errors.UnknownOutcome(code=failure.code, text=failure.text, endpoint=failure.endpoint)
-    named = error_of(failure)
-    if is_read or isinstance(named, errors.Unavailable | errors.Refused | errors.ClientClosed):
-        return named
-    return errors.Unavailable(code=failure.code, text=failure.text, endpoint=failure.endpoint)
+    if maybe_applied:
+        return errors.UnknownOutcome(code=failure.code, message=failure.message, endpoint=failure.endpoint)
+    mapped_error = to_error(failure)
+    if is_read or isinstance(mapped_error, errors.Unavailable | errors.RequestRejected | errors.ClientClosed):
+        return mapped_error
+    return errors.Unavailable(code=failure.code, message=failure.message, endpoint=failure.endpoint)
 
 
-def may_be_done(call: Pending) -> bool:
+def may_be_applied(call: PendingCall) -> bool:
     """A write that is on a stream, or was on one that was lost."""
-    return not call.is_read and (call.doubted or call.state is State.SENT)
+    return not call.is_read and (call.in_doubt or call.state is State.SENT)
 
 
-def late(call: Pending, *, stream: Failure | None, endpoint: str) -> KvError:
+def timeout_error(call: PendingCall, *, stream_failure: Failure | None, endpoint: str) -> KvError:
     """Its time is up. ``stream`` is what became of the last one, if there is none now."""
-    silent = Failure(Code.DEADLINE_EXCEEDED, "not answered in time", endpoint)
-    if call.state is State.SENT or may_be_done(call):
-        return error(silent, may_be_done=not call.is_read, is_read=call.is_read)
-    unsent = silent if call.is_read else Failure(Code.UNAVAILABLE, "not sent in time", endpoint)
-    return error(call.failure or stream or unsent, may_be_done=False, is_read=call.is_read)
+    timeout = Failure(Code.DEADLINE_EXCEEDED, "not answered in time", endpoint)
+    if call.state is State.SENT or may_be_applied(call):
+        return call_error(timeout, maybe_applied=not call.is_read, is_read=call.is_read)
+    unsent = timeout if call.is_read else Failure(Code.UNAVAILABLE, "not sent in time", endpoint)
+    return call_error(call.failure or stream_failure or unsent, maybe_applied=False, is_read=call.is_read)
 
 
-def ended(call: Pending, failure: Failure, instead: KvError | None) -> KvError:
+def abort_error(call: PendingCall, failure: Failure, override: KvError | None) -> KvError:
     """All calls end with this failure; with ``instead`` where nothing is in doubt."""
-    doubt = may_be_done(call)
-    return instead if instead and not doubt else error(failure, may_be_done=doubt, is_read=call.is_read)
+    in_doubt = may_be_applied(call)
+    return override if override and not in_doubt else call_error(failure, maybe_applied=in_doubt, is_read=call.is_read)
 
 
-def expired(text: str, endpoint: str) -> KvError:
+def session_expired_error(message: str, endpoint: str) -> KvError:
     """More than one copy was sent, and nobody can tell what became of the first."""
-    return errors.SessionExpired(code=Code.NOT_FOUND, text=text, endpoint=endpoint)
+    return errors.SessionExpired(code=Code.NOT_FOUND, message=message, endpoint=endpoint)
 
 
-def too_large(call: Pending, *, endpoint: str, bytes_max: int) -> KvError:
+def too_large_error(call: PendingCall, *, endpoint: str, bytes_max: int) -> KvError:
     """It does not fit into the server's window, even alone. That of another server may have taken it before."""
-    text = f"a request of {call.size} bytes: the server takes {bytes_max} at a time"
-    if may_be_done(call):
-        return errors.UnknownOutcome(code=Code.RESOURCE_EXHAUSTED, text=text, endpoint=endpoint)
-    return errors.ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, text=text, endpoint=endpoint)
+    message = f"a request of {call.size} bytes: the server takes {bytes_max} at a time"
+    if may_be_applied(call):
+        return errors.UnknownOutcome(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)
+    return errors.ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)

@@ -29,20 +29,27 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
-from kvclient._retry import PAUSE_FIRST_S, PAUSE_MAX_S, Failure, new_cluster_id
-from kvclient._session.engine import Engine, Leave
-from kvclient._session.pending import Pending
-from kvclient._transport import Shell, closed_failure, failure_of, parse_endpoints
+from kvclient._retry import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Failure, parse_new_cluster_id
+from kvclient._session.engine import DisconnectReason, SessionEngine
+from kvclient._session.pending import PendingCall
+from kvclient._transport import ClientContext, closed_failure, parse_endpoints, to_failure
 from kvclient.errors import Code, KvError
 
-__all__ = ["MISLED_ENDPOINT_S", "MISLED_S", "STREAM_METHOD", "Pipeline", "Route", "StreamUnsupported"]
+__all__ = [
+    "BAD_HINT_ENDPOINT_TTL_S",
+    "BAD_HINT_TTL_S",
+    "STREAM_METHOD",
+    "EndpointSelector",
+    "Pipeline",
+    "StreamUnsupported",
+]
 
-MISLED_S: Final = 30.0  # for how long an address that did not lead to the leader is left alone
-MISLED_ENDPOINT_S: Final = 2.0  # the same for an endpoint, whose node may only just have gone
-MISLED_MAX: Final = 64
+BAD_HINT_TTL_S: Final = 30.0  # for how long an address that did not lead to the leader is left alone
+BAD_HINT_ENDPOINT_TTL_S: Final = 2.0  # the same for an endpoint, whose node may only just have gone
+BAD_HINTS_MAX: Final = 64
 
 
-class Route:
+class EndpointSelector:
     """``endpoint`` is where the next stream goes, unless somebody moves it."""
 
     def __init__(self, endpoints: Sequence[str], *, first: int, rng: Random) -> None:
@@ -50,7 +57,7 @@ class Route:
         self._index = first % len(endpoints)
         self._rng = rng
         self._failures = 0
-        self._misled: dict[str, float] = {}
+        self._bad_hints: dict[str, float] = {}
 
     @property
     def endpoint(self) -> str:
@@ -62,13 +69,13 @@ class Route:
         """Which of the endpoints that is."""
         return self._index
 
-    def opened(self, endpoint: str) -> None:
+    def on_connected(self, endpoint: str) -> None:
         """A stream is served there."""
         self._failures = 0
         if endpoint in self._endpoints:
             self._index = self._endpoints.index(endpoint)
 
-    def failed(self, endpoint: str) -> float:
+    def on_failure(self, endpoint: str) -> float:
         """A stream to it was lost, or none could be had; returns how long to wait before the next one."""
         self._failures += 1
         if endpoint == self.endpoint:
@@ -76,25 +83,25 @@ class Route:
         rounds = self._failures // len(self._endpoints)
         if not rounds:
             return 0.0
-        return self._rng.uniform(0.5, 1.0) * min(PAUSE_MAX_S, PAUSE_FIRST_S * 2.0 ** min(rounds - 1, 10))
+        return self._rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(rounds - 1, 10))
 
-    def to_leader(self, urls: Iterable[str], *, connected: str, now: float) -> str | None:
+    def leader_address(self, urls: Iterable[str], *, connected: str, now: float) -> str | None:
         """Where the leader's clients connect, if it is worth trying from here."""
-        addresses = [address for url in urls if (address := _address(url)) is not None]
+        addresses = [address for url in urls if (address := _parse_address(url)) is not None]
         known = [address for address in addresses if address in self._endpoints]
         for address in known or addresses:
-            if address != connected and now >= self._misled.get(address, now):
+            if address != connected and now >= self._bad_hints.get(address, now):
                 return address
         return None
 
-    def misled(self, endpoint: str, now: float) -> None:
+    def mark_bad_hint(self, endpoint: str, now: float) -> None:
         """It was said to be the leader's, and cannot be reached or belongs to another node."""
-        if len(self._misled) >= MISLED_MAX:
-            self._misled.clear()
-        self._misled[endpoint] = now + (MISLED_ENDPOINT_S if endpoint in self._endpoints else MISLED_S)
+        if len(self._bad_hints) >= BAD_HINTS_MAX:
+            self._bad_hints.clear()
+        self._bad_hints[endpoint] = now + (BAD_HINT_ENDPOINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)
 
 
-def _address(url: str) -> str | None:
+def _parse_address(url: str) -> str | None:
     try:
         return parse_endpoints(url)[0]
     except ValueError:
@@ -117,23 +124,26 @@ class StreamUnsupported(KvError):
 class Pipeline:
     """``channel`` gives the connection to an endpoint, for as long as the client is open."""
 
-    def __init__(self, shell: Shell, channel: "Callable[[str], grpc.aio.Channel]") -> None:
+    def __init__(self, context: ClientContext, channel: "Callable[[str], grpc.aio.Channel]") -> None:
         self.loop = asyncio.get_running_loop()
-        self._shell = shell
+        self._context = context
         self._channel = channel
-        self._route = Route(shell.endpoints, first=shell.preferred, rng=shell.rng)
-        self._engine = Engine(
-            endpoint=self._route.endpoint, silence_s=shell.silence_s, alone=len(shell.endpoints) == 1, rng=shell.rng
+        self._selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
+        self._engine = SessionEngine(
+            endpoint=self._selector.endpoint,
+            stall_timeout_s=context.stall_timeout_s,
+            single_endpoint=len(context.endpoints) == 1,
+            rng=context.rng,
         )
         self._stream: _Stream | None = None  # that serves, or is the first to be opened
-        self._next: _Stream | None = None  # to the leader
+        self._leader_stream: _Stream | None = None  # to the leader
         self._reconnect: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
-        self._ended: set[asyncio.Task[None]] = set()
-        self._served = False
+        self._closing_tasks: set[asyncio.Task[None]] = set()
+        self._has_connected = False
         self.is_supported = True
-        shell.cluster.listeners.add(self._cluster_changed)
+        context.cluster.listeners.add(self._on_cluster_changed)
 
     @property
     def is_open(self) -> bool:
@@ -142,7 +152,7 @@ class Pipeline:
 
     # Calls
 
-    def submit(self, call: Pending) -> None:
+    def submit(self, call: PendingCall) -> None:
         """A call begins; its handle gets a result or a ``KvError``. Raises ``ResourceExhausted``."""
         self._engine.submit(call)
         if call.deadline < self._timer_at:
@@ -150,82 +160,84 @@ class Pipeline:
         stream = self._stream
         if stream is None:
             self._connect()
-        elif stream.idle is not None:
+        elif stream.wakeup is not None:
             stream.wake()
 
-    def abandon(self, call: Pending) -> None:
+    def abandon(self, call: PendingCall) -> None:
         """Nobody waits for it any more."""
         self._engine.abandon(call)
 
     async def close(self) -> None:
         """Ends the streams, and every call with an error."""
-        if self._stream is not None and self._engine.is_at_rest:
+        if self._stream is not None and self._engine.is_idle:
             await self._stream.finish()
-        self._end(closed_failure(self._engine.endpoint), None)
-        while self._ended:
-            await asyncio.wait(self._ended)
+        self._shut_down(closed_failure(self._engine.endpoint), None)
+        while self._closing_tasks:
+            await asyncio.wait(self._closing_tasks)
 
-    def _end(self, failure: Failure, error: KvError | None) -> None:
-        self._shell.cluster.listeners.discard(self._cluster_changed)
-        self._engine.end(failure, error)
+    def _shut_down(self, failure: Failure, error: KvError | None) -> None:
+        self._context.cluster.listeners.discard(self._on_cluster_changed)
+        self._engine.fail_all(failure, error)
         for handle in (self._timer, self._reconnect):
             if handle is not None:
                 handle.cancel()
-        for stream in (self._stream, self._next):
+        for stream in (self._stream, self._leader_stream):
             if stream is not None:
                 self._drop(stream)
-        self._stream = self._next = self._timer = self._reconnect = None
-        self._complete()
+        self._stream = self._leader_stream = self._timer = self._reconnect = None
+        self._resolve_futures()
 
     # What the streams report
 
-    def opened(self, stream: "_Stream", batch: ServerBatch) -> None:
+    def on_opened(self, stream: "_Stream", batch: ServerBatch) -> None:
         """Its first batch has come."""
-        if stream is self._next:
+        if stream is self._leader_stream:
             if not (batch.HasField("leader") and batch.leader.is_this_node):
-                self._give_up_move(stream)
+                self._abort_switch(stream)
                 return
-            self._engine.hold(self.loop.time())
+            self._engine.pause(self.loop.time())
         else:
-            self._shell.cluster.observe(batch.header.cluster_id, endpoint=stream.endpoint)
+            self._context.cluster.observe(batch.header.cluster_id, endpoint=stream.endpoint)
             if stream is self._stream:  # a change of the cluster id drops all streams
-                self._serve(stream, batch)
-        self._settle()
+                self._activate(stream, batch)
+        self._advance()
 
-    def received(self, stream: "_Stream", batch: ServerBatch) -> None:
+    def on_batch(self, stream: "_Stream", batch: ServerBatch) -> None:
         """Another batch has come."""
         if stream is not self._stream:
             return
-        self._engine.received(batch, self.loop.time())
+        self._engine.on_batch(batch, self.loop.time())
         if batch.HasField("leader"):
-            self._follow(batch.leader)
-        self._settle()
+            self._follow_leader(batch.leader)
+        self._advance()
 
-    def ended(self, stream: "_Stream", failure: Failure) -> None:
+    def on_failure(self, stream: "_Stream", failure: Failure) -> None:
         """It is over, not by our wish."""
-        if stream is self._next:
-            self._give_up_move(stream)
+        if stream is self._leader_stream:
+            self._abort_switch(stream)
         elif stream is self._stream:
-            if failure.code is Code.UNIMPLEMENTED and not self._served:
+            if failure.code is Code.UNIMPLEMENTED and not self._has_connected:
                 self.is_supported = False
-                self._end(failure, StreamUnsupported(code=failure.code, text=failure.text, endpoint=failure.endpoint))
+                self._shut_down(
+                    failure, StreamUnsupported(code=failure.code, message=failure.message, endpoint=failure.endpoint)
+                )
                 return
-            self._shell.cluster.observe(new_cluster_id(failure), endpoint=stream.endpoint)
+            self._context.cluster.observe(parse_new_cluster_id(failure), endpoint=stream.endpoint)
             if stream is not self._stream:
                 return
-            self._lose(failure)
-            if stream.first is None and failure.code is Code.NOT_FOUND:
-                self._engine.resume_rejected(failure)
-            self._settle()
+            self._fail_over(failure)
+            if stream.first_batch is None and failure.code is Code.NOT_FOUND:
+                self._engine.on_resume_rejected(failure)
+            self._advance()
 
-    def _cluster_changed(self, failure: Failure) -> None:
+    def _on_cluster_changed(self, failure: Failure) -> None:
         if self._stream is not None:
             self._drop(self._stream)
             self._stream = None
-        self._drop_next()
-        self._engine.lost(None, self.loop.time())
-        self._engine.cluster_changed(failure)
-        self._settle()
+        self._drop_leader_stream()
+        self._engine.on_stream_lost(None, self.loop.time())
+        self._engine.on_cluster_changed(failure)
+        self._advance()
 
     def next_batch(self, stream: "_Stream") -> bytes | None:
         """What it shall write, if it serves."""
@@ -243,110 +255,110 @@ class Pipeline:
 
     def _connect(self) -> None:
         if self._stream is None and self._reconnect is None:
-            self._stream = self._open(self._route.endpoint)
+            self._stream = self._open(self._selector.endpoint)
 
     def _open(self, endpoint: str) -> "_Stream":
         request = self._engine.open_request(self.loop.time())
-        request.open.cluster_id = self._shell.cluster.id
-        open_timeout_s = min(OPEN_TIMEOUT_S, self._shell.silence_s)
+        request.open.cluster_id = self._context.cluster.id
+        open_timeout_s = min(OPEN_TIMEOUT_S, self._context.stall_timeout_s)
         return _Stream(self, endpoint, self._channel(endpoint), request, open_timeout_s=open_timeout_s)
 
-    def _serve(self, stream: "_Stream", first: ServerBatch) -> None:
+    def _activate(self, stream: "_Stream", first: ServerBatch) -> None:
         self._stream = stream
-        self._served = True
-        self._route.opened(stream.endpoint)
-        self._shell.preferred = self._route.index
-        self._engine.opened(first.opened, endpoint=stream.endpoint, now=self.loop.time())
+        self._has_connected = True
+        self._selector.on_connected(stream.endpoint)
+        self._context.preferred = self._selector.index
+        self._engine.on_opened(first.opened, endpoint=stream.endpoint, now=self.loop.time())
         stream.start_writing()
         if first.HasField("leader"):
-            self._follow(first.leader)
+            self._follow_leader(first.leader)
 
-    def _follow(self, leader: Leader) -> None:
+    def _follow_leader(self, leader: Leader) -> None:
         stream = self._stream
-        if stream is None or leader.is_this_node or not leader.node_id or self._next is not None:
+        if stream is None or leader.is_this_node or not leader.node_id or self._leader_stream is not None:
             return
-        target = self._route.to_leader(leader.client_urls, connected=stream.endpoint, now=self.loop.time())
+        target = self._selector.leader_address(leader.client_urls, connected=stream.endpoint, now=self.loop.time())
         if target is not None:
-            self._next = self._open(target)
+            self._leader_stream = self._open(target)
 
-    def _give_up_move(self, stream: "_Stream") -> None:
-        self._route.misled(stream.endpoint, self.loop.time())
-        self._next = None
+    def _abort_switch(self, stream: "_Stream") -> None:
+        self._selector.mark_bad_hint(stream.endpoint, self.loop.time())
+        self._leader_stream = None
         self._drop(stream)
-        self._engine.release()
-        self._settle()
+        self._engine.resume()
+        self._advance()
 
-    def _drop_next(self) -> None:
+    def _drop_leader_stream(self) -> None:
         """Its session may be forgotten by now, and the hint is old."""
-        if self._next is not None:
-            self._drop(self._next)
-            self._next = None
+        if self._leader_stream is not None:
+            self._drop(self._leader_stream)
+            self._leader_stream = None
 
-    def _move(self, stream: "_Stream") -> None:
-        old, self._next = self._stream, None
+    def _switch_to(self, stream: "_Stream") -> None:
+        old, self._leader_stream = self._stream, None
         assert old is not None, "from a stream"
-        assert stream.first is not None, "to an open one"
+        assert stream.first_batch is not None, "to an open one"
         self._drop(old)
-        self._engine.lost(None, self.loop.time())
-        self._serve(stream, stream.first)
+        self._engine.on_stream_lost(None, self.loop.time())
+        self._activate(stream, stream.first_batch)
 
-    def _lose(self, failure: Failure) -> None:
+    def _fail_over(self, failure: Failure) -> None:
         stream, self._stream = self._stream, None
         assert stream is not None, "it was there"
         self._drop(stream)
-        pause_s = self._route.failed(stream.endpoint)
-        self._engine.lost(failure, self.loop.time())
-        self._drop_next()
-        if pause_s:
-            self._reconnect = self.loop.call_later(pause_s, self._connect_again)
+        backoff_s = self._selector.on_failure(stream.endpoint)
+        self._engine.on_stream_lost(failure, self.loop.time())
+        self._drop_leader_stream()
+        if backoff_s:
+            self._reconnect = self.loop.call_later(backoff_s, self._on_reconnect_timer)
 
-    def _connect_again(self) -> None:
+    def _on_reconnect_timer(self) -> None:
         self._reconnect = None
-        self._settle()
+        self._advance()
 
     def _drop(self, stream: "_Stream") -> None:
         task = stream.stop()
         if task is not asyncio.current_task() and not task.done():
-            self._ended.add(task)
-            task.add_done_callback(self._ended.discard)
+            self._closing_tasks.add(task)
+            task.add_done_callback(self._closing_tasks.discard)
 
     # After every input
 
-    def _settle(self) -> None:
+    def _advance(self) -> None:
         """Hands out what is done, and does what the engine wants done."""
         engine, now = self._engine, self.loop.time()
-        match engine.leave(now):
+        match engine.disconnect_reason(now):
             case None:
                 pass
-            case Leave.RENEW:
+            case DisconnectReason.RENEW_SESSION:
                 assert self._stream is not None, "the engine is open"
                 self._drop(self._stream)
                 self._stream = None
-                self._drop_next()
-                engine.lost(None, now)
-            case Leave() as reason:
-                self._lose(Failure(Code.UNAVAILABLE, reason.value, engine.endpoint))
-        if self._next is not None and self._next.first is not None and engine.is_drained(now):
-            self._move(self._next)
-        self._complete()
+                self._drop_leader_stream()
+                engine.on_stream_lost(None, now)
+            case DisconnectReason() as reason:
+                self._fail_over(Failure(Code.UNAVAILABLE, reason.value, engine.endpoint))
+        if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
+            self._switch_to(self._leader_stream)
+        self._resolve_futures()
         stream = self._stream
         if stream is None:
-            if engine.wants_stream:
+            if engine.needs_stream:
                 self._connect()
-        elif stream.idle is not None:
+        elif stream.wakeup is not None:
             stream.wake()
         deadline = engine.next_deadline()
         if deadline < self._timer_at:
             self._set_timer(deadline)
 
-    def _complete(self) -> None:
-        for call, result in self._engine.take_done():
-            handle = call.handle
-            if not handle.done():
-                handle.set_result(result)
-        for call, error in self._engine.take_failed():
-            if not call.handle.done():
-                call.handle.set_exception(error)
+    def _resolve_futures(self) -> None:
+        for call, result in self._engine.take_results():
+            future = call.future
+            if not future.done():
+                future.set_result(result)
+        for call, error in self._engine.take_errors():
+            if not call.future.done():
+                call.future.set_exception(error)
 
     def _set_timer(self, at: float) -> None:
         if self._timer is not None:
@@ -358,7 +370,7 @@ class Pipeline:
         self._timer = None
         self._timer_at = math.inf
         self._engine.tick(self.loop.time())
-        self._settle()
+        self._advance()
 
 
 class _Stream:
@@ -366,7 +378,7 @@ class _Stream:
 
     def __init__(
         self,
-        owner: Pipeline,
+        pipeline: Pipeline,
         endpoint: str,
         channel: "grpc.aio.Channel",
         open_request: ClientBatch,
@@ -375,9 +387,9 @@ class _Stream:
     ) -> None:
         self._open_timeout_s = open_timeout_s
         self.endpoint = endpoint
-        self.first: ServerBatch | None = None
-        self.idle: asyncio.Future[None] | None = None  # the writer waits on it
-        self._owner = owner
+        self.first_batch: ServerBatch | None = None
+        self.wakeup: asyncio.Future[None] | None = None  # the writer waits on it
+        self._pipeline = pipeline
         self._channel = channel
         self._stopped = False
         self._writer: asyncio.Task[None] | None = None
@@ -386,9 +398,9 @@ class _Stream:
 
     def wake(self) -> None:
         """There may be something to write."""
-        idle, self.idle = self.idle, None
-        if idle is not None and not idle.done():
-            idle.set_result(None)
+        wakeup, self.wakeup = self.wakeup, None
+        if wakeup is not None and not wakeup.done():
+            wakeup.set_result(None)
 
     def start_writing(self) -> None:
         """It serves from now on."""
@@ -429,7 +441,7 @@ class _Stream:
         except TimeoutError:
             failure = Failure(Code.UNAVAILABLE, "no session was opened in time", self.endpoint)
         except grpc.RpcError as error:
-            failure = failure_of(error, endpoint=self.endpoint)
+            failure = to_failure(error, endpoint=self.endpoint)
         except DecodeError as error:
             failure = Failure(Code.INTERNAL, f"unreadable answer: {error}", self.endpoint)
         except KeyError as status:  # how grpc.aio takes a status that it has no name for
@@ -440,7 +452,7 @@ class _Stream:
             logger.exception("the stream to %s failed", self.endpoint)
             failure = Failure(Code.INTERNAL, f"internal error: {fault!r}", self.endpoint)
         if not self._stopped:
-            self._owner.ended(self, failure)
+            self._pipeline.on_failure(self, failure)
 
     async def _read(self, open_request: bytes) -> Failure:
         """Until the stream ends; returns how, unless that is an exception."""
@@ -452,12 +464,12 @@ class _Stream:
             payload = await call.read()
         while isinstance(payload, bytes):  # else it is the end of the stream
             batch = ServerBatch.FromString(payload)
-            if self.first is None:
+            if self.first_batch is None:
                 if not batch.HasField("opened"):
                     return Failure(Code.INTERNAL, "no session was opened", self.endpoint)
-                self.first = batch
-                self._owner.opened(self, batch)
-            self._owner.received(self, batch)
+                self.first_batch = batch
+                self._pipeline.on_opened(self, batch)
+            self._pipeline.on_batch(self, batch)
             if self._stopped:
                 break
             payload = await call.read()
@@ -466,10 +478,10 @@ class _Stream:
     async def _write(self, call: _Call) -> None:
         try:
             while True:
-                payload = self._owner.next_batch(self)
+                payload = self._pipeline.next_batch(self)
                 if payload is None:
-                    self.idle = asyncio.get_running_loop().create_future()
-                    await self.idle
+                    self.wakeup = asyncio.get_running_loop().create_future()
+                    await self.wakeup
                 else:
                     await call.write(payload)
         except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError):

@@ -22,12 +22,12 @@ from typing import Any, Final
 import click
 
 from kvclient.async_client import AsyncClient
-from kvclient.cli.common import ExitCode, Settings, complain
+from kvclient.cli.common import ExitCode, Settings, print_error
 from kvclient.cli.render import print_table, progress_bars
 from kvclient.errors import KvError
 from kvclient.transaction import Compare, Put
 
-__all__ = ["KEY_PREFIX", "KINDS", "Histogram", "Load", "Report", "bench"]
+__all__ = ["KEY_PREFIX", "KINDS", "Histogram", "Report", "Workload", "bench"]
 
 KINDS: Final = ("put", "get", "mixed", "txn")
 KEY_PREFIX: Final = "bench/"
@@ -56,11 +56,11 @@ class Histogram:
 
     def percentile(self, percent: float) -> float:
         """The duration that so many percent do not exceed; 0 if there are none."""
-        wanted = self.count * percent / 100
-        seen = 0
+        rank = self.count * percent / 100
+        cumulative = 0
         for bucket in sorted(self._buckets):
-            seen += self._buckets[bucket]
-            if seen >= wanted:
+            cumulative += self._buckets[bucket]
+            if cumulative >= rank:
                 return min(_SMALLEST_S * _FACTOR ** (bucket + 1), self.max_s)
         return self.max_s
 
@@ -84,18 +84,18 @@ class Report:
     """What a load did: calls that succeeded, their times, and errors by name."""
 
     elapsed_s: float = 0.0
-    times: Histogram = field(default_factory=Histogram)
+    latencies: Histogram = field(default_factory=Histogram)
     errors: Counter[str] = field(default_factory=Counter)
     last_error: KvError | None = None
 
     @property
     def per_second(self) -> float:
         """Calls that succeeded."""
-        return self.times.count / self.elapsed_s if self.elapsed_s else 0.0
+        return self.latencies.count / self.elapsed_s if self.elapsed_s else 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Load:
+class Workload:
     """``kind`` is one of KINDS. ``inflight`` calls are under way at any time, over ``conns`` clients."""
 
     kind: str
@@ -106,54 +106,58 @@ class Load:
     duration_s: float
     make_client: Callable[[], AsyncClient]
 
-    async def run(self, report: Report, *, fill_first: Callable[[int], None] | None = None) -> None:
+    async def run(self, report: Report, *, on_preload: Callable[[int], None] | None = None) -> None:
         """Adds to the report while it runs. ``fill_first``: the keys are put before, and each one is told there."""
         value = os.urandom(self.value_size)
         async with AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(self.make_client()) for _ in range(self.conns)]
-            if fill_first is not None:
-                await self._fill(clients, value, fill_first)
-            began = time.perf_counter()
+            if on_preload is not None:
+                await self._preload(clients, value, on_preload)
+            started_at = time.perf_counter()
             workers = (
-                self._work(clients[number % len(clients)], value, number, began, report)
+                self._run_worker(clients[number % len(clients)], value, number, started_at, report)
                 for number in range(self.inflight)
             )
             await asyncio.gather(*workers)
-            report.elapsed_s = time.perf_counter() - began
+            report.elapsed_s = time.perf_counter() - started_at
 
-    async def _fill(self, clients: list[AsyncClient], value: bytes, tell: Callable[[int], None]) -> None:
+    async def _preload(self, clients: list[AsyncClient], value: bytes, on_progress: Callable[[int], None]) -> None:
         """Raises the first KvError: a store that cannot be filled is not measured."""
-        left = iter(range(self.keys))
+        indexes = iter(range(self.keys))
 
         async def put(client: AsyncClient) -> None:
-            for number in left:
+            for number in indexes:
                 await client.put(_key(number), value)
-                tell(1)
+                on_progress(1)
 
         await asyncio.gather(*(put(clients[number % len(clients)]) for number in range(self.inflight)))
 
-    async def _work(self, client: AsyncClient, value: bytes, number: int, began: float, report: Report) -> None:
-        chance = random.Random(number)  # noqa: S311  # spreads the load
-        act = self._act(client, value, chance)
-        end = began + self.duration_s
-        before = time.perf_counter()
+    async def _run_worker(
+        self, client: AsyncClient, value: bytes, number: int, started_at: float, report: Report
+    ) -> None:
+        rng = random.Random(number)  # noqa: S311  # spreads the load
+        operation = self._make_operation(client, value, rng)
+        end = started_at + self.duration_s
+        call_start = time.perf_counter()
         while True:  # one call at least, so that there is something to tell however short the time was
             try:
-                await act(_key(int(chance.random() * self.keys)))
+                await operation(_key(int(rng.random() * self.keys)))
             except KvError as error:
                 report.errors[type(error).__name__] += 1
                 report.last_error = error
                 await asyncio.sleep(ERROR_PAUSE_S)
-                before = time.perf_counter()
+                call_start = time.perf_counter()
             else:
                 now = time.perf_counter()
-                report.times.add(now - before)
-                report.elapsed_s = now - began
-                before = now
-            if before >= end:
+                report.latencies.add(now - call_start)
+                report.elapsed_s = now - started_at
+                call_start = now
+            if call_start >= end:
                 return
 
-    def _act(self, client: AsyncClient, value: bytes, chance: random.Random) -> Callable[[bytes], Awaitable[object]]:
+    def _make_operation(
+        self, client: AsyncClient, value: bytes, rng: random.Random
+    ) -> Callable[[bytes], Awaitable[object]]:
         def put(key: bytes) -> Awaitable[object]:
             return client.put(key, value)
 
@@ -161,7 +165,7 @@ class Load:
             return client.get(key)
 
         def mixed(key: bytes) -> Awaitable[object]:
-            return put(key) if chance.random() < 0.5 else get(key)
+            return put(key) if rng.random() < 0.5 else get(key)
 
         def txn(key: bytes) -> Awaitable[object]:
             return client.txn().when(Compare.exists(key)).then(Put(key, value)).otherwise(Put(key, b"")).commit()
@@ -175,7 +179,7 @@ def _key(number: int) -> bytes:
 
 PERCENTILES = (50.0, 90.0, 99.0, 99.9)
 BAR_WIDTH = 40
-UPDATE_S = 0.1
+REFRESH_INTERVAL_S = 0.1
 
 
 @click.command()
@@ -218,7 +222,7 @@ def bench(
       kv-client -o json bench mixed --conns 4 --value-size 1024 --duration 30
     """
     settings: Settings = ctx.obj
-    load = Load(
+    workload = Workload(
         kind=kind,
         conns=conns,
         inflight=inflight,
@@ -228,50 +232,50 @@ def bench(
         make_client=lambda: AsyncClient(settings.endpoints, timeout=settings.timeout_s),
     )
     report = Report()
-    asyncio.run(_run(load, report))
-    if not report.times.count and report.last_error is not None:
+    asyncio.run(_run(workload, report))
+    if not report.latencies.count and report.last_error is not None:
         raise report.last_error
     if settings.output == "json":
-        click.echo(json.dumps(_document(load, report)))
+        click.echo(json.dumps(_to_json(workload, report)))
     else:
         _print(report)
     if report.errors:
-        complain(f"errors: {_errors(report)}; the last one: {report.last_error}")
+        print_error(f"errors: {_format_errors(report)}; the last one: {report.last_error}")
         ctx.exit(ExitCode.FAILED)
 
 
-async def _run(load: Load, report: Report) -> None:
+async def _run(workload: Workload, report: Report) -> None:
     with progress_bars() as progress:
-        filling = None if load.kind == "put" else progress.add_task("fill", total=load.keys, note="")
+        preload_bar = None if workload.kind == "put" else progress.add_task("fill", total=workload.keys, note="")
 
-        def tell(keys: int) -> None:
-            if filling is not None:
-                progress.update(filling, advance=keys)
+        def on_progress(keys: int) -> None:
+            if preload_bar is not None:
+                progress.update(preload_bar, advance=keys)
 
-        running = progress.add_task(load.kind, total=load.duration_s, note="")
+        run_bar = progress.add_task(workload.kind, total=workload.duration_s, note="")
 
-        async def watch() -> None:
+        async def refresh() -> None:
             while True:
-                await asyncio.sleep(UPDATE_S)
-                progress.update(running, completed=report.elapsed_s, note=f"{report.per_second:,.0f}/s")
+                await asyncio.sleep(REFRESH_INTERVAL_S)
+                progress.update(run_bar, completed=report.elapsed_s, note=f"{report.per_second:,.0f}/s")
 
-        watching = asyncio.create_task(watch())
+        refresh_task = asyncio.create_task(refresh())
         try:
-            await load.run(report, fill_first=None if filling is None else tell)
+            await workload.run(report, on_preload=None if preload_bar is None else on_progress)
         finally:
-            watching.cancel()
+            refresh_task.cancel()
 
 
 def _print(report: Report) -> None:
-    times = report.times
-    click.echo(f"{times.count} calls in {report.elapsed_s:.2f} s: {report.per_second:,.0f} a second")
+    latencies = report.latencies
+    click.echo(f"{latencies.count} calls in {report.elapsed_s:.2f} s: {report.per_second:,.0f} a second")
     columns = ("mean", *(f"p{percent:g}" for percent in PERCENTILES), "max")
-    durations = (times.mean_s, *map(times.percentile, PERCENTILES), times.max_s)
-    print_table(columns, [tuple(map(_milliseconds, durations))])
-    most = max((count for _, count in times.rows()), default=1)
-    for bound_s, count in times.rows():
-        bar = "#" * _part(BAR_WIDTH * count, most)
-        click.echo(f"<= {_milliseconds(bound_s):>12}  {count:>9}  {bar}")
+    durations = (latencies.mean_s, *map(latencies.percentile, PERCENTILES), latencies.max_s)
+    print_table(columns, [tuple(map(_format_ms, durations))])
+    max_count = max((count for _, count in latencies.rows()), default=1)
+    for bound_s, count in latencies.rows():
+        bar = "#" * _part(BAR_WIDTH * count, max_count)
+        click.echo(f"<= {_format_ms(bound_s):>12}  {count:>9}  {bar}")
 
 
 def _part(numerator: int, denominator: int) -> int:
@@ -279,31 +283,31 @@ def _part(numerator: int, denominator: int) -> int:
     return -(-numerator // denominator)
 
 
-def _milliseconds(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{1000 * seconds:.3f} ms"
 
 
-def _document(load: Load, report: Report) -> dict[str, Any]:
-    times = report.times
+def _to_json(workload: Workload, report: Report) -> dict[str, Any]:
+    latencies = report.latencies
     return {
-        "kind": load.kind,
-        "conns": load.conns,
-        "inflight": load.inflight,
-        "value_size": load.value_size,
-        "keys": load.keys,
+        "kind": workload.kind,
+        "conns": workload.conns,
+        "inflight": workload.inflight,
+        "value_size": workload.value_size,
+        "keys": workload.keys,
         "prefix": KEY_PREFIX,
         "elapsed_s": report.elapsed_s,
-        "calls": times.count,
+        "calls": latencies.count,
         "calls_per_s": report.per_second,
         "errors": dict(report.errors),
         "latency_s": {
-            "mean": times.mean_s,
-            **{f"p{percent:g}": times.percentile(percent) for percent in PERCENTILES},
-            "max": times.max_s,
+            "mean": latencies.mean_s,
+            **{f"p{percent:g}": latencies.percentile(percent) for percent in PERCENTILES},
+            "max": latencies.max_s,
         },
-        "histogram": [{"up_to_s": bound_s, "calls": count} for bound_s, count in times.rows()],
+        "histogram": [{"up_to_s": bound_s, "calls": count} for bound_s, count in latencies.rows()],
     }
 
 
-def _errors(report: Report) -> str:
+def _format_errors(report: Report) -> str:
     return ", ".join(f"{count} {name}" for name, count in sorted(report.errors.items()))

@@ -13,21 +13,21 @@ from kvclient.cli import render
 from kvclient.cli.bench import bench
 from kvclient.cli.common import (
     BYTES,
-    ErrorsInOneLine,
+    ErrorHandlingGroup,
     ExitCode,
     Settings,
-    complain,
-    number_option,
+    check_non_negative,
     parse_endpoints_option,
     parse_lease_id,
     parse_timeout_option,
-    run,
-    shown,
+    preview,
+    print_error,
+    run_command,
 )
 from kvclient.cli.export import export, import_
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, snapshot
-from kvclient.cli.txn_text import TxnTextError, parse_transaction
+from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.results import DeleteResult, Event, RangeResult
 from kvclient.transaction import Compare, Get, Put
 
@@ -39,7 +39,12 @@ __all__ = ["main", "watch"]
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY; all keys at all if KEY is ''.")
 @click.option(
-    "--rev", type=int, default=0, metavar="N", callback=number_option, help="From this revision on; 0 is from now on."
+    "--rev",
+    type=int,
+    default=0,
+    metavar="N",
+    callback=check_non_negative,
+    help="From this revision on; 0 is from now on.",
 )
 @click.option("--prev-kv", is_flag=True, help="Print what was there before too.")
 @click.pass_context
@@ -65,8 +70,8 @@ def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix:
         try:
             for event in events:
                 if not command:
-                    render.event(event, settings.output, prev_kv=prev_kv)
-                elif code := run(command, _environment(event), stdin=event.value or b""):
+                    render.print_event(event, settings.output, prev_kv=prev_kv)
+                elif code := run_command(command, _environment(event), stdin=event.value or b""):
                     ctx.exit(code)
         except KeyboardInterrupt:
             ctx.exit(ExitCode.INTERRUPTED)  # how one ends it: nothing to complain about
@@ -81,7 +86,7 @@ def _environment(event: Event) -> dict[str, bytes]:
 
 
 @click.group(
-    cls=ErrorsInOneLine,
+    cls=ErrorHandlingGroup,
     no_args_is_help=False,  # one line, as for any other mistake
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
@@ -165,16 +170,18 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
     if value == b"-":
         value = _read(None if sys.stdin is None else sys.stdin.buffer)
     with settings.client() as client:
-        render.put(client.put(key, value, lease=lease_id or 0, ttl=ttl or 0), settings.output)
+        render.print_put(client.put(key, value, lease=lease_id or 0, ttl=ttl or 0), settings.output)
 
 
 @main.command()
 @click.argument("key", type=BYTES)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY; all keys at all if KEY is ''.")
 @click.option(
-    "--limit", type=int, default=0, metavar="N", callback=number_option, help="At most this many keys; 0 is all."
+    "--limit", type=int, default=0, metavar="N", callback=check_non_negative, help="At most this many keys; 0 is all."
 )
-@click.option("--rev", type=int, default=0, metavar="N", callback=number_option, help="As of this revision; 0 is now.")
+@click.option(
+    "--rev", type=int, default=0, metavar="N", callback=check_non_negative, help="As of this revision; 0 is now."
+)
 @click.option("--keys-only", is_flag=True, help="No values.")
 @click.option("--serializable", is_flag=True, help="What the endpoint has, without asking the others: maybe old.")
 @click.pass_context
@@ -197,15 +204,15 @@ def get(
     settings: Settings = ctx.obj
     with settings.client() as client:
         if prefix:
-            found = client.get_prefix(key, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
+            result = client.get_prefix(key, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
         else:
-            found = client.range(  # of just this key: the shape is that of --prefix
+            result = client.range(  # of just this key: the shape is that of --prefix
                 key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
             )
-    render.found(found, settings.output, keys=prefix or keys_only, values=not keys_only)
-    if not prefix and not found.kvs:
-        complain(f"{shown(key)} is absent")
-        ctx.exit(ExitCode.NO)
+    render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
+    if not prefix and not result.kvs:
+        print_error(f"{preview(key)} is absent")
+        ctx.exit(ExitCode.NEGATIVE)
 
 
 @main.command(name="del")
@@ -221,8 +228,8 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
       kv-client del --prefix user/
     """
     with settings.client() as client:
-        deleted: DeleteResult = client.delete_prefix(key) if prefix else client.delete(key)
-        render.deleted(deleted, settings.output)
+        result: DeleteResult = client.delete_prefix(key) if prefix else client.delete(key)
+        render.print_delete(result, settings.output)
 
 
 @main.command()
@@ -248,14 +255,14 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
     condition = Compare.absent(key) if absent else Compare.value(key) == values[0]
     with settings.client() as client:
         result = client.txn().when(condition).then(Put(key, values[-1])).otherwise(Get(key)).commit()
-    render.swapped(result, settings.output)
+    render.print_swap(result, settings.output)
     if not result.succeeded:
         match result.results:
             case (RangeResult(kvs=(current, *_)),):
-                complain(f"{shown(key)} is {shown(current.value)}")
+                print_error(f"{preview(key)} is {preview(current.value)}")
             case _:
-                complain(f"{shown(key)} is absent")
-        ctx.exit(ExitCode.NO)
+                print_error(f"{preview(key)} is absent")
+        ctx.exit(ExitCode.NEGATIVE)
 
 
 @main.command()
@@ -290,11 +297,11 @@ def txn(settings: Settings, file: BinaryIO) -> None:
     """
     try:
         parts = parse_transaction(_read(file))
-    except TxnTextError as error:
+    except TxnSyntaxError as error:
         raise click.UsageError(str(error)) from None
     with settings.client() as client:
         transaction = client.txn().when(*parts.comparisons).then(*parts.success).otherwise(*parts.failure)
-        render.transaction(transaction.commit(), settings.output)
+        render.print_txn(transaction.commit(), settings.output)
 
 
 @main.command()
@@ -310,11 +317,11 @@ def status(ctx: click.Context) -> None:
     settings: Settings = ctx.obj
     with settings.client() as client:
         statuses = client.status()
-    render.statuses(statuses, settings.output)
-    failed = [status.error for status in statuses if status.error is not None]
-    for error in failed:
-        complain(str(error))
-    if failed:
+    render.print_statuses(statuses, settings.output)
+    errors = [status.error for status in statuses if status.error is not None]
+    for error in errors:
+        print_error(str(error))
+    if errors:
         ctx.exit(ExitCode.FAILED)
 
 
@@ -329,7 +336,7 @@ def members(settings: Settings) -> None:
       kv-client -o json members
     """
     with settings.client() as client:
-        render.members(client.members(), settings.output)
+        render.print_members(client.members(), settings.output)
 
 
 for command in (

@@ -22,40 +22,40 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from kvclient._retry import checked_timeout
+from kvclient._retry import validate_timeout
 from kvclient._transport import parse_endpoints
 from kvclient.errors import KvError, UnknownOutcome
-from kvclient.keys import readable
-from kvclient.lease import Holding
+from kvclient.keys import to_printable
+from kvclient.lease import LeaseHolder
 from kvclient.sync_client import Client
 
 __all__ = [
     "BYTES",
-    "NUMBER_MAX",
-    "ErrorsInOneLine",
+    "INT64_MAX",
+    "ErrorHandlingGroup",
     "ExitCode",
     "Settings",
     "Terminated",
-    "complain",
-    "number_option",
+    "check_non_negative",
     "parse_endpoints_option",
     "parse_lease_id",
     "parse_timeout_option",
-    "run",
-    "shown",
-    "terminable",
+    "preview",
+    "print_error",
+    "raise_on_sigterm",
+    "run_command",
 ]
 
 
 class ExitCode(enum.IntEnum):
     """0 is done. The help of ``kv-client`` lists them."""
 
-    NO = 1  # the answer: an absent key, a value that is not the one to swap
+    NEGATIVE = 1  # the answer: an absent key, a value that is not the one to swap
     USAGE = 2
     FAILED = 3  # nothing was written
-    UNKNOWN = 4  # whether something was written is unknown
+    UNKNOWN_OUTCOME = 4  # whether something was written is unknown
     INTERRUPTED = 130  # as shells have it: 128 + SIGINT
-    NOBODY_READS = 141  # 128 + SIGPIPE
+    BROKEN_PIPE = 141  # 128 + SIGPIPE
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class Settings:
             yield client
 
 
-class ErrorsInOneLine(click.Group):
+class ErrorHandlingGroup(click.Group):
     """A group whose commands end with one line on stderr and an ``ExitCode`` where something goes wrong."""
 
     def main(
@@ -92,39 +92,39 @@ class ErrorsInOneLine(click.Group):
         try:
             code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
         except click.UsageError as error:
-            if isinstance(error, click.NoSuchOption) and self._has(error.option_name):
-                _end(ExitCode.USAGE, f"{error.option_name} goes before the command (see kv-client --help)")
-            help_of = error.ctx.command_path if error.ctx is not None else "kv-client"
-            _end(ExitCode.USAGE, f"{error.format_message()} (see {help_of} --help)")
+            if isinstance(error, click.NoSuchOption) and self._has_option(error.option_name):
+                _fail(ExitCode.USAGE, f"{error.option_name} goes before the command (see kv-client --help)")
+            command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
+            _fail(ExitCode.USAGE, f"{error.format_message()} (see {command_path} --help)")
         except click.ClickException as error:
-            _end(ExitCode.USAGE, error.format_message())
+            _fail(ExitCode.USAGE, error.format_message())
         except click.Abort:  # an interrupt before the command began
-            _end(ExitCode.INTERRUPTED, "interrupted")
+            _fail(ExitCode.INTERRUPTED, "interrupted")
         sys.exit(code)
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except UnknownOutcome as error:
-            _end(ExitCode.UNKNOWN, str(error))
+            _fail(ExitCode.UNKNOWN_OUTCOME, str(error))
         except KvError as error:
-            _end(ExitCode.FAILED, str(error))
+            _fail(ExitCode.FAILED, str(error))
         except KeyboardInterrupt:
             if sys.stderr.isatty():
                 click.echo(err=True)  # the terminal has written ^C there
-            _end(ExitCode.INTERRUPTED, "interrupted; whether a write that was under way is done is unknown")
+            _fail(ExitCode.INTERRUPTED, "interrupted; whether a write that was under way is done is unknown")
         except BrokenPipeError:
             _silence_stdout()
-            sys.exit(ExitCode.NOBODY_READS)
+            sys.exit(ExitCode.BROKEN_PIPE)
         except OSError as error:  # input is read with care for these: what is left is the output
             _silence_stdout()
-            _end(ExitCode.FAILED, f"the answer could not be written to standard output: {error.strerror}")
+            _fail(ExitCode.FAILED, f"the answer could not be written to standard output: {error.strerror}")
 
-    def _has(self, option: str) -> bool:
-        return any(option in one.opts for one in self.params)
+    def _has_option(self, option: str) -> bool:
+        return any(option in param.opts for param in self.params)
 
 
-def complain(text: str) -> None:
+def print_error(text: str) -> None:
     """One line on stderr."""
     click.echo(f"kv-client: {' '.join(text.split())}", err=True)
 
@@ -140,26 +140,26 @@ def parse_endpoints_option(ctx: click.Context, param: click.Parameter, value: st
 def parse_timeout_option(ctx: click.Context, param: click.Parameter, value: float) -> float:
     """``--timeout``; a wrong one is wrong usage."""
     try:
-        return checked_timeout(value)
+        return validate_timeout(value)
     except ValueError as error:
         raise click.BadParameter(str(error), ctx=ctx, param=param) from None
 
 
-def _end(code: ExitCode, text: str) -> NoReturn:
-    complain(text)
+def _fail(code: ExitCode, text: str) -> NoReturn:
+    print_error(text)
     sys.exit(code)
 
 
 def _silence_stdout() -> None:
     """What is still in its buffer cannot be written either: lest the interpreter try, and complain, at its end."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, sys.stdout.fileno())
+    os.close(devnull)
 
 
 BYTES = os.fsencode  # arguments as the bytes that the shell passed, UTF-8 or not
-NUMBER_MAX = 2**63 - 1  # what the wire can carry
-SHOWN_BYTES_MAX = 200
+INT64_MAX = 2**63 - 1  # what the wire can carry
+PREVIEW_BYTES_MAX = 200
 
 
 def parse_lease_id(value: str) -> int:
@@ -168,25 +168,25 @@ def parse_lease_id(value: str) -> int:
         number = int(value, 16)
     except ValueError:
         number = 0
-    if not 0 < number <= NUMBER_MAX:
+    if not 0 < number <= INT64_MAX:
         raise click.BadParameter(f"{value!r} is no lease's id, which is a hexadecimal number such as 694d8a1f0c3e")
     return number
 
 
-def number_option(ctx: click.Context, param: click.Parameter, value: int) -> int:
+def check_non_negative(ctx: click.Context, param: click.Parameter, value: int) -> int:
     """A number from 0 on."""
-    if not 0 <= value <= NUMBER_MAX:
-        raise click.BadParameter(f"{value} is not between 0 and {NUMBER_MAX}", ctx=ctx, param=param)
+    if not 0 <= value <= INT64_MAX:
+        raise click.BadParameter(f"{value} is not between 0 and {INT64_MAX}", ctx=ctx, param=param)
     return value
 
 
-def shown(raw: bytes) -> str:
+def preview(raw: bytes) -> str:
     """For messages: at most ``SHOWN_BYTES_MAX`` of a value that may be a photo."""
-    text = readable(raw[:SHOWN_BYTES_MAX])
-    return text if len(raw) <= SHOWN_BYTES_MAX else f"{text}... ({len(raw)} bytes)"
+    text = to_printable(raw[:PREVIEW_BYTES_MAX])
+    return text if len(raw) <= PREVIEW_BYTES_MAX else f"{text}... ({len(raw)} bytes)"
 
 
-KILLED: Final = 128
+SIGNAL_EXIT_BASE: Final = 128
 """Shells add it to the number of the signal that ended a command."""
 
 
@@ -195,35 +195,35 @@ class Terminated(KeyboardInterrupt):
 
 
 @contextmanager
-def terminable() -> Iterator[None]:
+def raise_on_sigterm() -> Iterator[None]:
     """Within it SIGTERM raises ``Terminated`` instead of ending the process on the spot."""
 
     def terminate(_number: int, _frame: FrameType | None) -> NoReturn:
         raise Terminated
 
-    before = signal.signal(signal.SIGTERM, terminate)
+    previous_handler = signal.signal(signal.SIGTERM, terminate)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
-def run(
+def run_command(
     command: Sequence[bytes],
     environment: Mapping[str, bytes],
     *,
     stdin: bytes | None = None,
-    held: Holding | None = None,
+    lock: LeaseHolder | None = None,
 ) -> int:
     """Runs it to its end; returns its exit code as a shell would. It is terminated when ``held`` is lost, or we are."""
     variables = {**os.environb, **{os.fsencode(name): value for name, value in environment.items()}}
     try:
-        stdin_is = None if stdin is None else subprocess.PIPE
-        child = subprocess.Popen(command, env=variables, stdin=stdin_is)  # noqa: S603  # what the caller asked for
+        stdin_pipe = None if stdin is None else subprocess.PIPE
+        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe)  # noqa: S603  # what the caller asked for
     except OSError as error:
         raise click.UsageError(f"{os.fsdecode(command[0])} cannot be run: {error.strerror}") from None
-    if held is not None:
-        threading.Thread(target=_end_when_lost, args=(held, child), daemon=True).start()
+    if lock is not None:
+        threading.Thread(target=_terminate_when_lost, args=(lock, child), daemon=True).start()
     try:
         child.communicate(stdin)
     except Terminated:
@@ -233,10 +233,10 @@ def run(
     except KeyboardInterrupt:
         child.wait()  # the terminal interrupted it too
         raise
-    return child.returncode if child.returncode >= 0 else KILLED - child.returncode
+    return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
 
 
-def _end_when_lost(held: Holding, child: "subprocess.Popen[bytes]") -> None:
-    held.wait_until_lost()
+def _terminate_when_lost(lock: LeaseHolder, child: "subprocess.Popen[bytes]") -> None:
+    lock.wait_until_lost()
     with suppress(ProcessLookupError):
         child.terminate()

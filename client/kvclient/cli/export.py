@@ -9,13 +9,13 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
-from kvclient.cli.common import BYTES, Settings, complain, number_option, shown
+from kvclient.cli.common import BYTES, Settings, check_non_negative, preview, print_error
 from kvclient.cli.render import progress_bars
 from kvclient.keys import to_bytes
 from kvclient.results import KeyValue
 from kvclient.transaction import Put
 
-__all__ = ["LineError", "export", "import_", "line_of", "puts_in", "transactions_of"]
+__all__ = ["LineError", "batch_puts", "encode_line", "export", "import_", "parse_lines"]
 
 OPERATIONS_MAX: Final = 128  # of a transaction, as etcd has it
 TRANSACTION_BYTES_MAX: Final = 1 << 20
@@ -28,7 +28,9 @@ class LineError(ValueError):
 @click.command()
 @click.argument("prefix", type=BYTES, default="")
 @click.argument("file", type=click.File("wb"), default="-")
-@click.option("--rev", type=int, default=0, metavar="N", callback=number_option, help="As of this revision; 0 is now.")
+@click.option(
+    "--rev", type=int, default=0, metavar="N", callback=check_non_negative, help="As of this revision; 0 is now."
+)
 @click.pass_obj
 def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> None:
     """Write all keys that begin with PREFIX to FILE, or to standard output: all as of one revision.
@@ -42,14 +44,14 @@ def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> No
       kv-client export user/ users.jsonl
     """
     with settings.client() as client, progress_bars() as progress:
-        counted = client.get_prefix(prefix, revision=rev, count_only=True)
-        task = progress.add_task("export", total=counted.count, note="")
-        for kv in client.scan(prefix, revision=rev or counted.revision):
-            file.write(line_of(kv))
+        summary = client.get_prefix(prefix, revision=rev, count_only=True)
+        task = progress.add_task("export", total=summary.count, note="")
+        for kv in client.scan(prefix, revision=rev or summary.revision):
+            file.write(encode_line(kv))
             progress.advance(task)
         file.flush()
-    if prefix and not counted.count:
-        complain(f"no key begins with {shown(prefix)}")  # which may have been meant for FILE
+    if prefix and not summary.count:
+        print_error(f"no key begins with {preview(prefix)}")  # which may have been meant for FILE
 
 
 @click.command(name="import")
@@ -66,61 +68,61 @@ def import_(settings: Settings, file: str) -> None:
       kv-client import users.jsonl
       kv-client --endpoints old:2379 export user/ | kv-client --endpoints new:2379 import
     """
-    done = 0
-    with _opened(file) as lines, settings.client() as client, progress_bars() as progress:
-        task = progress.add_task("import", total=_size(lines), note="")
+    count = 0
+    with _open_input(file) as lines, settings.client() as client, progress_bars() as progress:
+        task = progress.add_task("import", total=_file_size(lines), note="")
         try:
-            for puts in transactions_of(puts_in(lines)):
+            for puts in batch_puts(parse_lines(lines)):
                 client.txn().then(*puts).commit()
-                done += len(puts)
+                count += len(puts)
                 if progress.tasks[task].total is not None:
-                    progress.update(task, completed=lines.tell(), note=f"{done} keys")
+                    progress.update(task, completed=lines.tell(), note=f"{count} keys")
         except LineError as error:
-            raise click.UsageError(f"{error}; {done} keys were put before it") from None
-    click.echo(done)
+            raise click.UsageError(f"{error}; {count} keys were put before it") from None
+    click.echo(count)
 
 
-def line_of(kv: KeyValue) -> bytes:
+def encode_line(kv: KeyValue) -> bytes:
     """One key as a line of JSON."""
-    document = dict((_field("key", kv.key), _field("value", kv.value)))
+    document = dict((_encode_field("key", kv.key), _encode_field("value", kv.value)))
     return json.dumps(document, ensure_ascii=False).encode() + b"\n"
 
 
-def puts_in(lines: Iterable[bytes]) -> Iterator[Put]:
+def parse_lines(lines: Iterable[bytes]) -> Iterator[Put]:
     """What those lines say; raises LineError."""
     for number, line in enumerate(lines, start=1):
         if line.strip():
             try:
                 document = json.loads(line)
-                yield Put(_bytes_in(document, "key"), _bytes_in(document, "value"))
+                yield Put(_decode_field(document, "key"), _decode_field(document, "value"))
             except (ValueError, TypeError) as error:
                 raise LineError(f"line {number}: {error}") from None
 
 
-def transactions_of(puts: Iterable[Put]) -> Iterator[list[Put]]:
+def batch_puts(puts: Iterable[Put]) -> Iterator[list[Put]]:
     """As few as servers take: none has a key twice."""
-    together: dict[bytes, Put] = {}
+    batch: dict[bytes, Put] = {}
     size = 0
     for put in puts:
         key = to_bytes(put.key)
-        weight = len(put.key) + len(put.value)
-        if together and (key in together or len(together) == OPERATIONS_MAX or size + weight > TRANSACTION_BYTES_MAX):
-            yield list(together.values())
-            together, size = {}, 0
-        together[key] = put
-        size += weight
-    if together:
-        yield list(together.values())
+        size_bytes = len(put.key) + len(put.value)
+        if batch and (key in batch or len(batch) == OPERATIONS_MAX or size + size_bytes > TRANSACTION_BYTES_MAX):
+            yield list(batch.values())
+            batch, size = {}, 0
+        batch[key] = put
+        size += size_bytes
+    if batch:
+        yield list(batch.values())
 
 
-def _field(name: str, raw: bytes) -> tuple[str, str]:
+def _encode_field(name: str, raw: bytes) -> tuple[str, str]:
     try:
         return name, raw.decode()
     except UnicodeDecodeError:
         return f"{name}_base64", base64.b64encode(raw).decode()
 
 
-def _bytes_in(document: Any, name: str) -> bytes:
+def _decode_field(document: Any, name: str) -> bytes:
     if not isinstance(document, dict):
         raise TypeError('it is no object such as {"key": "a", "value": "b"}')
     if isinstance(text := document.get(name), str):
@@ -130,14 +132,14 @@ def _bytes_in(document: Any, name: str) -> bytes:
     raise ValueError(f'it has no text under "{name}" or "{name}_base64"')
 
 
-def _opened(path: str) -> AbstractContextManager[BinaryIO]:
+def _open_input(path: str) -> AbstractContextManager[BinaryIO]:
     try:
         return cast("AbstractContextManager[BinaryIO]", click.open_file(path, "rb"))
     except OSError as error:
         raise click.UsageError(f"{path} cannot be read: {error.strerror}") from None
 
 
-def _size(file: BinaryIO) -> int | None:
+def _file_size(file: BinaryIO) -> int | None:
     """Of a file; a pipe has none."""
     try:
         return os.fstat(file.fileno()).st_size if file.seekable() else None

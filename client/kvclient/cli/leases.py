@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, ExitCode, Settings, complain, parse_lease_id, run, terminable
+from kvclient.cli.common import BYTES, ExitCode, Settings, parse_lease_id, print_error, raise_on_sigterm, run_command
 from kvclient.concurrency import Lock
 from kvclient.errors import NotAcquired
 from kvclient.lease import DEFAULT_TTL_S
@@ -40,7 +40,7 @@ def grant(settings: Settings, ttl: int) -> None:
       kv-client lease grant 30
     """
     with settings.client() as client:
-        render.lease(client.leases.grant(ttl), settings.output)
+        render.print_grant(client.leases.grant(ttl), settings.output)
 
 
 @lease.command()
@@ -54,7 +54,7 @@ def revoke(settings: Settings, lease_id: int) -> None:
       kv-client lease revoke 694d8a1f0c3e
     """
     with settings.client() as client:
-        render.done(client.leases.revoke(lease_id), settings.output)
+        render.print_ok(client.leases.revoke(lease_id), settings.output)
 
 
 @lease.command()
@@ -70,11 +70,11 @@ def timetolive(ctx: click.Context, lease_id: int, *, keys: bool) -> None:
     """
     settings: Settings = ctx.obj
     with settings.client() as client:
-        found = client.leases.time_to_live(lease_id, keys=keys)
-    if found is None:
-        _is_absent(ctx, lease_id)
+        status = client.leases.time_to_live(lease_id, keys=keys)
+    if status is None:
+        _exit_not_found(ctx, lease_id)
     else:
-        render.time_to_live(found, settings.output)
+        render.print_time_to_live(status, settings.output)
 
 
 @lease.command(name="list")
@@ -87,7 +87,7 @@ def list_(settings: Settings) -> None:
       kv-client lease list
     """
     with settings.client() as client:
-        render.lease_ids(client.leases.all(), settings.output)
+        render.print_lease_ids(client.leases.all(), settings.output)
 
 
 @lease.command(name="keep-alive")
@@ -113,15 +113,15 @@ def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
                 time.sleep(ttl_s / 3)
         except KeyboardInterrupt:
             ctx.exit(ExitCode.INTERRUPTED)
-    _is_absent(ctx, lease_id)
+    _exit_not_found(ctx, lease_id)
 
 
-def _is_absent(ctx: click.Context, lease_id: int) -> None:
-    complain(f"there is no lease {lease_id:x}")
-    ctx.exit(ExitCode.NO)
+def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
+    print_error(f"there is no lease {lease_id:x}")
+    ctx.exit(ExitCode.NEGATIVE)
 
 
-TTL: Final = click.option(
+TTL_OPTION: Final = click.option(
     "--ttl",
     type=click.IntRange(min=1),
     default=DEFAULT_TTL_S,
@@ -129,7 +129,7 @@ TTL: Final = click.option(
     metavar="S",
     help="Seconds after which others get it if this program or machine dies.",
 )
-WAIT: Final = click.option(
+WAIT_OPTION: Final = click.option(
     "--wait", type=click.FloatRange(min=0), metavar="S", help="Seconds to wait for it at most.  [default: for ever]"
 )
 
@@ -137,8 +137,8 @@ WAIT: Final = click.option(
 @click.command()
 @click.argument("name", type=BYTES)
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
-@TTL
-@WAIT
+@TTL_OPTION
+@WAIT_OPTION
 @click.pass_context
 def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: int, wait: float | None) -> None:
     """Run COMMAND while holding the lock NAME, and exit with its exit code.
@@ -156,7 +156,7 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
       kv-client lock --wait 0 backup -- sh -c 'tar c data | upload --token "$KV_FENCING_TOKEN"'
     """
     settings: Settings = ctx.obj
-    with terminable(), settings.client() as client:
+    with raise_on_sigterm(), settings.client() as client:
         _hold(ctx, client.lock(name, ttl, wait=wait), command)
 
 
@@ -169,8 +169,8 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
     is_flag=True,
     help="Take no part: print the leader's VALUE, and every later one's; an empty line while nobody leads.",
 )
-@TTL
-@WAIT
+@TTL_OPTION
+@WAIT_OPTION
 @click.pass_context
 def elect(
     ctx: click.Context,
@@ -195,14 +195,14 @@ def elect(
     if listen == (value is not None):
         raise click.UsageError("elect takes NAME VALUE, or --listen NAME", ctx)
     settings: Settings = ctx.obj
-    with terminable(), settings.client() as client:
+    with raise_on_sigterm(), settings.client() as client:
         election = client.election(name, ttl)
         if value is not None:
             _hold(ctx, election.campaign(value, wait=wait), command)
             return
         try:
             for leader in election.observe():
-                render.leader(leader, settings.output)
+                render.print_leader(leader, settings.output)
         except KeyboardInterrupt:
             ctx.exit(ExitCode.INTERRUPTED)
 
@@ -213,13 +213,13 @@ def _hold(ctx: click.Context, wanted: Lock, command: tuple[bytes, ...]) -> None:
         with wanted as held:
             if command:
                 environment = {"KV_FENCING_TOKEN": b"%d" % held.fencing_token, "KV_LOCK_KEY": held.key}
-                code = run(command, environment, held=held)
+                code = run_command(command, environment, lock=held)
             else:
                 click.echo(held.key)
                 held.wait_until_lost()
     except NotAcquired as error:
-        complain(error.text)
-        code = ExitCode.NO
+        print_error(error.message)
+        code = ExitCode.NEGATIVE
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
     ctx.exit(code)

@@ -14,7 +14,7 @@ from typing import Final
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import NUMBER_MAX, ExitCode, Settings, complain, number_option, run
+from kvclient.cli.common import INT64_MAX, ExitCode, Settings, check_non_negative, print_error, run_command
 from kvclient.cli.render import progress_bars
 from kvclient.maintenance import DIGEST_BYTES, TrailingDigest
 
@@ -22,7 +22,7 @@ __all__ = ["alarm", "compaction", "hashkv", "move_leader", "snapshot"]
 
 
 @click.command()
-@click.argument("revision", type=click.IntRange(1, NUMBER_MAX))
+@click.argument("revision", type=click.IntRange(1, INT64_MAX))
 @click.option("--physical", is_flag=True, help="Wait until the data are gone from the disk's files too.")
 @click.pass_obj
 def compaction(settings: Settings, revision: int, *, physical: bool) -> None:
@@ -34,7 +34,7 @@ def compaction(settings: Settings, revision: int, *, physical: bool) -> None:
     """
     with settings.client() as client:
         client.maintenance.compact(revision, physical=physical)
-    render.done(None, settings.output)
+    render.print_ok(None, settings.output)
 
 
 @click.group(no_args_is_help=False)
@@ -57,7 +57,7 @@ def list_(settings: Settings) -> None:
       kv-client alarm list
     """
     with settings.client() as client:
-        render.alarms(client.maintenance.alarms(), settings.output)
+        render.print_alarms(client.maintenance.alarms(), settings.output)
 
 
 @alarm.command()
@@ -70,14 +70,16 @@ def disarm(settings: Settings) -> None:
       kv-client alarm disarm
     """
     with settings.client() as client:
-        raised = client.maintenance.alarms()
-        for one in raised:
-            client.maintenance.disarm(one)
-        render.alarms(raised, settings.output)
+        alarms = client.maintenance.alarms()
+        for item in alarms:
+            client.maintenance.disarm(item)
+        render.print_alarms(alarms, settings.output)
 
 
 @click.command()
-@click.option("--rev", type=int, default=0, metavar="N", callback=number_option, help="Up to this revision; 0 is now.")
+@click.option(
+    "--rev", type=int, default=0, metavar="N", callback=check_non_negative, help="Up to this revision; 0 is now."
+)
 @click.pass_context
 def hashkv(ctx: click.Context, *, rev: int) -> None:
     """Print the hash of all data as each endpoint has them, at one revision. Exits with 1 if two differ.
@@ -89,16 +91,16 @@ def hashkv(ctx: click.Context, *, rev: int) -> None:
     settings: Settings = ctx.obj
     with settings.client() as client:
         hashes = client.maintenance.hash_kv(rev)
-    render.hashes(hashes, settings.output)
-    for one in hashes:
-        if one.error is not None:
-            complain(str(one.error))
-    if any(one.error is not None for one in hashes):
+    render.print_hashes(hashes, settings.output)
+    for item in hashes:
+        if item.error is not None:
+            print_error(str(item.error))
+    if any(item.error is not None for item in hashes):
         ctx.exit(ExitCode.FAILED)
-    found: dict[int, int] = {}
-    if any(found.setdefault(one.compact_revision, one.hash) != one.hash for one in hashes):
-        complain("the hashes differ: a node's data are damaged")
-        ctx.exit(ExitCode.NO)
+    by_compaction: dict[int, int] = {}
+    if any(by_compaction.setdefault(item.compact_revision, item.hash) != item.hash for item in hashes):
+        print_error("the hashes differ: a node's data are damaged")
+        ctx.exit(ExitCode.NEGATIVE)
 
 
 @click.command(name="move-leader")
@@ -113,7 +115,7 @@ def move_leader(settings: Settings, member_id: int) -> None:
     """
     with settings.client() as client:
         client.maintenance.move_leader(member_id)
-    render.done(None, settings.output)
+    render.print_ok(None, settings.output)
 
 
 READ_BYTES: Final = 1 << 20
@@ -149,7 +151,7 @@ def save(settings: Settings, file: Path) -> None:
             )
         except OSError as error:
             raise click.UsageError(f"{file} cannot be written: {error.strerror}") from None
-    render.size(size, settings.output)
+    render.print_size(size, settings.output)
 
 
 @snapshot.command()
@@ -165,11 +167,11 @@ def status(ctx: click.Context, file: Path) -> None:
       kv-client snapshot status backup.db
     """
     settings: Settings = ctx.obj
-    if not _is_whole(file):
-        complain(f"{file} is damaged or not whole: its last {DIGEST_BYTES} bytes are not the SHA-256 of the rest")
-        ctx.exit(ExitCode.NO)
-    revision, keys = _contents(file)
-    render.snapshot({"size": file.stat().st_size, "revision": revision, "keys": keys}, settings.output)
+    if not _has_valid_checksum(file):
+        print_error(f"{file} is damaged or not whole: its last {DIGEST_BYTES} bytes are not the SHA-256 of the rest")
+        ctx.exit(ExitCode.NEGATIVE)
+    revision, keys = _read_summary(file)
+    render.print_snapshot_status({"size": file.stat().st_size, "revision": revision, "keys": keys}, settings.output)
 
 
 @snapshot.command()
@@ -192,31 +194,33 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
     Example:
       kv-client snapshot restore backup.db --data-dir kv-data/1
     """
-    beside = Path(sys.executable).with_name("kv-admin")
-    admin = str(beside) if beside.exists() else shutil.which("kv-admin")
+    sibling = Path(sys.executable).with_name("kv-admin")
+    admin = str(sibling) if sibling.exists() else shutil.which("kv-admin")
     if admin is None:
         raise click.UsageError("kv-admin is not installed here: it comes with the server", ctx)
     options = [] if bump_revision is None else [f"--bump-revision={bump_revision}"]
     if mark_compacted:
         options.append("--mark-compacted")
-    code = run([os.fsencode(one) for one in (admin, "restore", str(file), "--data-dir", data_dir, *options)], {})
+    code = run_command(
+        [os.fsencode(item) for item in (admin, "restore", str(file), "--data-dir", data_dir, *options)], {}
+    )
     ctx.exit(ExitCode.FAILED if code == 1 else code)  # 1 is kv-admin's for whatever went wrong
 
 
-def _is_whole(file: Path) -> bool:
+def _has_valid_checksum(file: Path) -> bool:
     digest = TrailingDigest()
     with file.open("rb") as data:
-        while piece := data.read(READ_BYTES):
-            digest.update(piece)
-    return digest.is_right
+        while chunk := data.read(READ_BYTES):
+            digest.update(chunk)
+    return digest.is_valid
 
 
-def _contents(file: Path) -> tuple[int | None, int | None]:
+def _read_summary(file: Path) -> tuple[int | None, int | None]:
     """Revision and number of keys. SQLite does not mind what stands behind its last page."""
     with file.open("rb") as data:
         if data.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
             return None, None
     with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
-        (found,) = connection.execute("SELECT (SELECT revision FROM progress), (SELECT count(*) FROM current_keys)")
-    revision, keys = found
+        (row,) = connection.execute("SELECT (SELECT revision FROM progress), (SELECT count(*) FROM current_keys)")
+    revision, keys = row
     return revision, keys

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 import click
 
-from kvclient.keys import readable
+from kvclient.keys import to_printable
 from kvclient.results import (
     Alarm,
     DeleteResult,
@@ -33,26 +33,26 @@ from kvclient.results import (
 )
 
 __all__ = [
-    "alarms",
-    "deleted",
-    "done",
-    "event",
     "event_type",
-    "found",
-    "hashes",
-    "leader",
-    "lease",
-    "lease_ids",
-    "members",
+    "print_alarms",
+    "print_delete",
+    "print_event",
+    "print_grant",
+    "print_hashes",
+    "print_leader",
+    "print_lease_ids",
+    "print_members",
+    "print_ok",
+    "print_put",
+    "print_range",
+    "print_size",
+    "print_snapshot_status",
+    "print_statuses",
+    "print_swap",
     "print_table",
+    "print_time_to_live",
+    "print_txn",
     "progress_bars",
-    "put",
-    "size",
-    "snapshot",
-    "statuses",
-    "swapped",
-    "time_to_live",
-    "transaction",
 ]
 
 if TYPE_CHECKING:
@@ -100,71 +100,71 @@ HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
 MEMBER_COLUMNS = ("id", "name", "peers", "clients", "learner")
 
 
-def put(result: PutResult, output: str | None) -> None:
+def print_put(result: PutResult, output: str | None) -> None:
     """``OK``."""
-    _one(output, _json_of(result), b"OK")
+    _print_result(output, _result_json(result), b"OK")
 
 
-def deleted(result: DeleteResult, output: str | None) -> None:
+def print_delete(result: DeleteResult, output: str | None) -> None:
     """How many."""
-    _one(output, _json_of(result), b"%d" % result.deleted)
+    _print_result(output, _result_json(result), b"%d" % result.deleted)
 
 
-def swapped(result: TxnResult, output: str | None) -> None:
+def print_swap(result: TxnResult, output: str | None) -> None:
     """``OK``, or nothing: why not is said on stderr."""
     if output == "json":
-        _print_json(_json_of_txn(result))
+        _print_json(_txn_json(result))
     elif result.succeeded:
         click.echo(b"OK")
 
 
-def found(result: RangeResult, output: str | None, *, keys: bool, values: bool) -> None:
+def print_range(result: RangeResult, output: str | None, *, keys: bool, values: bool) -> None:
     """Keys and values, a line each; only those asked for."""
     if output == "json":
-        _print_json(_json_of(result))
+        _print_json(_result_json(result))
     elif output == "table":
         print_table(KEY_COLUMNS, map(_key_row, result.kvs))
     else:
         _print_kvs(result.kvs, keys=keys, values=values)
 
 
-def transaction(result: TxnResult, output: str | None) -> None:
+def print_txn(result: TxnResult, output: str | None) -> None:
     """Which branch, and what each of its operations answered."""
     if output == "json":
-        _print_json(_json_of_txn(result))
+        _print_json(_txn_json(result))
         return
     click.echo("SUCCESS" if result.succeeded else "FAILURE")
-    for answer in result.results:
-        match answer:
+    for item in result.results:
+        match item:
             case PutResult():
-                put(answer, None)
+                print_put(item, None)
             case DeleteResult():
-                deleted(answer, None)
+                print_delete(item, None)
             case RangeResult():
-                found(answer, output, keys=True, values=True)
+                print_range(item, output, keys=True, values=True)
             case _:
-                assert_never(answer)
+                assert_never(item)
 
 
-def statuses(results: Sequence[EndpointStatus], output: str | None) -> None:
+def print_statuses(results: Sequence[EndpointStatus], output: str | None) -> None:
     """One row per endpoint; an endpoint that did not answer has an empty one."""
     if output == "json":
-        _print_json([_json_of_status(status) for status in results])
+        _print_json([_status_json(status) for status in results])
     else:
-        _rows(STATUS_COLUMNS, [_status_row(status, plain=output == "plain") for status in results], output)
+        _print_rows(STATUS_COLUMNS, [_status_row(status, plain=output == "plain") for status in results], output)
 
 
-def members(results: Sequence[Member], output: str | None) -> None:
+def print_members(results: Sequence[Member], output: str | None) -> None:
     """One row per node."""
     if output == "json":
-        _print_json({"members": [_json_of_member(member) for member in results]})
+        _print_json({"members": [_member_json(member) for member in results]})
     else:
-        _rows(MEMBER_COLUMNS, [_member_row(member) for member in results], output)
+        _print_rows(MEMBER_COLUMNS, [_member_row(member) for member in results], output)
 
 
-def done(revision: int | None, output: str | None) -> None:
+def print_ok(revision: int | None, output: str | None) -> None:
     """``OK``; in json the revision, where there is one."""
-    _one(output, {} if revision is None else {"header": {"revision": revision}}, b"OK")
+    _print_result(output, {} if revision is None else {"header": {"revision": revision}}, b"OK")
 
 
 def event_type(event: Event) -> str:
@@ -172,12 +172,12 @@ def event_type(event: Event) -> str:
     return "DELETE" if event.kv is None else "PUT"
 
 
-def event(event: Event, output: str | None, *, prev_kv: bool) -> None:
+def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
     """One change, at once: whoever reads may be waiting for it."""
     if output == "json":
-        kv = {"key": _base64(event.key), "mod_revision": event.revision} if event.kv is None else _json_of_kv(event.kv)
-        before = {} if event.prev_kv is None else {"prev_kv": _json_of_kv(event.prev_kv)}
-        _print_json({"type": event_type(event), "kv": kv, **before})
+        kv = {"key": _base64(event.key), "mod_revision": event.revision} if event.kv is None else _kv_json(event.kv)
+        previous = {} if event.prev_kv is None else {"prev_kv": _kv_json(event.prev_kv)}
+        _print_json({"type": event_type(event), "kv": kv, **previous})
     else:
         lines = [event_type(event).encode(), event.key, event.value or b""]
         if prev_kv:
@@ -186,21 +186,21 @@ def event(event: Event, output: str | None, *, prev_kv: bool) -> None:
     sys.stdout.flush()
 
 
-def leader(leader: KeyValue | None, output: str | None) -> None:
+def print_leader(leader: KeyValue | None, output: str | None) -> None:
     """What the leader says of himself; an empty line for none."""
     if output == "json":
-        _print_json(None if leader is None else _json_of_kv(leader))
+        _print_json(None if leader is None else _kv_json(leader))
     else:
         click.echo(b"" if leader is None else leader.value)
     sys.stdout.flush()
 
 
-def lease(granted: LeaseStatus, output: str | None) -> None:
+def print_grant(status: LeaseStatus, output: str | None) -> None:
     """Its id."""
-    _one(output, _json_of_lease(granted), b"%x" % granted.lease_id)
+    _print_result(output, _lease_json(status), b"%x" % status.lease_id)
 
 
-def lease_ids(ids: Sequence[int], output: str | None) -> None:
+def print_lease_ids(ids: Sequence[int], output: str | None) -> None:
     """One a line."""
     if output == "json":
         _print_json({"leases": [{"ID": lease_id} for lease_id in ids]})
@@ -209,44 +209,44 @@ def lease_ids(ids: Sequence[int], output: str | None) -> None:
             click.echo(f"{lease_id:x}")
 
 
-def time_to_live(found: LeaseStatus, output: str | None) -> None:
+def print_time_to_live(status: LeaseStatus, output: str | None) -> None:
     """The seconds that are left, then its keys."""
-    _one(output, _json_of_lease(found), b"\n".join([b"%d" % found.ttl_s, *found.keys]))
+    _print_result(output, _lease_json(status), b"\n".join([b"%d" % status.ttl_s, *status.keys]))
 
 
-def alarms(raised: Sequence[Alarm], output: str | None) -> None:
+def print_alarms(active: Sequence[Alarm], output: str | None) -> None:
     """One row each."""
     if output == "json":
-        _print_json({"alarms": [{"memberID": alarm.member_id, "alarm": alarm.name} for alarm in raised]})
+        _print_json({"alarms": [{"memberID": alarm.member_id, "alarm": alarm.name} for alarm in active]})
     else:
-        _rows(ALARM_COLUMNS, [(str(alarm.member_id), alarm.name) for alarm in raised], output or "plain")
+        _print_rows(ALARM_COLUMNS, [(str(alarm.member_id), alarm.name) for alarm in active], output or "plain")
 
 
-def hashes(results: Sequence[EndpointHash], output: str | None) -> None:
+def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
     """One row per endpoint; an endpoint that did not answer has an empty one."""
     if output == "json":
-        _print_json([_json_of_hash(result) for result in results])
+        _print_json([_hash_json(result) for result in results])
     else:
-        _rows(HASH_COLUMNS, list(map(_hash_row, results)), output)
+        _print_rows(HASH_COLUMNS, list(map(_hash_row, results)), output)
 
 
-def size(size_bytes: int, output: str | None) -> None:
+def print_size(size_bytes: int, output: str | None) -> None:
     """In bytes."""
-    _one(output, {"size": size_bytes}, b"%d" % size_bytes)
+    _print_result(output, {"size": size_bytes}, b"%d" % size_bytes)
 
 
-def snapshot(found: Mapping[str, int | str | None], output: str | None) -> None:
+def print_snapshot_status(summary: Mapping[str, int | str | None], output: str | None) -> None:
     """One row: what is known of it."""
     if output == "json":
-        _print_json(dict(found))
+        _print_json(dict(summary))
     else:
-        _rows(list(found), [["-" if value is None else str(value) for value in found.values()]], output)
+        _print_rows(list(summary), [["-" if value is None else str(value) for value in summary.values()]], output)
 
 
 # Plain and table
 
 
-def _one(output: str | None, document: dict[str, Any], line: bytes) -> None:
+def _print_result(output: str | None, document: dict[str, Any], line: bytes) -> None:
     if output == "json":
         _print_json(document)
     else:
@@ -261,7 +261,7 @@ def _print_kvs(kvs: Iterable[KeyValue], *, keys: bool, values: bool) -> None:
             click.echo(kv.value)
 
 
-def _rows(columns: Sequence[str], rows: Sequence[Sequence[str]], output: str | None) -> None:
+def _print_rows(columns: Sequence[str], rows: Sequence[Sequence[str]], output: str | None) -> None:
     """In plain, tab-separated without a heading."""
     if output == "plain":
         for row in rows:
@@ -272,7 +272,7 @@ def _rows(columns: Sequence[str], rows: Sequence[Sequence[str]], output: str | N
 
 def _key_row(kv: KeyValue) -> list[str]:
     numbers = (kv.version, kv.create_revision, kv.mod_revision)
-    return [readable(kv.key), readable(kv.value), *map(str, numbers), f"{kv.lease:x}"]
+    return [to_printable(kv.key), to_printable(kv.value), *map(str, numbers), f"{kv.lease:x}"]
 
 
 def _status_row(status: EndpointStatus, *, plain: bool) -> list[str]:
@@ -285,7 +285,7 @@ def _status_row(status: EndpointStatus, *, plain: bool) -> list[str]:
         str(status.ballot_round),
         str(status.decided),
         str(status.applied),
-        str(status.size_bytes) if plain else _size(status.size_bytes),
+        str(status.size_bytes) if plain else _format_size(status.size_bytes),
         status.version,
     ]
 
@@ -301,7 +301,7 @@ def _hash_row(result: EndpointHash) -> list[str]:
     return [result.endpoint, str(result.hash), str(result.revision), str(result.compact_revision)]
 
 
-def _size(size_bytes: int) -> str:
+def _format_size(size_bytes: int) -> str:
     size = float(size_bytes)
     for unit in ("B", "KiB", "MiB", "GiB"):
         if size < 1024:
@@ -317,7 +317,7 @@ def _print_json(document: object) -> None:
     click.echo(json.dumps(document))
 
 
-def _json_of(result: OperationResult) -> dict[str, Any]:
+def _result_json(result: OperationResult) -> dict[str, Any]:
     header = {"header": {"revision": result.revision}}
     match result:
         case PutResult():
@@ -325,13 +325,13 @@ def _json_of(result: OperationResult) -> dict[str, Any]:
         case DeleteResult():
             return {**header, "deleted": result.deleted}
         case RangeResult():
-            kvs = [_json_of_kv(kv) for kv in result.kvs]
+            kvs = [_kv_json(kv) for kv in result.kvs]
             return {**header, "kvs": kvs, "more": result.more, "count": result.count}
         case _:
             assert_never(result)
 
 
-def _json_of_txn(result: TxnResult) -> dict[str, Any]:
+def _txn_json(result: TxnResult) -> dict[str, Any]:
     names: dict[type[OperationResult], str] = {
         PutResult: "response_put",
         RangeResult: "response_range",
@@ -340,11 +340,11 @@ def _json_of_txn(result: TxnResult) -> dict[str, Any]:
     return {
         "header": {"revision": result.revision},
         "succeeded": result.succeeded,
-        "responses": [{names[type(answer)]: _json_of(answer)} for answer in result.results],
+        "responses": [{names[type(item)]: _result_json(item)} for item in result.results],
     }
 
 
-def _json_of_kv(kv: KeyValue) -> dict[str, Any]:
+def _kv_json(kv: KeyValue) -> dict[str, Any]:
     return {
         "key": _base64(kv.key),
         "create_revision": kv.create_revision,
@@ -355,9 +355,9 @@ def _json_of_kv(kv: KeyValue) -> dict[str, Any]:
     }
 
 
-def _json_of_status(status: EndpointStatus) -> dict[str, Any]:
+def _status_json(status: EndpointStatus) -> dict[str, Any]:
     if status.error is not None:
-        return {"endpoint": status.endpoint, "error": status.error.text or status.error.code.phrase}
+        return {"endpoint": status.endpoint, "error": status.error.message or status.error.code.phrase}
     return {
         "endpoint": status.endpoint,
         "id": status.member_id,
@@ -372,7 +372,7 @@ def _json_of_status(status: EndpointStatus) -> dict[str, Any]:
     }
 
 
-def _json_of_member(member: Member) -> dict[str, Any]:
+def _member_json(member: Member) -> dict[str, Any]:
     return {
         "ID": member.member_id,
         "name": member.name,
@@ -382,7 +382,7 @@ def _json_of_member(member: Member) -> dict[str, Any]:
     }
 
 
-def _json_of_lease(lease: LeaseStatus) -> dict[str, Any]:
+def _lease_json(lease: LeaseStatus) -> dict[str, Any]:
     return {
         "ID": lease.lease_id,
         "TTL": lease.ttl_s,
@@ -391,9 +391,9 @@ def _json_of_lease(lease: LeaseStatus) -> dict[str, Any]:
     }
 
 
-def _json_of_hash(result: EndpointHash) -> dict[str, Any]:
+def _hash_json(result: EndpointHash) -> dict[str, Any]:
     if result.error is not None:
-        return {"endpoint": result.endpoint, "error": result.error.text or result.error.code.phrase}
+        return {"endpoint": result.endpoint, "error": result.error.message or result.error.code.phrase}
     return {
         "endpoint": result.endpoint,
         "hash": result.hash,

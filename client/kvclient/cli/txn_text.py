@@ -15,16 +15,16 @@ are no UTF-8 pass unharmed.
 import re
 import shlex
 
-from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionParts
+from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
-__all__ = ["TxnTextError", "parse_transaction"]
+__all__ = ["TxnSyntaxError", "parse_transaction"]
 
 
-class TxnTextError(ValueError):
+class TxnSyntaxError(ValueError):
     """The text is no transaction; says which line and why."""
 
 
-NUMBER_MAX = 2**63 - 1  # what the wire can carry
+INT64_MAX = 2**63 - 1  # what the wire can carry
 
 _WORD = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\])+"""
 _KEY = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\()])+"""
@@ -37,27 +37,27 @@ _COMPARISON_FORM = 'a comparison is TARGET("KEY") = "OPERAND"; TARGET: value, ve
 _OPERATION_FORM = "an operation is: put KEY VALUE, get [--prefix] KEY, del [--prefix] KEY"
 
 
-def parse_transaction(text: bytes) -> TransactionParts:
+def parse_transaction(text: bytes) -> TransactionBuilder:
     """The transaction that the text describes; raises ``TxnTextError``."""
-    blocks = [*_blocks(text), [], []]
+    blocks = [*_split_blocks(text), [], []]
     for surplus in blocks[3:]:
         for number, line in surplus:
-            raise TxnTextError(f"line {number}: {line!r} comes after the third block; there are three")
-    parts = TransactionParts()
-    parts.when(*(_comparison(number, line) for number, line in blocks[0]))
-    parts.then(*(_operation(number, line) for number, line in blocks[1]))
-    parts.otherwise(*(_operation(number, line) for number, line in blocks[2]))
+            raise TxnSyntaxError(f"line {number}: {line!r} comes after the third block; there are three")
+    parts = TransactionBuilder()
+    parts.when(*(_parse_comparison(number, line) for number, line in blocks[0]))
+    parts.then(*(_parse_operation(number, line) for number, line in blocks[1]))
+    parts.otherwise(*(_parse_operation(number, line) for number, line in blocks[2]))
     return parts
 
 
-def _blocks(text: bytes) -> list[list[tuple[int, str]]]:
+def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
     """Of each block its lines, with their numbers; a line that breaks between quotes is one."""
     blocks: list[list[tuple[int, str]]] = [[]]
     pieces: list[str] = []  # of the line that has begun
-    begun, quote = 0, ""
+    start_line, quote = 0, ""
     for number, line in enumerate(text.decode("utf-8", "surrogateescape").split("\n"), start=1):
         if not pieces:
-            begun = number
+            start_line = number
             stripped = line.strip(" \t\r")
             if not stripped:
                 blocks.append([])
@@ -66,10 +66,10 @@ def _blocks(text: bytes) -> list[list[tuple[int, str]]]:
         pieces.append(line)
         quote = _quote_after(line, quote)
         if not quote:
-            blocks[-1].append((begun, "\n".join(pieces).strip(" \t\r")))
+            blocks[-1].append((start_line, "\n".join(pieces).strip(" \t\r")))
             pieces = []
     if pieces:
-        raise TxnTextError(f"line {begun}: the quotation that begins here with {quote} has no end")
+        raise TxnSyntaxError(f"line {start_line}: the quotation that begins here with {quote} has no end")
     return blocks
 
 
@@ -88,30 +88,30 @@ def _quote_after(line: str, quote: str) -> str:
     return quote
 
 
-def _comparison(number: int, line: str) -> Comparison:
+def _parse_comparison(number: int, line: str) -> Comparison:
     match = _COMPARISON.fullmatch(line)
     if match is None:
-        raise TxnTextError(f"line {number}: {line!r}: {_COMPARISON_FORM}")
+        raise TxnSyntaxError(f"line {number}: {line!r}: {_COMPARISON_FORM}")
     target, relation = match["target"], match["relation"]
-    (key,), (operand,) = _words(number, match["key"]), _words(number, match["operand"])
+    (key,), (operand,) = _split_words(number, match["key"]), _split_words(number, match["operand"])
     if target == "value":
         value = Compare.value(key)
         return {"=": value == operand, "!=": value != operand, "<": value < operand, ">": value > operand}[relation]
-    if not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > NUMBER_MAX:
-        raise TxnTextError(f"line {number}: {target} is compared with a number, not with {operand!r}")
-    number_of = getattr(Compare, target)(key)
+    if not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > INT64_MAX:
+        raise TxnSyntaxError(f"line {number}: {target} is compared with a number, not with {operand!r}")
+    field = getattr(Compare, target)(key)
     operand_number = int(operand)
     comparisons: dict[str, Comparison] = {
-        "=": number_of == operand_number,
-        "!=": number_of != operand_number,
-        "<": number_of < operand_number,
-        ">": number_of > operand_number,
+        "=": field == operand_number,
+        "!=": field != operand_number,
+        "<": field < operand_number,
+        ">": field > operand_number,
     }
     return comparisons[relation]
 
 
-def _operation(number: int, line: str) -> Operation:
-    match _words(number, line):
+def _parse_operation(number: int, line: str) -> Operation:
+    match _split_words(number, line):
         case ["put", key, value]:
             return Put(key, value)
         case ["get", key]:
@@ -123,11 +123,11 @@ def _operation(number: int, line: str) -> Operation:
         case ["del", "--prefix", key]:
             return Delete(key, prefix=True)
         case _:
-            raise TxnTextError(f"line {number}: {line!r}: {_OPERATION_FORM}")
+            raise TxnSyntaxError(f"line {number}: {line!r}: {_OPERATION_FORM}")
 
 
-def _words(number: int, text: str) -> list[str]:
+def _split_words(number: int, text: str) -> list[str]:
     try:
         return shlex.split(text)
     except ValueError as error:
-        raise TxnTextError(f"line {number}: {text!r}: {error}") from None
+        raise TxnSyntaxError(f"line {number}: {text!r}: {error}") from None

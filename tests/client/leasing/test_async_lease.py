@@ -29,7 +29,7 @@ def test_the_block_is_cancelled_when_the_lease_is_lost(loop, store):
 
 @pytest.mark.parametrize("entry", ["begin", "__aenter__"])
 def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, entry):
-    send = lock_module.repeatedly
+    send = lock_module.run_idempotent
     enqueued = asyncio.Event()
 
     async def withhold_response(*args, **kwargs):
@@ -39,7 +39,7 @@ def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, 
 
     async def scenario() -> None:
         async with AsyncClient(store) as client:
-            monkeypatch.setattr(lock_module, "repeatedly", withhold_response)
+            monkeypatch.setattr(lock_module, "run_idempotent", withhold_response)
             acquiring = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
             await enqueued.wait()
             while not acquiring.done():  # cancels the cleanup too

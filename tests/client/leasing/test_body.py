@@ -3,24 +3,24 @@
 import asyncio
 
 import pytest
-from kvclient.lease import Body
+from kvclient.lease import CancelScope
 
 
 async def run(block, *, cancels: bool) -> bool:
     """``block`` under a ``Body``; whether it was the body that ended it."""
-    body = Body()
+    body = CancelScope()
     if cancels:
         body.cancel()
     try:
         await block()
     except asyncio.CancelledError as error:
-        if not await body.end(type(error)):
+        if not await body.exit(type(error)):
             raise
         return True
     except ValueError as error:
-        await body.end(type(error))
+        await body.exit(type(error))
         raise
-    return await body.end(None)
+    return await body.exit(None)
 
 
 async def forever() -> None:

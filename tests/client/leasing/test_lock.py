@@ -33,7 +33,7 @@ def test_a_lock_is_held_by_one_at_a_time_and_tokens_grow(client, store):
         workers = [pool.submit(work, number) for number in range(4)]
         until_blocking(lambda: waiters(client, "job") == 5)
         assert len(tokens) == 1
-        lock.end()
+        lock.release()
         for worker in workers:
             worker.result()
     assert tokens == sorted(set(tokens))

@@ -6,11 +6,11 @@ from typing import Any
 
 from kvclient import _calls
 from kvclient._retry import Failure
-from kvclient._session.engine import Engine
-from kvclient._session.pending import Pending
+from kvclient._session.engine import SessionEngine
+from kvclient._session.pending import PendingCall
 from kvclient.errors import Code
-from kvclient.keys import one
-from kvclient.transaction import Compare, Put, TransactionParts
+from kvclient.keys import single_key
+from kvclient.transaction import Compare, Put, TransactionBuilder
 from kvproto.session_pb2 import ClientBatch, Opened, Refusal, ServerBatch
 
 from tests.client.session.runs import add_puts, apart
@@ -33,31 +33,31 @@ class Outcomes:
         return self.all[0]
 
 
-def put(key: str = "k", value: str = "v", *, deadline: float = 100.0) -> Pending:
-    return Pending.put(key.encode(), value.encode(), deadline=deadline, handle=Outcomes())
+def put(key: str = "k", value: str = "v", *, deadline: float = 100.0) -> PendingCall:
+    return PendingCall.put(key.encode(), value.encode(), deadline=deadline, future=Outcomes())
 
 
-def get(key: str = "k", *, deadline: float = 100.0) -> Pending:
-    return Pending.get(key.encode(), deadline=deadline, handle=Outcomes())
+def get(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
+    return PendingCall.get(key.encode(), deadline=deadline, future=Outcomes())
 
 
-def delete(key: str = "k", *, deadline: float = 100.0) -> Pending:
-    return Pending.of(_calls.delete(one(key)), deadline=deadline, handle=Outcomes())
+def delete(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
+    return PendingCall.from_call(_calls.delete(single_key(key)), deadline=deadline, future=Outcomes())
 
 
-def txn(key: str = "k", *, deadline: float = 100.0) -> Pending:
-    parts = TransactionParts().when(Compare.exists(key)).then(Put(key, "new"))
-    return Pending.of(_calls.transaction(parts), deadline=deadline, handle=Outcomes())
+def txn(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
+    parts = TransactionBuilder().when(Compare.exists(key)).then(Put(key, "new"))
+    return PendingCall.from_call(_calls.transaction(parts), deadline=deadline, future=Outcomes())
 
 
 class Driven:
     """An engine, a clock, and short words for what a stream does."""
 
     def __init__(self, *, alone: bool = False) -> None:
-        self.engine = Engine(endpoint="a:1", silence_s=SILENCE_S, alone=alone, rng=Random(1))
+        self.engine = SessionEngine(endpoint="a:1", stall_timeout_s=SILENCE_S, single_endpoint=alone, rng=Random(1))
         self.now = 1000.0
 
-    def submit(self, *pending: Pending) -> None:
+    def submit(self, *pending: PendingCall) -> None:
         for call in pending:
             call.deadline += self.now
             self.engine.submit(call)
@@ -67,7 +67,7 @@ class Driven:
         asked = self.engine.open_request(self.now)
         assert (asked.HasField("open"), len(asked.entries), len(asked.reads)) == (True, 0, 0)
         opened = Opened(session=session, requests_max=requests_max, bytes_max=bytes_max)
-        self.engine.opened(opened, endpoint="a:1", now=self.now)
+        self.engine.on_opened(opened, endpoint="a:1", now=self.now)
         self.settle()
         return asked.open.session
 
@@ -84,7 +84,7 @@ class Driven:
         return [entry.sequence for entry in batch.entries]
 
     def receive(self, batch: ServerBatch) -> None:
-        self.engine.received(batch, self.now)
+        self.engine.on_batch(batch, self.now)
         self.settle()
 
     def answer_puts(self, **revisions: int) -> None:
@@ -100,7 +100,7 @@ class Driven:
         self.receive(batch)
 
     def lose(self, failure: Failure | None = LOST) -> None:
-        self.engine.lost(failure, self.now)
+        self.engine.on_stream_lost(failure, self.now)
         self.settle()
 
     def wait(self, seconds: float) -> None:
@@ -109,8 +109,8 @@ class Driven:
         self.settle()
 
     def settle(self) -> None:
-        for call, outcome in (*self.engine.take_done(), *self.engine.take_failed()):
-            call.handle.all.append(outcome)
+        for call, outcome in (*self.engine.take_results(), *self.engine.take_errors()):
+            call.future.all.append(outcome)
 
 
 def unavailable(text: str = NO_LEADER, *, unknown: bool = False) -> Refusal:

@@ -17,4 +17,4 @@ def driven() -> Driven:
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server that is slow because this machine is busy is not left for another one: stories count who was asked."""
     monkeypatch.setattr(pipeline, "OPEN_TIMEOUT_S", WAIT_S)
-    monkeypatch.setattr(_transport, "SILENCE_MAX_S", WAIT_S)
+    monkeypatch.setattr(_transport, "STALL_TIMEOUT_MAX_S", WAIT_S)

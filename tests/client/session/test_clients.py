@@ -28,7 +28,7 @@ from kvclient import (
 )
 from kvproto.session_pb2 import ServerBatch
 
-from tests.client.servers import WAIT_S, at_its_deadline, served, unused_endpoint
+from tests.client.servers import WAIT_S, api_server, expect_error_at_deadline, unused_endpoint
 from tests.client.session.runs import add_puts
 from tests.client.session.stream_servers import Reset, Store, serve, silence, stream_server, wait_for
 from tests.waiting import start_task
@@ -162,7 +162,7 @@ def test_refusals_are_errors(connect):
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(InvalidArgument) as refused:
             client.put("", "1")
-        assert (refused.value.text, refused.value.endpoint) == ("etcdserver: key is not provided", server.endpoint)
+        assert (refused.value.message, refused.value.endpoint) == ("etcdserver: key is not provided", server.endpoint)
         assert server.store.applied == 0
 
 
@@ -174,8 +174,8 @@ def test_without_a_leader_the_call_is_sent_again_until_there_is_one(connect):
         assert server.writes == [(1, 1)] * 4
     with stream_server(None, no_leader, for_ever=True) as server:
         client = connect(server.endpoint)
-        at_its_deadline(lambda time_s: client.put("a", "1", timeout=time_s), NoLeader)
-        at_its_deadline(lambda time_s: client.get("a", timeout=time_s), NoLeader)
+        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), NoLeader)
+        expect_error_at_deadline(lambda time_s: client.get("a", timeout=time_s), NoLeader)
 
 
 def test_a_node_that_refuses_for_too_long_is_left_for_another(connect):
@@ -198,12 +198,12 @@ def test_a_node_that_cannot_open_a_session_is_left_for_another(connect):
 def test_where_no_session_can_be_opened_nothing_was_done(connect):
     with stream_server(first=Reset(text="etcdserver: no leader")) as server:
         client = connect(server.endpoint)
-        at_its_deadline(lambda time_s: client.put("a", "1", timeout=time_s), NoLeader)
+        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), NoLeader)
     with unused_endpoint() as nobody:
         for act in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
             with pytest.raises(Unavailable) as unavailable:
                 act(connect(nobody, timeout=0.3))
-            assert "Connection refused" in unavailable.value.text
+            assert "Connection refused" in unavailable.value.message
 
 
 def test_an_expired_session_is_renewed(connect):
@@ -235,9 +235,9 @@ def test_a_write_that_was_sent_twice_is_lost_with_its_session(connect):
 def test_deadlines_hold(connect):
     with stream_server(None, silence, for_ever=True) as server:
         client = connect(server.endpoint)
-        at_its_deadline(lambda time_s: client.get("a", timeout=time_s), DeadlineExceeded)
-        at_its_deadline(lambda time_s: client.delete("a", timeout=time_s), UnknownOutcome)
-        at_its_deadline(lambda time_s: client.put("a", "1", timeout=time_s), UnknownOutcome)
+        expect_error_at_deadline(lambda time_s: client.get("a", timeout=time_s), DeadlineExceeded)
+        expect_error_at_deadline(lambda time_s: client.delete("a", timeout=time_s), UnknownOutcome)
+        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), UnknownOutcome)
         began = time.monotonic()
         with pytest.raises(DeadlineExceeded):
             client.get("a", timeout=0.3)
@@ -336,7 +336,7 @@ def test_closing_the_asyncio_client_ends_its_calls(loop):
 
 def test_a_server_without_sessions_is_spoken_to_as_etcd_is(connect):
     """After the first call nobody asks for a session any more, and calls travel alone."""
-    with served() as server:
+    with api_server() as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         assert client.put("a", "1") == PutResult(2)
         assert client.compare_and_swap("a", "1", "2")
@@ -348,7 +348,7 @@ def test_a_server_without_sessions_is_spoken_to_as_etcd_is(connect):
 def test_a_server_without_sessions_among_others_is_passed_over(connect):
     """Once there is a session, it is not given up."""
     store = Store()
-    with stream_server(store, do_and_break) as first, served() as old, stream_server(store) as last:
+    with stream_server(store, do_and_break) as first, api_server() as old, stream_server(store) as last:
         client = connect([first.endpoint, old.endpoint, last.endpoint], timeout=WAIT_S)
         client.put("a", "1")
         assert (store.applied, old.writes, last.opens) == (1, 0, [1])

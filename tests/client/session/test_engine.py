@@ -3,7 +3,7 @@ waits."""
 
 import pytest
 from kvclient import errors
-from kvclient._retry import CLOSED_DURING_THE_CALL, Failure
+from kvclient._retry import CLOSED_DURING_CALL, Failure
 from kvclient._session import engine as rules
 from kvclient.errors import Code
 from kvclient.results import DeleteResult, KeyValue, PutResult
@@ -36,17 +36,17 @@ def test_answers_come_in_any_order(driven):
     driven.open()
     driven.take()
     driven.answer_puts(_2=11)
-    assert [call.handle.all for call in calls] == [[], [PutResult(11)], [], []]
+    assert [call.future.all for call in calls] == [[], [PutResult(11)], [], []]
     batch = add_puts(ServerBatch(), 1, 10)
     batch.writes.add(sequence=3).delete_range.deleted = 1
     batch.reads.add(number=1).range.kvs.add(key=b"k", value=b"v", mod_revision=9)
     driven.receive(batch)
-    assert (first.handle.one, second.handle.one) == (PutResult(10), PutResult(11))
-    assert removed.handle.one == DeleteResult(deleted=1, revision=0)
-    assert found.handle.one == KeyValue(b"k", b"v", 0, 9, 0, 0)
+    assert (first.future.one, second.future.one) == (PutResult(10), PutResult(11))
+    assert removed.future.one == DeleteResult(deleted=1, revision=0)
+    assert found.future.one == KeyValue(b"k", b"v", 0, 9, 0, 0)
     driven.receive(batch)
     driven.wait(200)
-    assert all(len(call.handle.all) == 1 for call in calls), "each call is answered once"
+    assert all(len(call.future.all) == 1 for call in calls), "each call is answered once"
 
 
 def test_a_write_that_was_never_sent_was_certainly_not_done(driven):
@@ -54,9 +54,9 @@ def test_a_write_that_was_never_sent_was_certainly_not_done(driven):
     driven.submit(write, read)
     driven.lose(LOST)
     driven.wait(4)
-    assert type(write.handle.one) is errors.Unavailable
-    assert type(read.handle.one) is errors.Unavailable
-    assert (write.handle.one.text, write.handle.one.endpoint) == (LOST.text, LOST.endpoint)
+    assert type(write.future.one) is errors.Unavailable
+    assert type(read.future.one) is errors.Unavailable
+    assert (write.future.one.message, write.future.one.endpoint) == (LOST.message, LOST.endpoint)
     driven.open()
     assert driven.take() is None
 
@@ -66,7 +66,7 @@ def test_without_a_leader_a_session_cannot_be_opened(driven):
     driven.submit(write)
     driven.lose(Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1"))
     driven.wait(4)
-    assert type(write.handle.one) is errors.NoLeader
+    assert type(write.future.one) is errors.NoLeader
 
 
 def test_a_write_that_was_sent_is_of_unknown_outcome_at_its_deadline(driven):
@@ -76,8 +76,8 @@ def test_a_write_that_was_sent_is_of_unknown_outcome_at_its_deadline(driven):
     driven.take()
     assert driven.engine.next_deadline() <= driven.now + 3
     driven.wait(3)
-    assert type(write.handle.one) is errors.UnknownOutcome
-    assert type(read.handle.one) is errors.DeadlineExceeded
+    assert type(write.future.one) is errors.UnknownOutcome
+    assert type(read.future.one) is errors.DeadlineExceeded
     driven.submit(put())
     assert driven.take().unanswered_from == 2, "nobody wants the answer any more"
 
@@ -89,7 +89,7 @@ def test_so_is_one_that_was_on_a_lost_stream(driven):
     driven.take()
     driven.lose()
     driven.wait(3)
-    assert type(write.handle.one) is errors.UnknownOutcome
+    assert type(write.future.one) is errors.UnknownOutcome
     driven.open()
     assert driven.take() is None, "and it is not sent again"
 
@@ -98,13 +98,13 @@ def test_a_cancelled_call_that_waits_is_not_sent(driven):
     first, second = put(), put()
     driven.submit(first, second)
     driven.engine.abandon(first)
-    assert driven.engine.wants_stream
+    assert driven.engine.needs_stream
     driven.engine.abandon(second)
-    assert not driven.engine.wants_stream
+    assert not driven.engine.needs_stream
     driven.open()
     assert driven.take() is None
     driven.wait(200)
-    assert first.handle.all == []
+    assert first.future.all == []
 
 
 @pytest.mark.parametrize("where", ["on the stream", "on a lost stream", "refused"])
@@ -124,7 +124,7 @@ def test_a_cancelled_call_that_was_sent_counts_as_answered(driven, where):
     batch = driven.take()
     assert ([e.sequence for e in batch.entries], batch.unanswered_from) == ([2], 2)
     driven.answer_puts(_1=4, _2=5)
-    assert call.handle.all == []
+    assert call.future.all == []
 
 
 def test_an_answer_to_something_else_leaves_the_fate_unknown(driven):
@@ -136,7 +136,7 @@ def test_an_answer_to_something_else_leaves_the_fate_unknown(driven):
     batch.writes.add(sequence=1).txn.succeeded = True
     batch.reads.add(number=1).txn.succeeded = True
     driven.receive(batch)
-    assert [type(call.handle.one) for call in (write, read, removed)] == [
+    assert [type(call.future.one) for call in (write, read, removed)] == [
         errors.UnknownOutcome,
         errors.ServerFailed,
         errors.UnknownOutcome,
@@ -153,9 +153,9 @@ def test_the_end_is_honest(driven):
     driven.submit(sent, read)
     driven.take()
     driven.submit(waits)
-    driven.engine.end(Failure(Code.CANCELLED, CLOSED_DURING_THE_CALL, "a:1"))
+    driven.engine.end(Failure(Code.CANCELLED, CLOSED_DURING_CALL, "a:1"))
     driven.settle()
-    assert [type(call.handle.one) for call in (doubted, sent, read, waits)] == [
+    assert [type(call.future.one) for call in (doubted, sent, read, waits)] == [
         errors.UnknownOutcome,
         errors.UnknownOutcome,
         errors.ClientClosed,
@@ -166,6 +166,6 @@ def test_the_end_is_honest(driven):
 
 @pytest.mark.slow
 def test_no_more_calls_may_wait_than_have_room(driven):
-    driven.submit(*(put() for _ in range(rules.WAITING_MAX)))
+    driven.submit(*(put() for _ in range(rules.QUEUED_CALLS_MAX)))
     with pytest.raises(errors.ResourceExhausted):
         driven.submit(put())

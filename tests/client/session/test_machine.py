@@ -124,13 +124,13 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.stream is not None)
     @rule()
     def move(self):
-        self.driven.engine.hold(self.driven.now)
+        self.driven.engine.pause(self.driven.now)
         if self.driven.engine.is_drained(self.driven.now):
             self.driven.lose(None)
             self.stream = None
             self.connect()
         else:
-            self.driven.engine.release()
+            self.driven.engine.resume()
 
     @precondition(lambda self: self.stream is not None)
     @rule()
@@ -190,7 +190,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule()
     def leave_if_so_decided(self):
-        if self.driven.engine.leave(self.driven.now) is not None:
+        if self.driven.engine.disconnect_reason(self.driven.now) is not None:
             self.driven.lose(None)
             self.stream = None
 

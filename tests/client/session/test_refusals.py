@@ -2,8 +2,8 @@
 
 import pytest
 from kvclient import errors
-from kvclient._session.engine import Leave
-from kvclient._session.in_flight import LAST_COPY_S, REFUSED_MAX_S
+from kvclient._session.engine import DisconnectReason
+from kvclient._session.in_flight import FAILOVER_AFTER_S, WRITE_RETRY_MARGIN_S
 from kvclient.results import PutResult
 from kvproto.session_pb2 import Refusal, ServerBatch
 
@@ -28,8 +28,8 @@ def test_a_refusal_says_that_nothing_was_done(driven, code, text, kind):
     driven.open()
     driven.take()
     driven.refuse(1, Refusal(code=code, text=text))
-    assert type(call.handle.one) is kind
-    assert call.handle.one.text == text
+    assert type(call.future.one) is kind
+    assert call.future.one.text == text
     driven.submit(put())
     assert driven.take().unanswered_from == 2
 
@@ -46,7 +46,7 @@ def test_a_refused_copy_says_nothing_of_another(driven):
         driven.open()
         driven.take()
         driven.refuse(1, Refusal(code=code, text="etcdserver: no"))
-        assert type(call.handle.one) is kind
+        assert type(call.future.one) is kind
 
 
 def test_too_expensive_is_final_even_for_a_resent_write(driven):
@@ -58,7 +58,7 @@ def test_too_expensive_is_final_even_for_a_resent_write(driven):
     driven.open()
     driven.take()
     driven.refuse(1, Refusal(code=8, text="etcdserver: request is too expensive: the response would exceed"))
-    assert type(call.handle.one) is errors.ResourceExhausted
+    assert type(call.future.one) is errors.ResourceExhausted
 
 
 def test_a_fate_that_the_server_does_not_know_is_unknown(driven):
@@ -67,7 +67,7 @@ def test_a_fate_that_the_server_does_not_know_is_unknown(driven):
     driven.open()
     driven.take()
     driven.refuse(1, Refusal(code=9, text="kvstore: forgotten", unknown=True))
-    assert type(call.handle.one) is errors.UnknownOutcome
+    assert type(call.future.one) is errors.UnknownOutcome
 
 
 @pytest.mark.parametrize("unknown", [False, True])
@@ -83,7 +83,7 @@ def test_a_write_refused_for_now_is_sent_again_after_a_pause(driven, unknown):
     driven.wait(0.02)
     assert driven.sent() == [1]
     driven.answer_puts(_1=5)
-    assert call.handle.one == PutResult(5)
+    assert call.future.one == PutResult(5)
 
 
 @pytest.mark.parametrize(("unknown", "kind"), [(False, errors.NoLeader), (True, errors.UnknownOutcome)])
@@ -94,12 +94,12 @@ def test_refused_until_its_deadline(unknown, kind):
     driven.open()
     driven.take()
     sendings = 1
-    while not call.handle.all:
+    while not call.future.all:
         driven.refuse(1, unavailable(unknown=unknown))
         driven.wait(0.25)
         sendings += driven.take() is not None
     assert sendings > 3
-    assert type(call.handle.one) is kind
+    assert type(call.future.one) is kind
 
 
 def test_a_refused_write_is_not_sent_again_at_its_very_deadline():
@@ -109,12 +109,12 @@ def test_a_refused_write_is_not_sent_again_at_its_very_deadline():
     driven.submit(call)
     driven.open()
     driven.take()
-    driven.wait(2 - LAST_COPY_S)
+    driven.wait(2 - WRITE_RETRY_MARGIN_S)
     driven.refuse(1, unavailable())
-    driven.wait(LAST_COPY_S / 2)
+    driven.wait(WRITE_RETRY_MARGIN_S / 2)
     assert driven.take() is None
-    driven.wait(LAST_COPY_S)
-    assert type(call.handle.one) is errors.NoLeader
+    driven.wait(WRITE_RETRY_MARGIN_S)
+    assert type(call.future.one) is errors.NoLeader
 
 
 def test_nor_is_it_when_its_stream_is_lost_meanwhile(driven):
@@ -123,17 +123,17 @@ def test_nor_is_it_when_its_stream_is_lost_meanwhile(driven):
     driven.submit(call, later)
     driven.open()
     driven.take()
-    driven.wait(2 - LAST_COPY_S)
+    driven.wait(2 - WRITE_RETRY_MARGIN_S)
     driven.refuse(1, unavailable())
     driven.refuse(2, unavailable())
     driven.lose()
-    driven.wait(LAST_COPY_S / 2)
+    driven.wait(WRITE_RETRY_MARGIN_S / 2)
     driven.open()
     assert driven.sent() == [2]
-    driven.wait(LAST_COPY_S)
-    assert type(call.handle.one) is errors.NoLeader
+    driven.wait(WRITE_RETRY_MARGIN_S)
+    assert type(call.future.one) is errors.NoLeader
     driven.answer_puts(_2=5)
-    assert later.handle.one == PutResult(5)
+    assert later.future.one == PutResult(5)
 
 
 def test_nor_when_its_session_is_renewed_meanwhile(driven):
@@ -141,15 +141,15 @@ def test_nor_when_its_session_is_renewed_meanwhile(driven):
     driven.submit(call, later)
     driven.open(7)
     driven.take()
-    driven.wait(2 - LAST_COPY_S)
+    driven.wait(2 - WRITE_RETRY_MARGIN_S)
     driven.refuse(1, EXPIRED)
     driven.refuse(2, EXPIRED)
     driven.lose(None)
-    driven.wait(LAST_COPY_S / 2)
+    driven.wait(WRITE_RETRY_MARGIN_S / 2)
     driven.open(8)
     assert [(e.session, e.put.key) for e in driven.take().entries] == [(8, b"b")]
-    driven.wait(LAST_COPY_S)
-    assert type(call.handle.one) is errors.Unavailable
+    driven.wait(WRITE_RETRY_MARGIN_S)
+    assert type(call.future.one) is errors.Unavailable
 
 
 def test_a_doubted_write_is_sent_again_until_its_deadline(driven):
@@ -158,14 +158,14 @@ def test_a_doubted_write_is_sent_again_until_its_deadline(driven):
     driven.submit(on_lost_stream, refused)
     driven.open()
     driven.take()
-    driven.wait(2 - LAST_COPY_S)
+    driven.wait(2 - WRITE_RETRY_MARGIN_S)
     driven.refuse(2, unavailable(unknown=True))
     driven.lose()
-    driven.wait(LAST_COPY_S / 2)
+    driven.wait(WRITE_RETRY_MARGIN_S / 2)
     driven.open()
     assert driven.sent() == [1, 2]
     driven.answer_puts(_1=5, _2=6)
-    assert (on_lost_stream.handle.one, refused.handle.one) == (PutResult(5), PutResult(6))
+    assert (on_lost_stream.future.one, refused.future.one) == (PutResult(5), PutResult(6))
 
 
 def test_a_read_refused_for_now_is_asked_again(driven):
@@ -181,7 +181,7 @@ def test_a_read_refused_for_now_is_asked_again(driven):
     batch = ServerBatch()
     batch.reads.add(number=2).range.SetInParent()
     driven.receive(batch)
-    assert call.handle.one is None
+    assert call.future.one is None
 
 
 def test_a_server_without_a_leader_is_left_for_another(driven):
@@ -191,9 +191,9 @@ def test_a_server_without_a_leader_is_left_for_another(driven):
         driven.open()
         driven.take()
         began = driven.now
-        while driven.now < began + REFUSED_MAX_S:
+        while driven.now < began + FAILOVER_AFTER_S:
             driven.refuse(1, unavailable())
             assert driven.engine.leave(driven.now) is None
             driven.wait(0.25)
             assert driven.take() is not None
-        assert driven.engine.leave(driven.now) is (None if alone else Leave.REFUSING)
+        assert driven.engine.leave(driven.now) is (None if alone else DisconnectReason.NO_LEADER)

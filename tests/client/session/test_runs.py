@@ -1,6 +1,6 @@
 """Plain puts travel in runs, of neighbouring sequences; what they are told does not show it."""
 
-from kvclient._session.pending import PUT_RUN_MAX
+from kvclient._session.pending import PUT_BATCH_MAX
 from kvclient.results import KeyValue, PutResult
 from kvproto.session_pb2 import Found, ServerBatch
 
@@ -39,15 +39,15 @@ def test_gets_share_two_columns_and_so_do_their_answers(driven):
     found.mod_revisions.extend([5, 0, 7, 5])
     found.leases.extend([0, 0, 8, 0])
     driven.receive(ServerBatch(found=found))
-    assert [call.handle.all for call in calls] == [[KeyValue(b"a", b"y", 6, 7, 2, 8)], [None], []]
+    assert [call.future.all for call in calls] == [[KeyValue(b"a", b"y", 6, 7, 2, 8)], [None], []]
     driven.submit(get(), get(), get())
     assert len(driven.take().reads) == 3
 
 
 def test_a_run_has_a_limit(driven):
-    driven.submit(*(put() for _ in range(PUT_RUN_MAX + 1)))
+    driven.submit(*(put() for _ in range(PUT_BATCH_MAX + 1)))
     driven.open(requests_max=4096)
-    assert runs_in(driven) == [(1, PUT_RUN_MAX), (PUT_RUN_MAX + 1, 1)]
+    assert runs_in(driven) == [(1, PUT_BATCH_MAX), (PUT_BATCH_MAX + 1, 1)]
 
 
 def test_what_is_sent_again_is_cut_anew(driven):
@@ -70,4 +70,4 @@ def test_an_answer_in_a_run_is_that_of_each_put(driven):
     driven.open()
     driven.take()
     driven.receive(add_puts(add_puts(ServerBatch(), 2, 10, 3), 1, 20))
-    assert [call.handle.one for call in calls] == [PutResult(20), PutResult(10), PutResult(11), PutResult(12)]
+    assert [call.future.one for call in calls] == [PutResult(20), PutResult(10), PutResult(11), PutResult(12)]

@@ -2,7 +2,7 @@
 
 import pytest
 from kvclient import errors
-from kvclient._session.engine import Leave
+from kvclient._session.engine import DisconnectReason
 from kvclient._session.pending import REQUEST_BYTES_MAX
 from kvclient.results import PutResult
 from kvproto.session_pb2 import ServerBatch
@@ -47,9 +47,9 @@ def test_a_request_larger_than_the_window_is_refused_here(driven):
     driven.open(bytes_max=4000)
     assert driven.sent() == [1]
     driven.settle()
-    assert type(large.handle.one) is errors.ResourceExhausted
+    assert type(large.future.one) is errors.ResourceExhausted
     driven.answer_puts(_1=5)
-    assert small.handle.one == PutResult(5)
+    assert small.future.one == PutResult(5)
 
 
 def test_unless_a_copy_of_it_went_to_a_server_with_a_larger_one(driven):
@@ -61,7 +61,7 @@ def test_unless_a_copy_of_it_went_to_a_server_with_a_larger_one(driven):
     driven.open(bytes_max=4000)
     assert driven.take() is None
     driven.settle()
-    assert type(call.handle.one) is errors.UnknownOutcome
+    assert type(call.future.one) is errors.UnknownOutcome
 
 
 def test_the_largest_request_that_goes_by_a_stream_fits_into_a_batch(driven):
@@ -79,7 +79,7 @@ def test_a_late_answer_gives_room_back_and_nothing_else(driven):
     assert driven.take() is None, "the server has both still"
     driven.answer_puts(_1=5)
     assert driven.sent() == [3]
-    assert type(write.handle.one) is errors.UnknownOutcome
+    assert type(write.future.one) is errors.UnknownOutcome
 
 
 def test_a_server_that_keeps_silent_is_left(driven):
@@ -94,7 +94,7 @@ def test_a_server_that_keeps_silent_is_left(driven):
     assert driven.engine.leave(driven.now) is None
     assert driven.engine.next_deadline() == pytest.approx(driven.now + 0.1 * SILENCE_S)
     driven.wait(0.2 * SILENCE_S)
-    assert driven.engine.leave(driven.now) is Leave.SILENT
+    assert driven.engine.leave(driven.now) is DisconnectReason.STALLED
 
 
 def test_a_move_waits_until_the_stream_is_drained(driven):
@@ -112,7 +112,7 @@ def test_a_move_waits_until_the_stream_is_drained(driven):
     assert driven.open(7) == 7
     batch = driven.take()
     assert ([e.sequence for e in batch.entries], len(batch.reads)) == ([2], 1)
-    assert not second.doubted
+    assert not second.in_doubt
 
 
 def test_a_move_that_fails_sends_on(driven):

@@ -2,8 +2,8 @@
 
 import pytest
 from kvclient import errors
-from kvclient._session.engine import Leave
-from kvclient._session.in_flight import HOLD_MAX_S, IDLE_MAX_S
+from kvclient._session.engine import DisconnectReason
+from kvclient._session.in_flight import DRAIN_TIMEOUT_S, IDLE_MAX_S
 from kvclient.results import PutResult
 
 from tests.client.session.calls import EXPIRED, get, put, txn, unavailable
@@ -55,12 +55,12 @@ def test_an_expired_session_is_renewed_where_nothing_is_in_doubt(driven):
     assert driven.take() is None
     driven.answer_puts(_2=5)
     driven.refuse(3, EXPIRED)
-    assert driven.engine.leave(driven.now) is Leave.RENEW
+    assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
     driven.lose(None)
     assert driven.open(8) == 0, "a new one is asked for"
     batch = driven.take()
     assert [(e.session, e.sequence, e.put.key) for e in batch.entries] == [(8, 1, b"a"), (8, 2, b"c"), (8, 3, b"d")]
-    assert [call.handle.all for call in calls] == [[], [PutResult(5)], []]
+    assert [call.future.all for call in calls] == [[], [PutResult(5)], []]
 
 
 def test_a_doubted_write_that_ends_with_its_session_takes_no_other_with_it(driven):
@@ -72,14 +72,14 @@ def test_a_doubted_write_that_ends_with_its_session_takes_no_other_with_it(drive
     driven.refuse(2, unavailable())
     driven.lose()
     driven.open(8)
-    assert type(doubted.handle.one) is errors.SessionExpired
+    assert type(doubted.future.one) is errors.SessionExpired
     driven.engine.abandon(doubted)
     assert [(e.session, e.sequence, e.put.key) for e in driven.take().entries] == [(8, 1, b"b")]
     driven.lose()
     driven.open(8)
     assert driven.sent() == [1]
     driven.answer_puts(_1=5)
-    assert refused.handle.one == PutResult(5)
+    assert refused.future.one == PutResult(5)
 
 
 def test_what_was_sent_twice_has_expired_with_its_session(driven):
@@ -91,9 +91,9 @@ def test_what_was_sent_twice_has_expired_with_its_session(driven):
     driven.open(7)
     driven.take()
     driven.refuse(1, EXPIRED)
-    assert type(call.handle.one) is errors.SessionExpired
-    assert isinstance(call.handle.one, errors.UnknownOutcome)
-    assert driven.engine.leave(driven.now) is Leave.RENEW
+    assert type(call.future.one) is errors.SessionExpired
+    assert isinstance(call.future.one, errors.UnknownOutcome)
+    assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
 
 
 def test_a_renewal_does_not_wait_for_ever_for_the_rest(driven):
@@ -102,10 +102,10 @@ def test_a_renewal_does_not_wait_for_ever_for_the_rest(driven):
     driven.open(7)
     driven.take()
     driven.refuse(1, EXPIRED)
-    driven.wait(HOLD_MAX_S)
-    assert driven.engine.leave(driven.now) is Leave.RENEW
+    driven.wait(DRAIN_TIMEOUT_S)
+    assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
     driven.lose(None)
-    assert type(second.handle.one) is errors.SessionExpired
+    assert type(second.future.one) is errors.SessionExpired
     driven.open(8)
     assert driven.sent() == [1]
 
@@ -118,7 +118,7 @@ def test_a_server_that_opens_another_session_has_lost_the_old_one(driven):
     driven.lose()
     driven.submit(waits)
     driven.open(8)
-    assert type(sent.handle.one) is errors.SessionExpired
+    assert type(sent.future.one) is errors.SessionExpired
     assert [(e.session, e.sequence) for e in driven.take().entries] == [(8, 1)]
 
 
@@ -134,7 +134,7 @@ def test_a_session_that_was_idle_for_long_is_not_used_again(driven, connected):
     driven.submit(put("late"))
     if connected:
         assert driven.take() is None
-        assert driven.engine.leave(driven.now) is Leave.RENEW
+        assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
         driven.lose(None)
     assert driven.open(8) == 0
     assert [(e.session, e.sequence, e.put.key) for e in driven.take().entries] == [(8, 1, b"late")]

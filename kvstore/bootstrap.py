@@ -20,7 +20,7 @@ from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
-from kvstore.state.errors import StateDamaged, StateFailed
+from kvstore.state.errors import StateCorrupt, StateFailed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import sync_directory, translate_os_errors
 from kvstore.storage.errors import LogRollbackDetected, StorageError, UnrecoverableLog
@@ -121,8 +121,8 @@ def open_store(log: SqliteAcceptorLog, *, has_peers: bool) -> tuple[sqlite3.Conn
     try:
         if not marker.exists():
             return _load_store(state)
-        corruption = StateDamaged("that was found before this start")
-    except StateDamaged as error:
+        corruption = StateCorrupt("that was found before this start")
+    except StateCorrupt as error:
         corruption = error
     if first_slot > 0 and not has_peers:
         raise StateFailed(f"{corruption}, and nobody else has it; restore a backup: kv-admin restore") from corruption

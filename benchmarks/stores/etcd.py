@@ -8,7 +8,7 @@ from typing import Final
 
 from benchmarks.stores.etcd_api import answers, leader_of
 from benchmarks.stores.port import ForeignStore
-from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 
 __all__ = ["Etcd"]
 
@@ -31,7 +31,7 @@ class Etcd(ForeignStore):
         return told.splitlines()[0].rpartition(" ")[2]
 
     def endpoint(self, node_id: int) -> str:
-        return f"{HOST}:{self._base_port + PORTS_A_NODE * (node_id - 1)}"
+        return f"{HOST}:{self._base_port + PORTS_PER_NODE * (node_id - 1)}"
 
     def leader(self) -> int:
         return self.node_ids[leader_of(self.endpoints)]
@@ -52,4 +52,4 @@ class Etcd(ForeignStore):
         ]
 
     def _peer(self, node_id: int) -> str:
-        return f"http://{HOST}:{self._base_port + PORTS_A_NODE * (node_id - 1) + 1}"
+        return f"http://{HOST}:{self._base_port + PORTS_PER_NODE * (node_id - 1) + 1}"

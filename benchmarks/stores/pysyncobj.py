@@ -8,7 +8,7 @@ from pathlib import Path
 from benchmarks.drivers import ROOT
 from benchmarks.errors import BenchmarkError
 from benchmarks.stores.port import ForeignStore
-from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 
 __all__ = ["PySyncObj"]
 
@@ -29,7 +29,7 @@ class PySyncObj(ForeignStore):
             return None
 
     def endpoint(self, node_id: int) -> str:
-        return f"{HOST}:{self._base_port + PORTS_A_NODE * (node_id - 1)}"
+        return f"{HOST}:{self._base_port + PORTS_PER_NODE * (node_id - 1)}"
 
     def leader(self) -> int:
         raise BenchmarkError("PySyncObj's nodes are asked nothing from outside")

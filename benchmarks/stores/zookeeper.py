@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.stores.port import ForeignStore, ask, wait_until
-from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 
 __all__ = ["ZooKeeper"]
 
@@ -81,4 +81,4 @@ class ZooKeeper(ForeignStore):
         return self._directory / f"{node_id}.cfg"
 
     def _port(self, node_id: int) -> int:
-        return self._base_port + PORTS_A_NODE * (node_id - 1)
+        return self._base_port + PORTS_PER_NODE * (node_id - 1)

@@ -16,7 +16,7 @@ from typing import Final
 import psutil
 
 from kvstore.admin.restore import AdminError
-from kvstore.state.errors import StateDamaged, StateFormatError, StateUnusable, unreadable
+from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
 from kvstore.state.schema import check_format, read_progress
 from kvstore.state.verification import Verification
 from kvstore.storage.directory import open_state_read_only
@@ -115,9 +115,9 @@ def check_state(
                     break
             end = read_progress(connection)
     except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
-        cause = error if isinstance(error, StateUnusable) else unreadable(error)
+        cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
         # What merely cannot be opened, on a disk that is read-only for instance, may be sound.
-        needs_rebuild = isinstance(cause, StateDamaged | StateFormatError)
+        needs_rebuild = isinstance(cause, StateCorrupt | StateFormatError)
         remedy = "; kv-admin rebuild lets the node get another one's" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
     summary = (

@@ -26,8 +26,8 @@ from kvstore.paxos.types import Configuration, Payload
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
-from kvstore.state.errors import StateDamaged, StateUnusable
-from kvstore.state.restore import begin_anew
+from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.restore import prepare_for_restore
 from kvstore.state.verification import Verification
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.records import decode_value, encode_value
@@ -51,7 +51,7 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
         batch = decode_batch(value.data) if isinstance(value, Payload) else None
         configuration = encode_value(value) if isinstance(value, Configuration) else None
         store.apply(store.applied_end, batch, configuration=configuration)
-    store.end_turn()
+    store.end_iteration()
     is_detached = store.detach()
     assert is_detached, "somebody else reads a copy that nobody knows of"
     return store.applied_end - first
@@ -125,7 +125,7 @@ def restore(
                     store.bump_revision(store.revision + bump_revision)
             else:
                 origin += " with the default revision bump"
-            begin_anew(connection, origin=origin, bump_at_start=bump_revision is None)
+            prepare_for_restore(connection, origin=origin, bump_at_start=bump_revision is None)
         finally:
             connection.close()
         with incoming.open("rb") as file:
@@ -160,7 +160,7 @@ def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], No
         update_copy(copy)
         try:
             _verify_rows(copy)
-        except StateDamaged as error:
+        except StateCorrupt as error:
             raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
         _write_backup(copy, backup)
 

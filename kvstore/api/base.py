@@ -396,7 +396,7 @@ class Service:
         """Returns when nothing is left of what was compacted."""
 
         def steps() -> Work[None]:
-            while self._port.store.sweep(rows_max=_SWEPT_ROWS):
+            while self._port.store.collect_garbage(rows_max=_SWEPT_ROWS):
                 yield _SWEPT_ROWS
 
         await self._run(steps())

@@ -5,7 +5,7 @@ before or around it. ``TimedOut`` is Unavailable, as in etcd, but its text keeps
 may have been applied.
 """
 
-from kvstore.state.errors import Code, Refused
+from kvstore.state.errors import Code, RequestRejected
 
 __all__ = [
     "ApiError",
@@ -31,9 +31,9 @@ class ApiError(Exception):
         self.text = text
 
     @classmethod
-    def of(cls, refused: Refused) -> "ApiError":
+    def of(cls, refused: RequestRejected) -> "ApiError":
         """The refusal of the state machine, as clients see it."""
-        return cls(refused.code, refused.text)
+        return cls(refused.code, refused.message)
 
 
 class TimedOut(ApiError):

@@ -7,7 +7,7 @@ write. A long read runs in steps, all of which see the revision at which it star
 Plain puts and gets that came together: each is answered as if it had come alone, at a fraction of the price.
 
 Clients with many calls under way send them in bunches. What is per call costs more than what a call does: a task, an
-entry of the log and its session's bookkeeping, a header. So a bunch shares them: its puts are one run (``PutRun``), one
+entry of the log and its session's bookkeeping, a header. So a bunch shares them: its puts are one ``PutBatch``, one
 confirmation of leadership serves its gets (L7). Requests that ask for more than that go the way of ``kv``.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from kvproto.command_pb2 import Entry, PutRun
+from kvproto.command_pb2 import Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
@@ -34,7 +34,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests
 from kvstore.state import txn_is_readonly
-from kvstore.state.errors import Refused
+from kvstore.state.errors import RequestRejected
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 from kvstore.state.work import Work, finish
 
@@ -57,7 +57,7 @@ class Kv(Service):
                 return _if_room(self._port.store.range_in_steps(request), context)
 
             response = await self._read(start) if request.range_end else finish(start())
-        except Refused as refused:
+        except RequestRejected as refused:
             raise ApiError.of(refused) from None
         return self._signed(response)
 
@@ -66,7 +66,7 @@ class Kv(Service):
         try:
             check_put(request)
             check_size(request)
-        except Refused as refused:
+        except RequestRejected as refused:
             raise ApiError.of(refused) from None
         response = await self._write(Entry(put=request), context)
         assert isinstance(response, PutResponse), f"a put was answered with {type(response).__name__}"
@@ -77,7 +77,7 @@ class Kv(Service):
         try:
             check_delete_range(request)
             check_size(request)
-        except Refused as refused:
+        except RequestRejected as refused:
             raise ApiError.of(refused) from None
         response = await self._write(Entry(delete_range=request), context)
         assert isinstance(response, DeleteRangeResponse), f"a delete was answered with {type(response).__name__}"
@@ -94,7 +94,7 @@ class Kv(Service):
                     await self._read(lambda: _if_room(self._port.store.read_txn_in_steps(request), context))
                 )
             check_size(request)
-        except Refused as refused:
+        except RequestRejected as refused:
             raise ApiError.of(refused) from None
         response = await self._write(Entry(txn=request), context)
         assert isinstance(response, TxnResponse), f"a transaction was answered with {type(response).__name__}"
@@ -162,8 +162,8 @@ class Together(Service):
 
     async def put(self, puts: Sequence[PutRequest], context: Context) -> Answers:
         await self._admit(context)
-        run = PutRun(keys=[put.key for put in puts], values=[put.value for put in puts])
-        done = await self._in_time(self._port.write_run(Entry(put_run=run)), context)
+        run = PutBatch(keys=[put.key for put in puts], values=[put.value for put in puts])
+        done = await self._in_time(self._port.write_run(Entry(put_batch=run)), context)
         return self._each_put(done)
 
     async def get(self, gets: Sequence[RangeRequest], context: Context) -> Answers:

@@ -26,7 +26,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
-from kvstore.state.errors import Refused
+from kvstore.state.errors import RequestRejected
 from kvstore.state.work import Work
 
 __all__ = ["RENEWALS_MAX", "Leases"]
@@ -107,7 +107,7 @@ class Leases(Service):
         await self._linearizable(context)
         try:
             return self._signed(await self._read(lambda: self._describe(request, left_s)))
-        except Refused as refused:
+        except RequestRejected as refused:
             raise ApiError.of(refused) from None
 
     def _describe(self, request: LeaseTimeToLiveRequest, left_s: int) -> Work[LeaseTimeToLiveResponse]:

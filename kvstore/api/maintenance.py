@@ -24,7 +24,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
-from kvstore.state.errors import Code, Refused
+from kvstore.state.errors import Code, RequestRejected
 
 __all__ = ["ETCD_API_VERSION", "Maintenance"]
 
@@ -113,7 +113,7 @@ class Maintenance(Service):
             response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
             response.header.revision = store.revision
             response.hash = await self._run(store.hash_in_steps(scan))
-        except Refused as refused:
+        except RequestRejected as refused:
             raise ApiError.of(refused) from None
         return self._signed(response)
 

@@ -33,8 +33,8 @@ from kvproto.session_pb2 import Refusal as WireRefusal
 from kvstore.api.backend import ReplicaPort
 from kvstore.api.base import Context, Service, Vacancy
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
-from kvstore.state import PutsAnswered, Refusal, Result, txn_is_readonly
-from kvstore.state.errors import Code, Refused, ResponseDropped
+from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
+from kvstore.state.errors import Code, RequestRejected, ResponseDropped
 from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, check_delete_range, check_put, check_size, check_txn
 from kvstore.state.work import Work
 
@@ -103,12 +103,12 @@ class Outbox:
             await self._taken.wait()
 
 
-def refuse(wire: WireRefusal, refusal: Refusal) -> None:
+def refuse(wire: WireRefusal, refusal: Rejection) -> None:
     """The refusal as it travels."""
     wire.code = refusal.code
-    wire.text = refusal.text
+    wire.text = refusal.message
     wire.session_expired = refusal.session_expired
-    wire.unknown = refusal.fate_unknown
+    wire.unknown = refusal.outcome_unknown
 
 
 _GET_BYTES: Final = 32
@@ -172,7 +172,7 @@ class SessionReads:
         try:
             await self._reader.confirm()
         except ApiError as error:
-            self._refuse([*gets.numbers, *(read.number for read in waiting)], Refusal(error.code, error.text))
+            self._refuse([*gets.numbers, *(read.number for read in waiting)], Rejection(error.code, error.text))
             return
         if gets.numbers:
             await self._answer_gets(zip(gets.numbers, gets.keys, strict=True))
@@ -194,8 +194,8 @@ class SessionReads:
         for number, key in gets:
             try:
                 value, create_revision, mod_revision, version, lease = get(key)
-            except Refused as refused:
-                self._refuse([number], Refusal.of(refused))
+            except RequestRejected as refused:
+                self._refuse([number], Rejection.from_error(refused))
                 continue
             found.numbers.append(number)
             found.values.append(value)
@@ -223,16 +223,16 @@ class SessionReads:
                 case "txn":
                     check_txn(read.txn, store.limits)
                     if not txn_is_readonly(read.txn):
-                        self._refuse([read.number], Refusal(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
+                        self._refuse([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
                         return
                     done = await self._read(lambda: store.read_txn_in_steps(read.txn))
                     answer = self._outbox.batch.reads.add()
                     answer.txn.CopyFrom(done)
                 case _:
-                    self._refuse([read.number], Refusal(Code.INVALID_ARGUMENT, "kvstore: an empty read"))
+                    self._refuse([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: an empty read"))
                     return
-        except Refused as refused:
-            self._refuse([read.number], Refusal.of(refused))
+        except RequestRejected as refused:
+            self._refuse([read.number], Rejection.from_error(refused))
             return
         answer.number = read.number
         self._outbox.read_bytes += answer.ByteSize()
@@ -249,7 +249,7 @@ class SessionReads:
             await self._outbox.room()
         return response
 
-    def _refuse(self, numbers: Iterable[int], refusal: Refusal) -> None:
+    def _refuse(self, numbers: Iterable[int], refusal: Rejection) -> None:
         for number in numbers:
             answer = self._outbox.batch.reads.add()
             answer.number = number
@@ -429,7 +429,7 @@ class _Stream:
         self._refuse_all([sequence for sequence in self._taken if self._port.forget(self._session, sequence)])
 
     def _refuse_all(self, sequences: list[int]) -> None:
-        refusal = Refusal(NoLeader().code, NoLeader().text)
+        refusal = Rejection(NoLeader().code, NoLeader().text)
         self.answered([(sequence, _refused(self._taken[sequence].requests, refusal)) for sequence in sequences])
 
     def answered(self, answers: Sequence[tuple[int, Result]]) -> None:
@@ -443,12 +443,12 @@ class _Stream:
         self.outbox.wake()
 
     def _answer(self, sequence: int, result: Result) -> None:
-        if type(result) is PutsAnswered:
+        if type(result) is PutBatchResult:
             revisions = result.revisions
             if type(revisions) is range:
                 self._answer_puts(sequence, revisions.start, len(revisions))
             else:
-                for place, one in enumerate(result.each()):
+                for place, one in enumerate(result.results()):
                     self._answer(sequence + place, one)
         elif type(result) is PutResponse and not result.HasField("prev_kv"):
             self._answer_puts(sequence, result.header.revision, 1)
@@ -465,7 +465,7 @@ class _Stream:
     def _answer_write(self, sequence: int, result: Result) -> None:
         size = result.ByteSize() if isinstance(result, Message) else 0
         if size > SMALL_BYTES and self.outbox.write_bytes > WRITE_BYTES_MAX:
-            result, size = Refusal.of(ResponseDropped()), 0
+            result, size = Rejection.from_error(ResponseDropped()), 0
         self.outbox.write_bytes += size + _ANSWER_BYTES
         answer = self.outbox.batch.writes.add()
         answer.sequence = sequence
@@ -476,7 +476,7 @@ class _Stream:
                 answer.delete_range.CopyFrom(result)
             case TxnResponse():
                 answer.txn.CopyFrom(result)
-            case Refusal():
+            case Rejection():
                 refuse(answer.refusal, result)
             case _:
                 raise AssertionError(f"a client's request was answered with {result}")
@@ -517,7 +517,7 @@ class _Stream:
             return False  # the response to the pending copy answers this one too
         taken = _Taken(1, entry.ByteSize())
         command = entry.WhichOneof("command")
-        if command == "put_run":
+        if command == "put_batch":
             taken = _Taken(self._length_of_run(entry), taken.size)
         if entry.sequence + taken.requests > _SEQUENCE_END:
             last = entry.sequence + taken.requests - 1
@@ -525,8 +525,8 @@ class _Stream:
         self._count(taken.requests, taken.size)
         try:
             match command:
-                case "put_run":
-                    check_size(entry.put_run)
+                case "put_batch":
+                    check_size(entry.put_batch)
                 case "put":
                     check_put(entry.put)
                     if taken.size > 1 << 20:
@@ -539,15 +539,15 @@ class _Stream:
                     check_size(entry.txn)
                 case other:
                     raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: a client may not send {other or 'nothing'}")
-        except Refused as refused:
+        except RequestRejected as refused:
             self._count(-taken.requests, -taken.size)
-            self._answer(entry.sequence, _refused(taken.requests, Refusal.of(refused)))
+            self._answer(entry.sequence, _refused(taken.requests, Rejection.from_error(refused)))
             return False
         self._taken[entry.sequence] = taken
         return True
 
     def _length_of_run(self, entry: Entry) -> int:
-        keys, values = len(entry.put_run.keys), len(entry.put_run.values)
+        keys, values = len(entry.put_batch.keys), len(entry.put_batch.values)
         if not 0 < keys == values <= PUT_RUN_MAX:
             raise ApiError(
                 Code.INVALID_ARGUMENT,
@@ -587,6 +587,6 @@ def _hash_token(token: bytes) -> bytes:
     return hashlib.sha256(token).digest()
 
 
-def _refused(requests: int, refusal: Refusal) -> Result:
+def _refused(requests: int, refusal: Rejection) -> Result:
     """The answer to an entry with so many requests, all of which are refused."""
-    return PutsAnswered([0] * requests, dict.fromkeys(range(requests), refusal)) if requests > 1 else refusal
+    return PutBatchResult([0] * requests, dict.fromkeys(range(requests), refusal)) if requests > 1 else refusal

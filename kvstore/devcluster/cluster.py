@@ -37,7 +37,7 @@ from kvstore.devcluster.state import (
     spawn,
     wait_until,
 )
-from kvstore.net.ports import HOST, PORTS_A_NODE, is_free
+from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
 
 __all__ = ["ClusterError", "Health", "LocalCluster", "NodeStatus", "ProcessState"]
 
@@ -102,14 +102,14 @@ class LocalCluster:
     ) -> None:
         if not 1 <= nodes <= _NODES_MAX:
             raise ClusterError(f"a local cluster has from 1 to {_NODES_MAX} nodes, not {nodes}")
-        last_port = base_port + PORTS_A_NODE * (nodes - 1) + 1
+        last_port = base_port + PORTS_PER_NODE * (nodes - 1) + 1
         if base_port < 1 or last_port > 65535:
             raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
         self._base_port = base_port  # which may be claimed as long as it is kept
         data_dir = data_dir.absolute()  # the state file is read from other working directories too
         self._file = StateFile(data_dir)
         self._exit_codes: dict[Process, int] = {}
-        clients = {i: base_port + PORTS_A_NODE * (i - 1) for i in range(1, nodes + 1)}
+        clients = {i: base_port + PORTS_PER_NODE * (i - 1) for i in range(1, nodes + 1)}
         peers = ",".join(f"{i}={HOST}:{port + 1}" for i, port in clients.items())
         self._nodes = {
             i: NodeState(

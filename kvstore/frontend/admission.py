@@ -32,8 +32,8 @@ from prometheus_client.registry import Collector
 
 from kvstore.api import ApiError, Context, Method, StreamHandler, TooManyRequests
 from kvstore.api.errors import Quarantined
-from kvstore.net.http2 import Held
-from kvstore.state.errors import Code, StateDamaged
+from kvstore.net.http2 import BufferQuota
+from kvstore.state.errors import Code, StateCorrupt
 from kvstore.state.validation import REQUEST_BYTES_MAX
 
 __all__ = [
@@ -94,7 +94,7 @@ UNREAD_BYTES_MAX: Final = 512 << 20
 
 
 class Reader(Protocol):
-    def cut_off(self) -> None:
+    def abort(self) -> None:
         """Nothing waits for it any more."""
 
 
@@ -116,7 +116,7 @@ class Unread:
                 self._by_client[slowest],
             )
             self.bytes -= self._by_client.pop(slowest)
-            slowest.cut_off()
+            slowest.abort()
 
 
 IN_FLIGHT_MAX: Final = 4096
@@ -141,12 +141,12 @@ class Dispatcher:
         methods: Mapping[str, Method],
         *,
         in_flight_max: int = IN_FLIGHT_MAX,
-        on_corruption: Callable[[StateDamaged], None],
+        on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
         self._on_corruption = on_corruption
         self.methods = dict(methods)
         """By path. What they do may change between two calls."""
-        self.held = Held()
+        self.held = BufferQuota()
         self.unread = Unread()
         self.requests = Stock(in_flight_max)
         """Unary calls that are being answered now."""
@@ -169,7 +169,7 @@ class Dispatcher:
         """Convert an exception raised while serving `path` to a client error, and report it if it is corruption."""
         if isinstance(error, ApiError):
             return error
-        if isinstance(error, StateDamaged):
+        if isinstance(error, StateCorrupt):
             self._on_corruption(error)
             return Quarantined()
         logger.error("%s failed", path, exc_info=error)

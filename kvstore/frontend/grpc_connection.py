@@ -28,7 +28,7 @@ from kvproto.status import Code
 
 from kvstore.api import TOGETHER_BYTES_MAX, TOGETHER_MAX, ApiError, Context, Method, StreamHandler
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher, parsed
-from kvstore.net import Http2Socket, Sending
+from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     CallReceived,
     Calls,
@@ -82,7 +82,7 @@ class Tasks:
             await asyncio.wait(self._cancelled)
 
 
-class StreamCall(Sending):
+class StreamCall(StreamWriter):
     """An iterator of the requests that come in; ``answer`` sends what the handler gives for them."""
 
     def __init__(
@@ -120,7 +120,7 @@ class StreamCall(Sending):
             self._news = asyncio.get_running_loop().create_future()
             await self._news
         message = self._messages.popleft()
-        self._calls.taken(self._stream_id, len(message))
+        self._calls.consume(self._stream_id, len(message))
         assert self.method is not None, f"{self.head.path} has a handler"
         return parsed(self.method, message)
 
@@ -275,7 +275,7 @@ class GrpcClient(Http2Socket[StreamCall]):
     """``gone`` is called when the connection has ended."""
 
     def __init__(self, dispatcher: Dispatcher, gone: Callable[[], None]) -> None:
-        super().__init__(Connection(message_bytes_max=MESSAGE_BYTES_MAX, held=dispatcher.held), gone)
+        super().__init__(Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=dispatcher.held), gone)
         self._dispatcher = dispatcher
         self._unread_bytes = 0
         self._tasks = Tasks()
@@ -297,8 +297,8 @@ class GrpcClient(Http2Socket[StreamCall]):
         for stream in list(self._streams.values()):
             stream.half_close()
 
-    async def closed(self, *, timeout_s: float) -> None:
-        await super().closed(timeout_s=timeout_s)
+    async def wait_closed(self, *, timeout_s: float) -> None:
+        await super().wait_closed(timeout_s=timeout_s)
         await self._tasks.ended()
 
     # The socket
@@ -320,7 +320,7 @@ class GrpcClient(Http2Socket[StreamCall]):
                 case Cancelled(stream_id):
                     self._cancel(stream_id)
                 case Drained(stream_id):
-                    self._streams[stream_id].go_on()
+                    self._streams[stream_id].resume()
                 case _:
                     assert_never(event)
         self._unary.start()
@@ -356,7 +356,7 @@ class GrpcClient(Http2Socket[StreamCall]):
     def _count_unread(self) -> None:
         """With what waits for its other half. What a socket takes without delay does not count."""
         assert self._transport is not None
-        unread_bytes = self._connection.queued_bytes + self._connection.held_bytes
+        unread_bytes = self._connection.queued_bytes + self._connection.buffered_bytes
         if self._paused and not self._transport.is_closing():
             unread_bytes += self._transport.get_write_buffer_size()
         if unread_bytes != self._unread_bytes:
@@ -405,7 +405,7 @@ class GrpcClient(Http2Socket[StreamCall]):
 
     def _answer(self, stream_id: int, data: bytes) -> None:
         """With the only message."""
-        self._calls.answer(stream_id, data)
+        self._calls.respond(stream_id, data)
         if len(data) > _LARGE_BYTES:
             self._flush()  # so that it counts as unread
         else:

@@ -26,7 +26,7 @@ from kvstore.frontend.health import Health
 from kvstore.frontend.reflection import reflection_method
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 
 __all__ = ["FIRST_BYTES_S", "SILENCE_S", "Client", "Connections", "Front", "Newcomer"]
 
@@ -42,7 +42,7 @@ class Client(Protocol):
     def close(self) -> None:
         """Takes no more calls. What was answered still reaches a client that reads."""
 
-    async def closed(self, *, timeout_s: float) -> None:
+    async def wait_closed(self, *, timeout_s: float) -> None:
         """Returns when nothing is left of it; cuts it off when the time is up."""
 
 
@@ -143,7 +143,7 @@ class Front:
         in_flight_max: int = IN_FLIGHT_MAX,
         connections_max: int | None = None,
         tls: ssl.SSLContext | None = None,
-        on_corruption: Callable[[StateDamaged], None] = lambda _error: None,
+        on_corruption: Callable[[StateCorrupt], None] = lambda _error: None,
     ) -> None:
         if tls is not None:
             # Clients of gRPC offer h2 alone. Who takes either, as curl does, wants JSON, which is not spoken over h2.
@@ -164,7 +164,7 @@ class Front:
         self._listener = Listener(
             lambda release: Newcomer(self._connections, release),
             limit=connections_max or connection_limits().clients,
-            silence_s=SILENCE_S,
+            tcp_timeout_s=SILENCE_S,
             tls=tls,
         )
 
@@ -239,4 +239,4 @@ class Front:
         for client in clients:
             client.close()
         linger_s = min(_LINGER_S, max(0.0, deadline - loop.time()))
-        await asyncio.gather(*(client.closed(timeout_s=linger_s) for client in clients))
+        await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in clients))

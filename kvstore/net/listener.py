@@ -98,7 +98,7 @@ class Evictable(Protocol):
 
 
 @dataclass(eq=False, slots=True)
-class _Accepted:
+class _Connection:
     sock: socket.socket
     host: str
     accepted_at: float
@@ -146,19 +146,19 @@ class Listener:
         *,
         limit: int,
         limit_per_host: int = 8192,
-        silence_s: int,
+        tcp_timeout_s: int,
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._make_protocol = make_protocol
         self._limit = limit
         self._limit_per_host = limit_per_host
-        self._silence_s = silence_s
+        self._tcp_timeout_s = tcp_timeout_s
         self._tls = tls
         self._sockets: list[socket.socket] = []
         self._accept_loops: list[asyncio.Task[None]] = []
-        self._handshakes: dict[_Accepted, asyncio.Task[None]] = {}
-        self._connections: OrderedDict[_Accepted, None] = OrderedDict()
-        self._by_host: dict[str, OrderedDict[_Accepted, None]] = {}
+        self._handshakes: dict[_Connection, asyncio.Task[None]] = {}
+        self._connections: OrderedDict[_Connection, None] = OrderedDict()
+        self._by_host: dict[str, OrderedDict[_Connection, None]] = {}
 
     @property
     def connections(self) -> int:
@@ -179,10 +179,10 @@ class Listener:
             for level, option, value in (  # accepted sockets inherit these
                 (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
                 (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-                (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, self._silence_s // 2)),
-                (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, max(1, self._silence_s // 6)),
+                (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, self._tcp_timeout_s // 2)),
+                (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, max(1, self._tcp_timeout_s // 6)),
                 (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
-                (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._silence_s * 1000),
+                (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._tcp_timeout_s * 1000),
             ):
                 listening.setsockopt(level, option, value)
             listening.setblocking(False)
@@ -227,16 +227,16 @@ class Listener:
         host = remote[0].removeprefix("::ffff:")
         with contextlib.ExitStack() as cleanup:
             cleanup.enter_context(sock)
-            if not await self._make_room(host, port=listening.getsockname()[1]):
+            if not await self._admit(host, port=listening.getsockname()[1]):
                 return
             cleanup.pop_all()
         sock.setblocking(False)
-        connection = _Accepted(sock, host, asyncio.get_running_loop().time())
+        connection = _Connection(sock, host, asyncio.get_running_loop().time())
         self._connections[connection] = None
         self._by_host.setdefault(host, OrderedDict())[connection] = None
         self._handshakes[connection] = asyncio.create_task(self._establish(connection))
 
-    async def _make_room(self, host: str, *, port: int) -> bool:
+    async def _admit(self, host: str, *, port: int) -> bool:
         """Return whether another connection from `host` fits, evicting an idle one if necessary."""
         arrived_at = asyncio.get_running_loop().time()
         while True:
@@ -260,7 +260,7 @@ class Listener:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False
 
-    async def _establish(self, connection: _Accepted) -> None:
+    async def _establish(self, connection: _Connection) -> None:
         try:
             connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: self._make_protocol(lambda: self._release(connection)),
@@ -274,7 +274,7 @@ class Listener:
         finally:
             del self._handshakes[connection]
 
-    def _release(self, connection: _Accepted) -> None:
+    def _release(self, connection: _Connection) -> None:
         if connection in self._connections:
             del self._connections[connection]
             del self._by_host[connection.host][connection]
@@ -282,7 +282,7 @@ class Listener:
                 del self._by_host[connection.host]
 
 
-def _sample_idle(connections: OrderedDict[_Accepted, None]) -> dict[_Accepted, float]:
+def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connection, float]:
     """Return since when connections have been idle. Each call examines a bounded number, in rotation."""
     idle = {}
     for connection in list(islice(connections, _EVICTION_SAMPLE)):

@@ -7,10 +7,10 @@ from typing import Final
 
 from kvstore.net import bind_socket
 
-__all__ = ["HOST", "PORTS_A_NODE", "BasePort", "free_base_port", "is_free"]
+__all__ = ["HOST", "PORTS_PER_NODE", "BasePort", "free_base_port", "is_free"]
 
 HOST: Final = "127.0.0.1"
-PORTS_A_NODE: Final = 10
+PORTS_PER_NODE: Final = 10
 
 
 class BasePort(int):
@@ -40,13 +40,13 @@ def free_base_port(*, nodes: int = 3) -> BasePort:
 
     Below the range from which systems pick ports for outgoing connections, so that none of those takes one meanwhile.
     """
-    chance = random.SystemRandom()  # two test runs with the same seed must not try the same ports in the same order
-    for base in chance.sample(range(10_000, 32_000, PORTS_A_NODE * 10), k=200):
+    rng = random.SystemRandom()  # two test runs with the same seed must not try the same ports in the same order
+    for base in rng.sample(range(10_000, 32_000, PORTS_PER_NODE * 10), k=200):
         try:
             claimed = BasePort(base)
         except OSError:
             continue
-        if all(is_free(f"{HOST}:{base + PORTS_A_NODE * i + peer}") for i in range(nodes) for peer in (0, 1)):
+        if all(is_free(f"{HOST}:{base + PORTS_PER_NODE * i + peer}") for i in range(nodes) for peer in (0, 1)):
             return claimed
     raise OSError("found no free ports between 10000 and 32000")
 

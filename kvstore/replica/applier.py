@@ -128,7 +128,7 @@ class Applier:
                 # Commits happen only between slots. Stopping after a resumed slot keeps a backlog from starving them.
                 budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_UNIT
         if self._suspended is None:
-            self._store.end_turn()
+            self._store.end_iteration()
         if self._backlog:
             self._index_backlog()
         return size_bytes

@@ -23,7 +23,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.messages import StateDigest
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.state_hash import HASH_VERSION
 from kvstore.state.store import Store
 
@@ -128,19 +128,19 @@ class Comparison:
 
     def opened(self) -> None:
         """The store was opened, or went on to another node's state."""
-        self._told = self._store.corrupt_raised
+        self._told = self._store.corrupt_activations
         self.ask_at = -inf if self._is_suspected else inf
 
     def applied(self, end: Slot) -> None:
         """The state is that at ``end``. Raises ``StateDamaged`` where it differs from that of a majority."""
-        raised = self._store.corrupt_raised
+        raised = self._store.corrupt_activations
         if raised == self._told and end % COMPARED_EVERY_SLOTS:
             return
         if raised != self._told:
             self._told, self._since, self._is_asked = raised, end, True
             if self.ask_at == inf and self._is_suspected:
                 self.ask_at = -inf
-        digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.hash_begun_at))
+        digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.hash_start_slot))
         self._agreement.applied(digest)
         for member in self._paxos.configurations()[0].configuration.members:
             if member != self._me:
@@ -171,7 +171,7 @@ class Comparison:
         voters = self._paxos.configurations()[0].configuration.voters
         found = self._agreement.disagreement(voters)
         if found is not None:
-            raise StateDamaged(found)
+            raise StateCorrupt(found)
         split_at = self._agreement.split(voters)
         if split_at not in (None, self._split_at) and not self._is_suspected:
             self._split_at = split_at

@@ -315,7 +315,7 @@ class Leases:
 
     def applied(self, now: float) -> None:
         """A turn has applied something: the timers hear which leases were granted or ended."""
-        round_, node_id = max(self._store.leadership, self._applier.newest_ballot)
+        round_, node_id = max(self._store.highest_ballot, self._applier.newest_ballot)
         newest = Ballot(round_, NodeId(node_id))
         self._timers.applied(self._store.take_lease_changes(), newest=newest, now=now)
 

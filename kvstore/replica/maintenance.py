@@ -216,7 +216,7 @@ class Upkeep:
             return
         written = min(store.rows_end - self._rows_end, _ROWS_WRITTEN_MAX)
         self._rows_end = store.rows_end
-        more = store.sweep(rows_max=_ROWS_MAX_UPKEEP + written) or store.vacuum(pages_max=_PAGES_MAX)
+        more = store.collect_garbage(rows_max=_ROWS_MAX_UPKEEP + written) or store.vacuum(pages_max=_PAGES_MAX)
         self.next_deadline = now + _PAUSE_S_UPKEEP if more else inf
         if not more:
             store.checkpoint()  # until then, the file is as large as it was

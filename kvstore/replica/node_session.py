@@ -12,7 +12,7 @@ from kvproto.command_pb2 import Entry
 
 from kvstore.replica.steps import Answered, Undone, WriteFailed
 from kvstore.replica.writes import Overloaded, Writes, requests_in
-from kvstore.state.results import PutsAnswered, Refusal, Result
+from kvstore.state.results import PutBatchResult, Rejection, Result
 
 __all__ = ["UnarySession"]
 
@@ -136,11 +136,11 @@ class UnarySession:
                 self._session = 0
             if not ticket:
                 continue
-            if refusal is not None and refusal.session_expired and not refusal.fate_unknown:
+            if refusal is not None and refusal.session_expired and not refusal.outcome_unknown:
                 self._wait_again(ticket)
                 continue
             self._requests -= self._unary.pop(ticket).requests
-            if refusal is not None and refusal.fate_unknown:
+            if refusal is not None and refusal.outcome_unknown:
                 told.append(WriteFailed(ticket, Undone.UNKNOWN))
             else:
                 told.append(Answered(ticket, result))
@@ -165,9 +165,9 @@ class UnarySession:
         self._waiting.append(ticket)
 
 
-def _refusal_of_all(result: Result) -> Refusal | None:
+def _refusal_of_all(result: Result) -> Rejection | None:
     """What happened to the whole write. A session that is gone refuses all puts of a run, with equal words."""
-    if isinstance(result, PutsAnswered):
-        first = result.refusals.get(0)
+    if isinstance(result, PutBatchResult):
+        first = result.rejections.get(0)
         return first if first is not None and first.session_expired else None
-    return result if isinstance(result, Refusal) else None
+    return result if isinstance(result, Rejection) else None

@@ -59,7 +59,7 @@ from kvstore.replica.steps import (
 )
 from kvstore.replica.writes import Overloaded, Proposals, Writes
 from kvstore.state.apply import decode_batch
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 
 __all__ = ["Fence", "Replica"]
@@ -75,9 +75,9 @@ class Fence:
         self._alarm = corrupt(node_id)
         self._is_told = False
         self._is_known = False
-        self.why: StateDamaged | None = None
+        self.why: StateCorrupt | None = None
 
-    def put_up(self, why: StateDamaged) -> None:
+    def put_up(self, why: StateCorrupt) -> None:
         """From now on the state is not used, because of ``why``. If that is so already, nothing changes."""
         if self.why is None:
             self.why = why
@@ -141,7 +141,7 @@ class Replica:
             resend_s=config.resend_s,
         )
         self._unary = UnarySession(
-            self.writes, window=store.limits.answers_per_session_max, waiting_max=config.unary_max
+            self.writes, window=store.limits.responses_per_session_max, waiting_max=config.unary_max
         )
         self._reads = Reads(config.incarnation, pending_max=config.pending_max)
         self._housekeeping = Housekeeping(
@@ -267,7 +267,7 @@ class Replica:
         """Keeps what follows ``slot`` for somebody who gets a snapshot that ends there; None: no longer."""
         self._housekeeping.retention.hold(slot)
 
-    def fence(self, why: StateDamaged) -> None:
+    def fence(self, why: StateCorrupt) -> None:
         """The state is damaged: nothing is applied any more, and nobody answered. A second call changes nothing."""
         self._fence.put_up(why)
 
@@ -318,7 +318,7 @@ class Replica:
                 for log_read in log_reads:
                     yield ReadLog(log_read)
             yield from self._use_state(now) if self._fence.why is None else self._fence.end_turn(turn, now)
-        except StateDamaged as error:
+        except StateCorrupt as error:
             self.fence(error)
 
     def _use_state(self, now: float) -> Iterator[Step]:
@@ -403,7 +403,7 @@ class Replica:
         if self._fence.why is None:
             try:
                 self._comparison.hear(sender, digest)
-            except StateDamaged as error:
+            except StateCorrupt as error:
                 self.fence(error)
 
     def _gather_answers(self, now: float) -> None:

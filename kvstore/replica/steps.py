@@ -14,7 +14,7 @@ from kvstore.paxos.effects import DecidedValue, LeadershipChanged, LogRead
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import NodeId, ProposalId, Slot
 from kvstore.replica.messages import ReplicaMessage
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
 
 __all__ = [
@@ -84,7 +84,7 @@ class Fenced:
     It comes a second time once the others know: the alarm CORRUPT is decided. That may take long without a quorum.
     """
 
-    why: StateDamaged
+    why: StateCorrupt
     is_known: bool
 
 

@@ -37,7 +37,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import NodeId, ProposalId
-from kvstore.state.results import PutsAnswered, Refusal, Result, SessionOpened
+from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
 from kvstore.state.validation import LIMITS_VERSION, is_plain_put
 
 __all__ = [
@@ -72,7 +72,7 @@ class Submitted(NamedTuple):
 
 
 def requests_in(entry: Entry) -> int:
-    return len(entry.put_run.keys) if entry.HasField("put_run") else 1
+    return len(entry.put_batch.keys) if entry.HasField("put_batch") else 1
 
 
 def joined(entries: Iterable[Submitted]) -> Iterator[Entry]:
@@ -98,8 +98,8 @@ def _joined(puts: list[Entry]) -> Entry:
     if len(puts) == 1:
         return first
     run = Entry(session=first.session, sequence=first.sequence, unanswered_from=first.unanswered_from)
-    run.put_run.keys.extend([entry.put.key for entry in puts])
-    run.put_run.values.extend([entry.put.value for entry in puts])
+    run.put_batch.keys.extend([entry.put.key for entry in puts])
+    run.put_batch.values.extend([entry.put.value for entry in puts])
     return run
 
 
@@ -109,15 +109,15 @@ def _is_plain(entry: Entry) -> bool:
 
 def in_doubt(result: Result) -> Result:
     """The answer to what left more than once: where the session is gone, nobody knows of the first copy."""
-    if isinstance(result, Refusal):
+    if isinstance(result, Rejection):
         return _refused_in_doubt(result)
-    if isinstance(result, PutsAnswered) and result.refusals:
-        return replace(result, refusals={place: _refused_in_doubt(one) for place, one in result.refusals.items()})
+    if isinstance(result, PutBatchResult) and result.rejections:
+        return replace(result, rejections={place: _refused_in_doubt(one) for place, one in result.rejections.items()})
     return result
 
 
-def _refused_in_doubt(refusal: Refusal) -> Refusal:
-    return replace(refusal, fate_unknown=True) if refusal.session_expired else refusal
+def _refused_in_doubt(refusal: Rejection) -> Rejection:
+    return replace(refusal, outcome_unknown=True) if refusal.session_expired else refusal
 
 
 class _Waiting(Protocol):
@@ -446,10 +446,10 @@ class Writes:
                     self._settle_opening(entry.open_session, result)
                 continue
             submitted = attached.pending.get(entry.sequence)
-            if type(result) is not PutsAnswered or (submitted and 1 < submitted.requests == len(result.revisions)):
+            if type(result) is not PutBatchResult or (submitted and 1 < submitted.requests == len(result.revisions)):
                 self._settle(attached, submitted, result)
                 continue
-            for sequence, answer in enumerate(result.each(), start=entry.sequence):
+            for sequence, answer in enumerate(result.results(), start=entry.sequence):
                 submitted = attached.pending.get(sequence)
                 # A run that left through another node before may have been cut there differently: ours will come.
                 if submitted is not None and submitted.requests == 1:

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.paxos.types import Slot
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.verification import Verification
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import open_state_read_only
@@ -131,7 +131,7 @@ def _open(state: Path) -> sqlite3.Connection:
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state.exists():
             raise _Unopened(str(error)) from error
-        raise StateDamaged(error) from error
+        raise StateCorrupt(error) from error
 
 
 def _verify_some(state: Path, verification: Verification) -> bool:
@@ -145,6 +145,6 @@ def _check_database(state: Path) -> None:
         with closing(_open(state)) as connection:
             verdict = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-        raise StateDamaged(error) from error
+        raise StateCorrupt(error) from error
     if verdict != "ok":
-        raise StateDamaged(" ".join(verdict.split()))
+        raise StateCorrupt(" ".join(verdict.split()))

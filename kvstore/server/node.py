@@ -69,8 +69,8 @@ from kvstore.replica.steps import (
 )
 from kvstore.replica.writes import Overloaded
 from kvstore.snapshot.create import BackupStream, Snapshotter
-from kvstore.state.errors import StateDamaged
-from kvstore.state.results import PutsAnswered, Refusal, Result
+from kvstore.state.errors import StateCorrupt
+from kvstore.state.results import PutBatchResult, Rejection, Result
 from kvstore.storage.errors import DiskFull, StorageError
 from kvstore.storage.interface import AcceptorLog
 
@@ -218,7 +218,7 @@ class Node:
         self._on_applied: _Callbacks[()] = _Callbacks()
         self._write_capacity = asyncio.Event()
         self._snapshot_offer: asyncio.Future[NodeId] | None = None
-        self.corruption: StateDamaged | None = None
+        self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
         self._alarm_decided = asyncio.Event()
 
@@ -246,17 +246,17 @@ class Node:
 
     async def write(self, entry: Entry) -> Response:
         result = await self.replicate(entry)
-        if isinstance(result, Refusal):
+        if isinstance(result, Rejection):
             raise _api_error(result)
         assert isinstance(result, Response), f"clients send no entries that are answered with {result}"
         return result
 
     async def write_run(self, entry: Entry) -> Sequence[int | ApiError]:
         result = await self.replicate(entry)
-        assert isinstance(result, PutsAnswered), f"a run of puts was answered with {result}"
-        if not result.refusals:
+        assert isinstance(result, PutBatchResult), f"a run of puts was answered with {result}"
+        if not result.rejections:
             return result.revisions
-        rejections = {index: _api_error(rejection) for index, rejection in result.refusals.items()}
+        rejections = {index: _api_error(rejection) for index, rejection in result.rejections.items()}
         return [rejections.get(index, revision) for index, revision in enumerate(result.revisions)]
 
     async def replicate(self, entry: Entry) -> Result:
@@ -413,7 +413,7 @@ class Node:
         self._check_not_quarantined()
         try:
             file = await self._snapshotter.create()
-        except StateDamaged as error:
+        except StateCorrupt as error:
             self.quarantine(error)
             raise Quarantined from error
         if self.corruption is not None:
@@ -431,7 +431,7 @@ class Node:
 
     # Quarantine
 
-    def quarantine(self, error: StateDamaged) -> None:
+    def quarantine(self, error: StateCorrupt) -> None:
         """Stop using the state because it is corrupt, and fail every waiting read. Later calls do nothing."""
         if self.corruption is None:
             self.corruption = error
@@ -440,7 +440,7 @@ class Node:
             self._quarantined.set()
             self._post(lambda _now: self._replica.fence(error))
 
-    async def wait_quarantined(self) -> StateDamaged:
+    async def wait_quarantined(self) -> StateCorrupt:
         """Wait until the node is quarantined, and return the reason."""
         await self._quarantined.wait()
         assert self.corruption is not None
@@ -570,7 +570,7 @@ class Node:
             failpoint("apply.after")
             try:
                 self._on_applied.notify()
-            except StateDamaged as error:  # watches read the new events here
+            except StateCorrupt as error:  # watches read the new events here
                 self.quarantine(error)
 
     async def _gather_requests(self) -> None:
@@ -676,5 +676,5 @@ class Node:
         self._on_leadership.notify()
 
 
-def _api_error(rejection: Refusal) -> ApiError:
-    return PossiblyLost() if rejection.fate_unknown else ApiError(rejection.code, rejection.text)
+def _api_error(rejection: Rejection) -> ApiError:
+    return PossiblyLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)

@@ -17,7 +17,7 @@ from kvstore.frontend import Front
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.snapshot.cache import SnapshotCache
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 
 __all__ = ["withdraw_when_quarantined"]
 
@@ -29,7 +29,7 @@ _AGAIN_S: Final = 60.0
 
 async def withdraw_when_quarantined(
     config: ServerConfig, node: Node, front: Front, snapshots: SnapshotCache
-) -> StateDamaged:
+) -> StateCorrupt:
     """Wait until `node` is quarantined, then disconnect its clients, end snapshot transfers and give up leadership.
 
     Returns:

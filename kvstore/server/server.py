@@ -44,8 +44,8 @@ from kvstore.snapshot.cache import SnapshotCache
 from kvstore.snapshot.create import Snapshotter
 from kvstore.snapshot.fetch import SnapshotFetcher
 from kvstore.state import Store
-from kvstore.state.errors import StateDamaged, StateUnusable
-from kvstore.state.restore import finish_restore, origin_of
+from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.restore import finish_restore, read_origin
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
@@ -77,7 +77,7 @@ def _abort_process(error: BaseException) -> NoReturn:
     os._exit(EXIT_FAILED)
 
 
-def _restart_process(error: StateDamaged | LogRollbackDetected) -> NoReturn:
+def _restart_process(error: StateCorrupt | LogRollbackDetected) -> NoReturn:
     """The same process, told the same, with an empty memory. Its next start makes anew what was wrong."""
     logger.critical("%s; the node begins anew, and gets another one", error)
     logging.shutdown()
@@ -115,7 +115,7 @@ async def serve(config: ServerConfig) -> None:
         if server.failure.done():
             if isinstance(failure := server.failure.result(), ClusterMismatch):
                 raise failure
-            if isinstance(failure, StateDamaged | LogRollbackDetected):
+            if isinstance(failure, StateCorrupt | LogRollbackDetected):
                 _restart_process(failure)
             _abort_process(failure)
         logger.info("stopping")
@@ -165,7 +165,7 @@ class Server:
             node_id=config.node_id,
             birth_id=log.identity.storage_id,
             peers=peers,
-            settings=_describe_shared_settings(config, origin=origin_of(connection)),
+            settings=_describe_shared_settings(config, origin=read_origin(connection)),
             formed=None
             if log.cluster_info is None
             else Formed(log.cluster_info.cluster_id, log.cluster_info.storage_ids),
@@ -175,7 +175,7 @@ class Server:
         with _reporting_bind_errors("--listen-peer"):
             await transport.listen()
         cluster = await self._bootstrap_cluster(bootstrap, log, store)
-        finish_restore(connection, store, formed_at_ms=cluster.created_at_ms)
+        finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, peers)
 
         snapshotter = Snapshotter(log.directory.state)
@@ -266,7 +266,7 @@ class Server:
             return
         if task.cancelling() and isinstance(error, ApiError):
             return  # a cancelled write reports its outcome in place of the cancellation
-        if isinstance(error, StateDamaged) and task is not self._node_task:
+        if isinstance(error, StateCorrupt) and task is not self._node_task:
             self._required_node().quarantine(error)
         else:
             logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
@@ -390,7 +390,7 @@ class Server:
         logger.info("verifying state.db after an unclean shutdown")
         try:
             await verify_state(log.directory.state)
-        except StateDamaged as error:
+        except StateCorrupt as error:
             node.quarantine(error)
         else:
             self._is_verified = True

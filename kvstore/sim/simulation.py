@@ -398,8 +398,8 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool) -> WorldConfi
         limits=Limits(
             # One for each node's own use and each client, or fewer: then they push each other out.
             sessions_max=rng.choice((nodes + 4, nodes + 11, 10_000)),
-            answers_per_session_max=rng.choice((2, 8, 4096)),
-            answer_bytes_per_session_max=rng.choice((100, 4 * 1024 * 1024)),
+            responses_per_session_max=rng.choice((2, 8, 4096)),
+            response_bytes_per_session_max=rng.choice((100, 4 * 1024 * 1024)),
         ),
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):

@@ -5,7 +5,7 @@ stops this replica, which could only diverge.
 """
 
 from google.protobuf.message import DecodeError, Message
-from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, Origin, PutRun
+from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, Origin, PutBatch
 from kvproto.etcd.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
@@ -25,15 +25,15 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.budget import Budget
 from kvstore.state.cluster import Alarms, Members
-from kvstore.state.errors import LeaseNotFound, Refused, ResponseDropped, UnknownCommand
-from kvstore.state.results import Answer, LeasesExpired, PutsAnswered, Refusal, Reply, Result
+from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand
+from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, Rejection, Response, Result
 from kvstore.state.revisions import Revisions
-from kvstore.state.sessions import Sessions, weight
+from kvstore.state.sessions import Sessions, logical_size
 from kvstore.state.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
 from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
-__all__ = ["Commands", "decode_batch"]
+__all__ = ["Executor", "decode_batch"]
 
 
 def decode_batch(data: bytes) -> CommandBatch:
@@ -48,14 +48,14 @@ def decode_batch(data: bytes) -> CommandBatch:
     try:
         return CommandBatch.FromString(data)
     except DecodeError:
-        parts = PutRun.FromString(data)  # has the field numbers of a batch, but leaves their contents unparsed
+        parts = PutBatch.FromString(data)  # has the field numbers of a batch, but leaves their contents unparsed
     entries = [Entry.FromString(encoded) for encoded in parts.keys]
     for entry in entries:
         entry.DiscardUnknownFields()
     return CommandBatch(entries=entries, origin=Origin.FromString(b"".join(parts.values)))
 
 
-class Commands:
+class Executor:
     """Dispatches entries to the parts of the state that they change."""
 
     def __init__(
@@ -77,57 +77,57 @@ class Commands:
 
     def apply(self, slot: int, entry: Entry) -> Work[Result]:
         """Applies one decided entry."""
-        if entry.HasField("put_run"):
-            return self._put_run(slot, entry)
+        if entry.HasField("put_batch"):
+            return self._apply_put_batch(slot, entry)
         return self._apply(slot, entry, entry.session, entry.sequence, entry.unanswered_from)
 
-    def _apply(self, slot: int, entry: Entry, session: int, sequence: int, unanswered_from: int) -> Work[Answer]:
+    def _apply(self, slot: int, entry: Entry, session: int, sequence: int, unanswered_from: int) -> Work[CommandResult]:
         if not session:
             return (yield from self._once(slot, entry))
         try:
-            answer = self._sessions.recall(session, sequence, slot, unanswered_from)
-        except Refused as refused:
-            return Refusal.of(refused)  # not kept: it is no answer, it says that there is none
-        if answer is None:
-            answer = yield from self._once(slot, entry)
-            self._sessions.remember(session, sequence, answer)
+            result = self._sessions.lookup(session, sequence, slot, unanswered_from)
+        except RequestRejected as error:
+            return Rejection.from_error(error)  # not kept: it is no answer, it says that there is none
+        if result is None:
+            result = yield from self._once(slot, entry)
+            self._sessions.record(session, sequence, result)
             if not self._budget.enforced:
                 try:
-                    self._budget.admit_unmeasured(weight(answer))
+                    self._budget.admit_unmeasured(logical_size(result))
                 except ResponseDropped as dropped:
-                    return Refusal.of(dropped)
+                    return Rejection.from_error(dropped)
         else:
-            yield weight(answer) // BYTES_PER_UNIT
-        return answer
+            yield logical_size(result) // BYTES_PER_UNIT
+        return result
 
-    def _put_run(self, slot: int, entry: Entry) -> Work[PutsAnswered]:
+    def _apply_put_batch(self, slot: int, entry: Entry) -> Work[PutBatchResult]:
         """All at once where every put is new and certainly succeeds; else one by one, which comes to the same."""
-        keys, values = list(entry.put_run.keys), list(entry.put_run.values)
+        keys, values = list(entry.put_batch.keys), list(entry.put_batch.values)
         assert len(keys) == len(values) > 0, f"slot {slot} has a run of {len(keys)} keys and {len(values)} values"
         session, sequence, unanswered_from = entry.session, entry.sequence, entry.unanswered_from
-        certain = all(keys) and not self._alarms
-        if certain and self._sessions.are_new(session, sequence, len(keys), slot, unanswered_from):
-            revisions = self._revisions.put_run(keys, values)
-            self._sessions.remember_puts(session, sequence, revisions)
+        cannot_fail = all(keys) and not self._alarms
+        if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, unanswered_from):
+            revisions = self._revisions.put_batch(keys, values)
+            self._sessions.record_puts(session, sequence, revisions)
             yield len(keys) // 2
-            return PutsAnswered(revisions)
-        answers = []
-        for place, (key, value) in enumerate(zip(keys, values, strict=True)):
+            return PutBatchResult(revisions)
+        results = []
+        for index, (key, value) in enumerate(zip(keys, values, strict=True)):
             one = Entry(put=PutRequest(key=key, value=value))
-            answer = yield from self._apply(slot, one, session, sequence + place, 0 if place else unanswered_from)
-            answers.append(answer)
-        return PutsAnswered(
-            [answer.header.revision if isinstance(answer, Message) else 0 for answer in answers],
-            {place: answer for place, answer in enumerate(answers) if isinstance(answer, Refusal)},
+            result = yield from self._apply(slot, one, session, sequence + index, 0 if index else unanswered_from)
+            results.append(result)
+        return PutBatchResult(
+            [result.header.revision if isinstance(result, Message) else 0 for result in results],
+            {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
         )
 
-    def _once(self, slot: int, entry: Entry) -> Work[Answer]:
+    def _once(self, slot: int, entry: Entry) -> Work[CommandResult]:
         try:
             return (yield from self._dispatch(slot, entry))
-        except Refused as refused:
-            return Refusal.of(refused)
+        except RequestRejected as error:
+            return Rejection.from_error(error)
 
-    def _dispatch(self, slot: int, entry: Entry) -> Work[Reply]:
+    def _dispatch(self, slot: int, entry: Entry) -> Work[Response]:
         if self._alarms:
             self._alarms.check(entry)
         match entry.WhichOneof("command"):
@@ -193,7 +193,7 @@ class Commands:
         return response
 
     def _lease_revoke(self, request: LeaseRevokeRequest) -> Work[LeaseRevokeResponse]:
-        if not (yield from self._end_lease(request.ID)):
+        if not (yield from self._revoke(request.ID)):
             raise LeaseNotFound
         response = LeaseRevokeResponse()
         response.header.revision = self._revisions.revision
@@ -204,12 +204,12 @@ class Commands:
         expired = [one for one in command.ids if leases.may_expire(one, applied_end=command.applied_end)]
         ended = []
         for lease_id in expired:
-            if (yield from self._end_lease(lease_id)):
+            if (yield from self._revoke(lease_id)):
                 ended.append(lease_id)
             yield 2
         return LeasesExpired(tuple(ended))
 
-    def _end_lease(self, lease_id: int) -> Work[bool]:
+    def _revoke(self, lease_id: int) -> Work[bool]:
         """Deletes the lease and its keys, these in one revision. False where there is none."""
         revisions, leases = self._revisions, self._revisions.leases
         if leases.get(lease_id) is None:
@@ -217,7 +217,7 @@ class Commands:
         for key, head, cost in revisions.heads_of_lease(lease_id):
             revisions.delete(key, head)
             yield cost
-        leases.end(lease_id)
+        leases.remove(lease_id)
         revisions.end_write()
         return True
 

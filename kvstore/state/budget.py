@@ -19,7 +19,7 @@ from typing import Final
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 from kvstore.state.errors import LimitExceeded, ResponseDropped
-from kvstore.state.history import Sweep
+from kvstore.state.history import GarbageCollector
 from kvstore.state.ranges import page_edge, select_sizes
 from kvstore.state.revisions import Pin, Revisions
 from kvstore.state.validation import (
@@ -50,11 +50,11 @@ _SKIPPED_VALUE_DIVISOR: Final = 256
 
 _PAGE_KEYS: Final = 4096
 
-_UNSWEPT_MAX: Final = 500_000
+_GARBAGE_MAX: Final = 500_000
 """Compacted tombstones that a slot passes over before it starts to sweep them."""
 
 _UNCOMPACTED: Final = "count(*), total(length(key)) FROM head WHERE (row >= :history OR deleted = 0)"
-_UNSWEPT: Final = "count(*) FROM head WHERE row < :history AND deleted"
+_GARBAGE: Final = "count(*) FROM head WHERE row < :history AND deleted"
 _CHANGED: Final = "count(*) FROM head WHERE row > :bound"
 
 _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
@@ -73,8 +73,8 @@ class Budget:
         enforced: False while a batch that predates the limits is applied.
     """
 
-    def __init__(self, revisions: Revisions, sweep: Sweep | None = None) -> None:
-        self._sweep = sweep
+    def __init__(self, revisions: Revisions, gc: GarbageCollector | None = None) -> None:
+        self._gc = gc
         self._revisions = revisions
         self._history = (0, 0)  # a compacted revision and its first row
         self._unreported_steps = 0
@@ -84,7 +84,7 @@ class Budget:
         """Reset all counters."""
         self.enforced = enforced
         self._compacted = self._revisions.compacted_revision  # a compaction within the slot counts from the next one
-        self._unswept = 0
+        self._garbage = 0
         self._slot_steps = self._slot_read_bytes = self._slot_response_bytes = self._replayed_bytes = 0
         self._steps = self._read_bytes = self._response_bytes = self._built_bytes = 0
 
@@ -155,7 +155,7 @@ class Budget:
     # While a command runs
 
     @property
-    def response_room_bytes(self) -> int:
+    def response_bytes_left(self) -> int:
         """How much the response may still grow. Only a command that was not measured can make this negative."""
         return RESPONSE_BYTES_MAX - self._built_bytes
 
@@ -173,7 +173,7 @@ class Budget:
 
         Such a transaction is measured on the newest state, which can hold less than the revision that it reads.
         """
-        if self.response_room_bytes < 0:
+        if self.response_bytes_left < 0:
             self._charge(response_bytes=self._built_bytes)
 
     def admit_unmeasured(self, size_bytes: int) -> None:
@@ -260,8 +260,8 @@ class Budget:
             if bound is not None:
                 changed += self._select(_CHANGED, page, bound)[0]
             yield 1 + (_PAGE_KEYS if edge else count) // _KEY_STEPS + size // BYTES_PER_UNIT
-            if self._sweep is not None and self._sweep.is_due:
-                yield self._help_sweep(self._sweep, page)
+            if self._gc is not None and self._gc.is_due:
+                yield self._assist_gc(self._gc, page)
         self._charge(min(entries, entries_max))
         self._charge(read_bytes=key_bytes)
         return entries, changed
@@ -271,19 +271,19 @@ class Budget:
         parameters = {"start": keys.start, "end": keys.end, "bound": bound, "history": self._history[1]}
         return [int(column) for column in self._revisions.connection.execute(sql, parameters).fetchone()]
 
-    def _help_sweep(self, sweep: Sweep, page: Interval) -> int:
+    def _assist_gc(self, gc: GarbageCollector, page: Interval) -> int:
         """Sweep in proportion to the compacted tombstones in `page`, and return the work units spent.
 
         Other replicas may have swept them already, so they cannot be charged. Without this, a command could pass over
         them thousands of times for free.
         """
-        (unswept,) = self._select(_UNSWEPT, page)
-        self._unswept += unswept
-        if not unswept or self._unswept <= _UNSWEPT_MAX:
-            return unswept // _KEY_STEPS
+        (garbage,) = self._select(_GARBAGE, page)
+        self._garbage += garbage
+        if not garbage or self._garbage <= _GARBAGE_MAX:
+            return garbage // _KEY_STEPS
         _pin = Pin(self._revisions, self._compacted)  # later rows are still charged, and may be hashed with this slot
-        rows = unswept // 2 + 1
-        sweep.step(rows)
+        rows = garbage // 2 + 1
+        gc.step(rows)
         return rows
 
     def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:

@@ -46,15 +46,15 @@ class Members:
             json.dumps(list(member.peer_urls)),
         )
         MEMBERS.write(self._connection, [row])
-        self._hash.fact("member", *row)
+        self._hash.add_event("member", *row)
         return MemberPublished(member.node_id)
 
 
 _IN_ORDER = "ORDER BY member_id, alarm"
-_END = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
+_DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
-_GROWING = ("put", "lease_grant")
-_CHANGING = (*_GROWING, "delete_range", "txn", "lease_revoke", "compaction")
+_BLOCKED_BY_NOSPACE = ("put", "lease_grant")
+_BLOCKED_BY_CORRUPT = (*_BLOCKED_BY_NOSPACE, "delete_range", "txn", "lease_revoke", "compaction")
 
 
 class Alarms:
@@ -64,26 +64,27 @@ class Alarms:
         self._connection = connection
         self._hash = state_hash
         self._members = members
-        self._raised: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))
-        self.corrupt_raised = 0
+        self._active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))
+        self.corrupt_activations = 0
         """How often CORRUPT was raised, again or for the first time, since this object was made."""
 
     def __bool__(self) -> bool:
-        return bool(self._raised)
+        return bool(self._active)
 
     def all(self) -> list[AlarmMember]:
         """By member, then by kind."""
-        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in self._raised]  # type: ignore[arg-type]
+        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in self._active]  # type: ignore[arg-type]
 
     def check(self, entry: Entry) -> None:
         """Raises CorruptCluster or NoSpace where an alarm forbids the command."""
         command = entry.WhichOneof("command")
-        kinds = [alarm for _, alarm in self._raised]
+        kinds = [alarm for _, alarm in self._active]
         corrupt = kinds.count(CORRUPT)
-        if corrupt and command in _CHANGING and 2 * corrupt >= len(self._members.all()):
+        if corrupt and command in _BLOCKED_BY_CORRUPT and 2 * corrupt >= len(self._members.all()):
             raise CorruptCluster
         if NOSPACE in kinds and (
-            command in _GROWING or (command == "txn" and _puts((*entry.txn.success, *entry.txn.failure)))
+            command in _BLOCKED_BY_NOSPACE
+            or (command == "txn" and _contains_put((*entry.txn.success, *entry.txn.failure)))
         ):
             raise NoSpace
 
@@ -92,35 +93,35 @@ class Alarms:
 
         Only members can raise one, or have any: raises MemberNotFound.
         """
-        meant = [
+        matching = [
             (member_id, alarm)
-            for member_id, alarm in self._raised
+            for member_id, alarm in self._active
             if request.memberID in (0, member_id) and request.alarm in (NONE, alarm)
         ]
         match request.action:
             case AlarmRequest.ACTIVATE if request.alarm in (NOSPACE, CORRUPT):
                 if request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
-                self.corrupt_raised += request.alarm == CORRUPT
-                if not meant:
-                    meant = [(request.memberID, request.alarm)]
-                    ALARMS.write(self._connection, meant)
-                    self._hash.fact("alarm raised", *meant[0])
+                self.corrupt_activations += request.alarm == CORRUPT
+                if not matching:
+                    matching = [(request.memberID, request.alarm)]
+                    ALARMS.write(self._connection, matching)
+                    self._hash.add_event("alarm raised", *matching[0])
             case AlarmRequest.DEACTIVATE:
-                self._connection.executemany(_END, meant)
-                for member_id, alarm in meant:
-                    self._hash.fact("alarm ended", member_id, alarm)
-        self._raised = list(ALARMS.read(self._connection, _IN_ORDER))
-        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in meant]  # type: ignore[arg-type]
+                self._connection.executemany(_DELETE_ALARM, matching)
+                for member_id, alarm in matching:
+                    self._hash.add_event("alarm ended", member_id, alarm)
+        self._active = list(ALARMS.read(self._connection, _IN_ORDER))
+        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in matching]  # type: ignore[arg-type]
 
 
-def _puts(operations: Iterable[RequestOp]) -> bool:
+def _contains_put(operations: Iterable[RequestOp]) -> bool:
     """Whether any branch of a transaction could put something."""
     return any(
         operation.HasField("request_put")
         or (
             operation.HasField("request_txn")
-            and _puts((*operation.request_txn.success, *operation.request_txn.failure))
+            and _contains_put((*operation.request_txn.success, *operation.request_txn.failure))
         )
         for operation in operations
     )

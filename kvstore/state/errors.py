@@ -12,7 +12,6 @@ import sqlite3
 from kvproto.status import Code
 
 __all__ = [
-    "AnswerForgotten",
     "Code",
     "Compacted",
     "CorruptCluster",
@@ -29,12 +28,13 @@ __all__ = [
     "LimitExceeded",
     "MemberNotFound",
     "NoSpace",
-    "Refused",
+    "RequestRejected",
     "RequestTooLarge",
     "ResponseDropped",
+    "ResponseEvicted",
     "SequenceInvalid",
     "SessionExpired",
-    "StateDamaged",
+    "StateCorrupt",
     "StateFailed",
     "StateFormatError",
     "StateFull",
@@ -43,124 +43,126 @@ __all__ = [
     "TooManyOperations",
     "UnknownCommand",
     "ValueProvided",
-    "unreadable",
-    "unusable",
+    "translate_error",
+    "translate_open_error",
 ]
 
 
-class Refused(Exception):
+class RequestRejected(Exception):
     """Base of every refusal. ``code`` and ``text`` are what the client sees."""
 
     code: Code = Code.INVALID_ARGUMENT
-    text: str
+    message: str
 
     def __init__(self) -> None:
-        super().__init__(self.text)
+        super().__init__(self.message)
 
 
-class KeyNotProvided(Refused):
-    text = "etcdserver: key is not provided"
+class KeyNotProvided(RequestRejected):
+    message = "etcdserver: key is not provided"
 
 
-class ValueProvided(Refused):
+class ValueProvided(RequestRejected):
     """A put with ``ignore_value`` that carries a value."""
 
-    text = "etcdserver: value is provided"
+    message = "etcdserver: value is provided"
 
 
-class LeaseProvided(Refused):
+class LeaseProvided(RequestRejected):
     """A put with ``ignore_lease`` that carries a lease."""
 
-    text = "etcdserver: lease is provided"
+    message = "etcdserver: lease is provided"
 
 
-class StateReplaced(Refused):
+class StateReplaced(RequestRejected):
     """A range that was being read when another replica's state took the place of this one."""
 
     code = Code.UNAVAILABLE
-    text = "etcdserver: this node went on to a snapshot meanwhile"
+    message = "etcdserver: this node went on to a snapshot meanwhile"
 
 
-class KeyNotFound(Refused):
+class KeyNotFound(RequestRejected):
     """``ignore_value`` or ``ignore_lease`` on an absent key; also, as in etcd, an empty operation in a transaction."""
 
-    text = "etcdserver: key not found"
+    message = "etcdserver: key not found"
 
 
-class LeaseNotFound(Refused):
+class LeaseNotFound(RequestRejected):
     code = Code.NOT_FOUND
-    text = "etcdserver: requested lease not found"
+    message = "etcdserver: requested lease not found"
 
 
-class LeaseExists(Refused):
+class LeaseExists(RequestRejected):
     code = Code.FAILED_PRECONDITION
-    text = "etcdserver: lease already exists"
+    message = "etcdserver: lease already exists"
 
 
-class LeaseTtlTooLarge(Refused):
+class LeaseTtlTooLarge(RequestRejected):
     code = Code.OUT_OF_RANGE
-    text = "etcdserver: too large lease TTL"
+    message = "etcdserver: too large lease TTL"
 
 
-class DuplicateKey(Refused):
-    text = "etcdserver: duplicate key given in txn request"
+class DuplicateKey(RequestRejected):
+    message = "etcdserver: duplicate key given in txn request"
 
 
-class TooManyOperations(Refused):
-    text = "etcdserver: too many operations in txn request"
+class TooManyOperations(RequestRejected):
+    message = "etcdserver: too many operations in txn request"
 
 
-class RequestTooLarge(Refused):
-    text = "etcdserver: request is too large"
+class RequestTooLarge(RequestRejected):
+    message = "etcdserver: request is too large"
 
 
-class InvalidSortOption(Refused):
-    text = "etcdserver: invalid sort option"
+class InvalidSortOption(RequestRejected):
+    message = "etcdserver: invalid sort option"
 
 
-class InvalidCompare(Refused):
+class InvalidCompare(RequestRejected):
     """A compare with a target or a result that this version does not know. etcd has no text for it: it answers yes."""
 
-    text = "etcdserver: invalid compare option"
+    message = "etcdserver: invalid compare option"
 
 
-class NoSpace(Refused):
+class NoSpace(RequestRejected):
     """A member's state has outgrown its quota, and nobody has said yet that there is room again."""
 
     code = Code.RESOURCE_EXHAUSTED
-    text = "etcdserver: mvcc: database space exceeded"
+    message = "etcdserver: mvcc: database space exceeded"
 
 
-class LimitExceeded(Refused):
+class LimitExceeded(RequestRejected):
     """The request would read or return too much. The prefix tells clients that the server, not gRPC, rejected it."""
 
     code = Code.RESOURCE_EXHAUSTED
 
     def __init__(self, reason: str, remedy: str) -> None:
-        self.text = f"etcdserver: request is too expensive: {reason}; nothing was changed; {remedy}"
+        self.message = f"etcdserver: request is too expensive: {reason}; nothing was changed; {remedy}"
         super().__init__()
 
 
-class ResponseDropped(Refused):
+class ResponseDropped(RequestRejected):
     """The command was applied, but its response is not available. Clients see an unknown outcome."""
 
     code = Code.FAILED_PRECONDITION
-    text = "kvstore: the request was applied, but its response was too large to keep; read the keys to see the result"
+    message = (
+        "kvstore: the request was applied, but its response was too large to keep; read the keys to see the result"
+    )
 
 
-class CorruptCluster(Refused):
+class CorruptCluster(RequestRejected):
     code = Code.DATA_LOSS
-    text = "etcdserver: corrupt cluster"
+    message = "etcdserver: corrupt cluster"
 
 
-class MemberNotFound(Refused):
+class MemberNotFound(RequestRejected):
     code = Code.NOT_FOUND
-    text = "etcdserver: member not found"
+    message = "etcdserver: member not found"
 
 
-class FutureRevision(Refused):
+class FutureRevision(RequestRejected):
     code = Code.OUT_OF_RANGE
-    text = "etcdserver: mvcc: required revision is a future revision"
+    message = "etcdserver: mvcc: required revision is a future revision"
 
     def __init__(self, *, required: int, current: int) -> None:
         super().__init__()
@@ -168,11 +170,11 @@ class FutureRevision(Refused):
         self.current = current
 
 
-class Compacted(Refused):
+class Compacted(RequestRejected):
     """``first_revision`` is the oldest one that can still be read."""
 
     code = Code.OUT_OF_RANGE
-    text = "etcdserver: mvcc: required revision has been compacted"
+    message = "etcdserver: mvcc: required revision has been compacted"
 
     def __init__(self, *, required: int, first_revision: int) -> None:
         super().__init__()
@@ -180,24 +182,24 @@ class Compacted(Refused):
         self.first_revision = first_revision
 
 
-class SessionExpired(Refused):
+class SessionExpired(RequestRejected):
     """The session is unknown here. What it asked before may have been applied: its fate is unknown (L12)."""
 
     code = Code.FAILED_PRECONDITION
 
     def __init__(self, session: int) -> None:
-        self.text = f"kvstore: session {session} is unknown or has expired; the fate of its requests is unknown"
+        self.message = f"kvstore: session {session} is unknown or has expired; the fate of its requests is unknown"
         super().__init__()
         self.session = session
 
 
-class AnswerForgotten(Refused):
+class ResponseEvicted(RequestRejected):
     """The answer, if there was one, is below what the session keeps: the fate of the request is unknown (L12)."""
 
     code = Code.FAILED_PRECONDITION
 
     def __init__(self, *, session: int, sequence: int, floor: int) -> None:
-        self.text = (
+        self.message = (
             f"kvstore: session {session} keeps no answers up to sequence {floor}; "
             f"the fate of its request {sequence} is unknown"
         )
@@ -207,11 +209,11 @@ class AnswerForgotten(Refused):
         self.floor = floor
 
 
-class SequenceInvalid(Refused):
+class SequenceInvalid(RequestRejected):
     """A session's requests are numbered from 1, within what SQLite can store."""
 
     def __init__(self, *, session: int, sequence: int) -> None:
-        self.text = f"kvstore: session {session} sent sequence {sequence}; sequences go from 1 to 2^63-1"
+        self.message = f"kvstore: session {session} sent sequence {sequence}; sequences go from 1 to 2^63-1"
         super().__init__()
 
 
@@ -235,30 +237,30 @@ class StateFailed(StateUnusable):
     """Any other failure of the database: the process must stop."""
 
 
-class StateDamaged(StateFailed):
+class StateCorrupt(StateFailed):
     """The disk gave back something else than was written. The state can be made anew; this one must not be used."""
 
-    def __init__(self, what: object) -> None:
-        super().__init__(f"the state is damaged: {' '.join(str(what).split())}")
+    def __init__(self, reason: object) -> None:
+        super().__init__(f"the state is damaged: {' '.join(str(reason).split())}")
 
 
-def unusable(error: sqlite3.Error) -> StateUnusable:
+def translate_error(error: sqlite3.Error) -> StateUnusable:
     """The database's error in our words; callers raise it ``from error``."""
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code == sqlite3.SQLITE_FULL:
         return StateFull(f"no space to write the state: {error}")
     if code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
-        return StateDamaged(str(error))
+        return StateCorrupt(str(error))
     if isinstance(error, sqlite3.OperationalError) and not code:  # text that is none, says Python's module
-        return StateDamaged(str(error))
+        return StateCorrupt(str(error))
     return StateFailed(f"cannot use the state: {error} ({getattr(error, 'sqlite_errorname', 'SQLite')})")
 
 
-def unreadable(error: sqlite3.Error | UnicodeDecodeError) -> StateUnusable:
+def translate_open_error(error: sqlite3.Error | UnicodeDecodeError) -> StateUnusable:
     """The same while a state is opened: what our own statements find no table or column for was changed.
 
     Python's module cannot decode some of what SQLite says then.
     """
     if isinstance(error, UnicodeDecodeError) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR:
-        return StateDamaged(error)
-    return unusable(error)
+        return StateCorrupt(error)
+    return translate_error(error)

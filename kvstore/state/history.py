@@ -34,11 +34,11 @@ from kvstore.state.errors import Compacted
 from kvstore.state.revisions import Revisions
 from kvstore.state.work import Work
 
-__all__ = ["Change", "Changes", "KvHash", "Sweep"]
+__all__ = ["Change", "ChangeReader", "GarbageCollector", "KvHash"]
 
-_STEP_BYTES_MAX = 8 << 20
+_GC_BYTES_MAX = 8 << 20
 
-_ROWS = (
+_GC_CANDIDATES = (
     "SELECT r.id, r.previous, CASE r.version WHEN 0 THEN r.key END, length(r.key) + ifnull(length(p.value), 0)"
     " FROM revisions r LEFT JOIN revisions p ON p.id = r.previous WHERE r.id >= ? AND r.id < ? ORDER BY r.id LIMIT ?"
 )
@@ -56,62 +56,62 @@ class _Pass:
     rows_end: int
 
 
-class Sweep:
+class GarbageCollector:
     """``begun_revision``: from here on the history is whole; below it rows may be gone."""
 
-    def __init__(self, revisions: Revisions, *, swept_revision: int) -> None:
-        self.swept_revision = swept_revision
-        self.begun_revision = revisions.compacted_revision  # a pass may have been interrupted by a restart
+    def __init__(self, revisions: Revisions, *, gc_revision: int) -> None:
+        self.gc_revision = gc_revision
+        self.first_intact_revision = revisions.compacted_revision  # a pass may have been interrupted by a restart
         self._revisions = revisions
         self._pass: _Pass | None = None
 
     @property
     def is_due(self) -> bool:
         """Whether there is a compaction whose rows are not all gone."""
-        return self.swept_revision < self._revisions.compacted_revision
+        return self.gc_revision < self._revisions.compacted_revision
 
     def step(self, rows_max: int) -> None:
         """Looks at this many rows, or fewer if they are large, within a transaction."""
         if self._pass is None:
             self._pass = self._begin()
         if self._pass is not None:
-            self._look(self._pass, rows_max)
+            self._collect(self._pass, rows_max)
 
     def _begin(self) -> _Pass | None:
         """Goes as far as nobody reads; None where that is nowhere yet."""
         revisions = self._revisions
-        revision = min(revisions.compacted_revision, revisions.oldest_read())
-        if revision <= self.swept_revision:
+        revision = min(revisions.compacted_revision, revisions.oldest_pinned_revision())
+        if revision <= self.gc_revision:
             return None
-        self.begun_revision = max(self.begun_revision, revision)
+        self.first_intact_revision = max(self.first_intact_revision, revision)
         return _Pass(
             revision,
-            next_row=revisions.rows_end_at(self.swept_revision - 1),
+            next_row=revisions.rows_end_at(self.gc_revision - 1),
             newest_from=revisions.rows_end_at(revision - 1),
             rows_end=revisions.rows_end_at(revision),
         )
 
-    def _look(self, current: _Pass, rows_max: int) -> None:
+    def _collect(self, current: _Pass, rows_max: int) -> None:
         execute, executemany = self._revisions.connection.execute, self._revisions.connection.executemany
         rows, size = [], 0
-        with closing(execute(_ROWS, (current.next_row, current.rows_end, rows_max))) as cursor:
+        with closing(execute(_GC_CANDIDATES, (current.next_row, current.rows_end, rows_max))) as cursor:
             for columns in cursor:
                 rows.append(columns[:-1])
                 size += columns[-1]
-                if size >= _STEP_BYTES_MAX:
+                if size >= _GC_BYTES_MAX:
                     break
         deletions = [(key, row) for row, _, key in rows if key is not None and row < current.newest_from]
         executemany(_DELETE, [(previous,) for _, previous, _ in rows if previous])
         executemany(_DELETE, [(row,) for _, row in deletions])
         executemany(_DELETE_HEAD, deletions)
-        if len(rows) == rows_max or size >= _STEP_BYTES_MAX:
+        if len(rows) == rows_max or size >= _GC_BYTES_MAX:
             current.next_row = rows[-1][0] + 1
         else:
-            self.swept_revision = current.revision
+            self.gc_revision = current.revision
             self._pass = None
 
 
-_FROM = (
+_CHANGES = (
     f"SELECT {ROW}, previous FROM revisions"  # noqa: S608 - constants
     " WHERE id >= ? AND id < ? ORDER BY id"
 )
@@ -138,10 +138,10 @@ class Change(NamedTuple):
     previous: int
 
 
-class Changes:
-    def __init__(self, revisions: Revisions, sweep: Sweep) -> None:
+class ChangeReader:
+    def __init__(self, revisions: Revisions, gc: GarbageCollector) -> None:
         self._revisions = revisions
-        self._sweep = sweep
+        self._gc = gc
         self._next = (0, 0)  # where the last reader left off, and the row there: most go on from it
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
@@ -153,7 +153,7 @@ class Changes:
         that is after a compaction, but not before the first step of its sweep, so that nobody who keeps up loses any.
         """
         revisions = self._revisions
-        if from_revision < self._sweep.begun_revision:
+        if from_revision < self._gc.first_intact_revision:
             raise Compacted(required=from_revision, first_revision=revisions.compacted_revision)
         if from_revision > revisions.revision:
             return []
@@ -162,7 +162,9 @@ class Changes:
         start = from_row or (row if revision == from_revision else revisions.rows_end_at(from_revision - 1))
         changes: list[Change] = []
         size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
-        with closing(revisions.connection.execute(_FROM, (start, revisions.rows_end_at(revisions.revision)))) as cursor:
+        with closing(
+            revisions.connection.execute(_CHANGES, (start, revisions.rows_end_at(revisions.revision)))
+        ) as cursor:
             for columns in cursor:
                 check_row(*columns[:-1])
                 change = Change._make((*columns[:-2], columns[-1]))
@@ -204,10 +206,10 @@ class Changes:
         )
 
 
-_ROWS_MAX = 1000
-_BYTES_MAX = 1 << 20
+_HASH_ROWS_MAX = 1000
+_HASH_BYTES_MAX = 1 << 20
 
-_ROWS_KV_HASH = (
+_HASH_PAGE = (
     f"SELECT {ROW} FROM revisions"  # noqa: S608 - constants
     " WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
 )
@@ -235,21 +237,21 @@ class KvHash:
     def run(self) -> Work[int]:
         """Hash all pages and return the result."""
         while not self._step():
-            yield _ROWS_MAX // 2
-        yield _ROWS_MAX // 2
+            yield _HASH_ROWS_MAX // 2
+        yield _HASH_ROWS_MAX // 2
         return self.hash
 
     def _step(self) -> bool:
         """Hashes a page. Raises ``StateDamaged``. True once ``hash`` is that of the whole."""
         size = 0
-        rows = self._revisions.connection.execute(_ROWS_KV_HASH, (self._next_row, self._rows_end, _ROWS_MAX))
+        rows = self._revisions.connection.execute(_HASH_PAGE, (self._next_row, self._rows_end, _HASH_ROWS_MAX))
         for count, columns in enumerate(rows, start=1):
             check_row(*columns)
             row, _, key, value, *_, checksum = columns
             self.hash = crc32(checksum.to_bytes(4, "little"), self.hash)
             self._next_row = row + 1
             size += len(key) + len(value)
-            if size >= _BYTES_MAX or count == _ROWS_MAX:
+            if size >= _HASH_BYTES_MAX or count == _HASH_ROWS_MAX:
                 rows.close()
                 return False
         return True

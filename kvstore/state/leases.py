@@ -15,13 +15,13 @@ from kvstore.state.checksums import LEASE_KEYS, LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.state_hash import StateHash
 
-__all__ = ["TTL_MAX_S", "TTL_MIN_S", "Lease", "Leases"]
+__all__ = ["TTL_MAX_S", "TTL_MIN_S", "Lease", "LeaseTable"]
 
 TTL_MIN_S = 2
 """A shorter one would not outlive a change of leader. It is what a default etcd grants at least."""
 TTL_MAX_S = 9_000_000_000
 
-_END = "DELETE FROM leases WHERE id = ?"
+_DELETE = "DELETE FROM leases WHERE id = ?"
 _DETACH = "DELETE FROM lease_keys WHERE lease = ? AND key = ?"
 
 
@@ -32,15 +32,19 @@ class Lease(NamedTuple):
     ttl_s: int
 
 
-class Leases:
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, *, leadership: tuple[int, int]) -> None:
+class LeaseTable:
+    def __init__(
+        self, connection: sqlite3.Connection, state_hash: StateHash, *, highest_ballot: tuple[int, int]
+    ) -> None:
         self._connection = connection
         self._hash = state_hash
-        self._moves: dict[tuple[int, bytes], bool] = {}  # (lease, key): whether they belong together, if that changed
+        self._attachments: dict[
+            tuple[int, bytes], bool
+        ] = {}  # (lease, key): whether they belong together, if that changed
         self._changed: dict[int, Lease] = {}
-        self.leadership = leadership
+        self.highest_ballot = highest_ballot
         """The highest (round, node) in which any batch was proposed that is applied."""
-        self._is_late = False
+        self._batch_is_stale = False
 
     def all(self) -> list[Lease]:
         """By id."""
@@ -50,19 +54,19 @@ class Leases:
         found = self._find(lease_id)
         return None if found is None else Lease(*found[:2])
 
-    def led_by(self, leadership: tuple[int, int]) -> None:
+    def begin_batch(self, ballot: tuple[int, int]) -> None:
         """The next commands were proposed in ``leadership``."""
-        self._is_late = leadership < self.leadership
-        if leadership > self.leadership:
-            self.leadership = leadership
-            self._hash.fact("leadership", *leadership)
+        self._batch_is_stale = ballot < self.highest_ballot
+        if ballot > self.highest_ballot:
+            self.highest_ballot = ballot
+            self._hash.add_event("leadership", *ballot)
 
     def may_expire(self, lease_id: int, *, applied_end: int) -> bool:
         """Whether the leader that said so knew this lease, and no later leader may have renewed it.
 
         ``applied_end``: what that leader had applied; 0: it does not say.
         """
-        if self._is_late:
+        if self._batch_is_stale:
             return False
         found = self._find(lease_id)
         return found is not None and (not applied_end or found[2] < applied_end)
@@ -78,30 +82,30 @@ class Leases:
         lease = Lease(lease_id, max(ttl_s, TTL_MIN_S))
         LEASES.write(self._connection, [(*lease, slot)])
         self._changed[lease_id] = lease
-        self._hash.fact("lease granted", *lease, slot)
+        self._hash.add_event("lease granted", *lease, slot)
         return lease
 
-    def end(self, lease_id: int) -> None:
+    def remove(self, lease_id: int) -> None:
         """The lease exists, and its keys were deleted."""
-        self._connection.execute(_END, (lease_id,))
+        self._connection.execute(_DELETE, (lease_id,))
         self._changed[lease_id] = Lease(lease_id, 0)
-        self._hash.fact("lease ended", lease_id)
+        self._hash.add_event("lease ended", lease_id)
 
-    def moved(self, key: bytes, *, old: int, new: int) -> None:
+    def move_key(self, key: bytes, *, old: int, new: int) -> None:
         """The key belongs to another lease than before; 0: none. Not hashed: the key's row is."""
         if old:
-            self._moves[old, key] = False
+            self._attachments[old, key] = False
         if new:
-            self._moves[new, key] = True
+            self._attachments[new, key] = True
 
     def flush(self) -> None:
         """Moves what waits into SQLite."""
-        if not self._moves:
+        if not self._attachments:
             return
-        moves = sorted(self._moves.items())
-        self._connection.executemany(_DETACH, [pair for pair, together in moves if not together])
-        LEASE_KEYS.write(self._connection, [pair for pair, together in moves if together])
-        self._moves.clear()
+        moves = sorted(self._attachments.items())
+        self._connection.executemany(_DETACH, [pair for pair, is_attached in moves if not is_attached])
+        LEASE_KEYS.write(self._connection, [pair for pair, is_attached in moves if is_attached])
+        self._attachments.clear()
 
     def _find(self, lease_id: int) -> tuple[int, int, int] | None:
         """Its id, TTL in seconds, and the slot in which it was granted."""

@@ -79,14 +79,14 @@ class RangeScan:
         self.revision = request.revision if 0 < request.revision < current else current
         self._rows_end = revisions.rows_end_at(self.revision)
         self._filters = tuple(name for name in _FILTERS if getattr(request, name))
-        self._is_point = not (request.range_end or self._is_past or self._filters)
+        self._is_point = not (request.range_end or self._is_historical or self._filters)
         if not self._is_point:
             revisions.readers.add(self)
         keys = interval(request.key, request.range_end)
         self._start, self._end = keys.start, keys.end
         self._by_key = request.sort_target == RangeRequest.KEY
         self._descending = request.sort_order == RangeRequest.DESCEND
-        self._left = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
+        self._remaining = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
         self._limited = limited
         self.response_bytes = 0
         self.cost = 0
@@ -101,7 +101,7 @@ class RangeScan:
     def step(self) -> bool:
         """Reads a page. True once the response is whole."""
         if self._is_point:
-            self.response_bytes = _point(self._revisions, self._request, self.response)
+            self.response_bytes = _read_key(self._revisions, self._request, self.response)
             self.cost = 1 + self.response_bytes // BYTES_PER_UNIT
             return True
         self.cost = _STEP_COST
@@ -112,7 +112,7 @@ class RangeScan:
             self._read_page()
         elif self._count_from is not None:
             self._count_page(self._count_from)
-        if self._limited and self.held_bytes > RANGE_BYTES_MAX:
+        if self._limited and self.memory_bytes > RANGE_BYTES_MAX:
             raise LimitExceeded(
                 f"the range would exceed the limit of {RANGE_BYTES_MAX >> 20} MiB",
                 "set a limit and read it in pages, or use keys_only or count_only",
@@ -120,7 +120,7 @@ class RangeScan:
         return not self._rows_wanted and self._count_from is None
 
     @property
-    def held_bytes(self) -> int:
+    def memory_bytes(self) -> int:
         """The logical size of the response so far and of the rows that wait to be sorted."""
         return self.response_bytes + self._rows_bytes
 
@@ -131,14 +131,14 @@ class RangeScan:
         (edge,) = self._window
         start, end = (edge or self._start, self._end) if backwards else (self._start, edge or self._end)
         page, window_ended = self._page(start, end)
-        self.cost += len(page) // 2 + _held_bytes(page) // BYTES_PER_UNIT
-        whole = window_ended and edge is None
+        self.cost += len(page) // 2 + _memory_bytes(page) // BYTES_PER_UNIT
+        is_last = window_ended and edge is None
         if self._by_key:
             self._add(page)
-            if whole or self.response.more:
+            if is_last or self.response.more:
                 self._finish_rows()
         else:
-            self._collect(page, whole=whole)
+            self._collect(page, is_last=is_last)
         if window_ended:
             self._window = None
         if backwards:
@@ -151,21 +151,21 @@ class RangeScan:
     def _page(self, start: bytes, end: bytes | None) -> tuple[list["_Row"], bool]:
         """The next rows in the order of their keys, and whether they are the last."""
         parameters = self._parameters(start, end)
-        wanted = min(_PAGE_ROWS, self._left + 1) if self._by_key else _PAGE_ROWS
-        parameters["limit"] = wanted
-        shape = _Shape(
+        limit = min(_PAGE_ROWS, self._remaining + 1) if self._by_key else _PAGE_ROWS
+        parameters["limit"] = limit
+        options = _QueryOptions(
             bounded=end is not None,
-            past=self._is_past,
+            historical=self._is_historical,
             with_values=not self._request.keys_only or self._request.sort_target == RangeRequest.VALUE,
             filters=self._filters,
             descending=self._by_key and self._descending,
         )
         page: list[_Row] = []
         size = 0
-        with closing(self._revisions.connection.execute(_rows_sql(shape), parameters)) as cursor:
+        with closing(self._revisions.connection.execute(_rows_sql(options), parameters)) as cursor:
             for columns in cursor:
                 row = _Row._make(columns)
-                if shape.with_values:
+                if options.with_values:
                     check_row(
                         row.id,
                         row.mod_revision,
@@ -180,14 +180,14 @@ class RangeScan:
                 size += len(row.key) + len(row.value)
                 if size >= _PAGE_BYTES:
                     return page, False
-        return page, len(page) < wanted
+        return page, len(page) < limit
 
     def _add(self, rows: Sequence["_Row"]) -> None:
         """As many as the limit allows; ``more`` says that there were others."""
-        if len(rows) > self._left:
+        if len(rows) > self._remaining:
             self.response.more = True
-            rows = rows[: self._left]
-        self._left -= len(rows)
+            rows = rows[: self._remaining]
+        self._remaining -= len(rows)
         keys_only = self._request.keys_only
         add = self.response.kvs.add
         for row in rows:
@@ -201,23 +201,23 @@ class RangeScan:
                 lease=row.lease,
             )
 
-    def _collect(self, page: list["_Row"], *, whole: bool) -> None:
+    def _collect(self, page: list["_Row"], *, is_last: bool) -> None:
         """Keep the rows that can still be within the limit. They arrive in key order, which the stable sort keeps."""
         rows = self._rows
         rows += page
-        self._rows_bytes += _held_bytes(page)
-        if whole or len(rows) > 2 * self._left or self._rows_bytes > RANGE_BYTES_MAX:
+        self._rows_bytes += _memory_bytes(page)
+        if is_last or len(rows) > 2 * self._remaining or self._rows_bytes > RANGE_BYTES_MAX:
             rows.sort(key=attrgetter(_SORT_FIELDS[self._request.sort_target]), reverse=self._descending)
-            self._rows_bytes -= _held_bytes(rows[self._left + 1 :])
-            del rows[self._left + 1 :]
-        if whole:
+            self._rows_bytes -= _memory_bytes(rows[self._remaining + 1 :])
+            del rows[self._remaining + 1 :]
+        if is_last:
             self._add_sorted_page()
 
     def _add_sorted_page(self) -> None:
         page = self._rows[:_PAGE_ROWS]
         del self._rows[:_PAGE_ROWS]
         self.cost += len(page) // 2
-        self._rows_bytes -= _held_bytes(page)
+        self._rows_bytes -= _memory_bytes(page)
         self._add(page)
         self._is_sorted = bool(self._rows)
         if not self._rows:
@@ -232,15 +232,17 @@ class RangeScan:
 
     def _count_page(self, start: bytes) -> None:
         end = interval(self._request.key, self._request.range_end).end
-        self._count_from = page_edge(self._revisions, start, end, _PAGE_EXAMINED if self._is_past else _PAGE_COUNTED)
+        self._count_from = page_edge(
+            self._revisions, start, end, _PAGE_EXAMINED if self._is_historical else _PAGE_COUNTED
+        )
         end = self._count_from or end
-        sql = _count_sql(end is not None, self._is_past)
+        sql = _count_sql(end is not None, self._is_historical)
         (count,) = self._revisions.connection.execute(sql, self._parameters(start, end)).fetchone()
         self.response.count += count
-        self.cost += count // (2 if self._is_past else _INDEX_ENTRIES_PER_UNIT)
+        self.cost += count // (2 if self._is_historical else _INDEX_ENTRIES_PER_UNIT)
 
     @property
-    def _is_past(self) -> bool:
+    def _is_historical(self) -> bool:
         """Whether the state has moved on since this revision: its rows must be looked for."""
         return self._revisions.rows_end > self._rows_end
 
@@ -249,7 +251,7 @@ class RangeScan:
         parameters["start"] = start
         if end is not None:
             parameters["end"] = end
-        if self._is_past:
+        if self._is_historical:
             parameters["bound"] = self._rows_end - 1
         return parameters
 
@@ -319,7 +321,7 @@ def select_sizes(
         rows_max = min(8 * rows_max, _PAGE_ROWS)
 
 
-def _point(revisions: Revisions, request: RangeRequest, response: RangeResponse) -> int:
+def _read_key(revisions: Revisions, request: RangeRequest, response: RangeResponse) -> int:
     """Read one current key, the commonest read, and return the logical size of the response."""
     key = request.key
     head = revisions.live_head(key)
@@ -340,7 +342,7 @@ def _point(revisions: Revisions, request: RangeRequest, response: RangeResponse)
     return len(key) + len(value) + ITEM_BYTES
 
 
-def _held_bytes(rows: Sequence["_Row"]) -> int:
+def _memory_bytes(rows: Sequence["_Row"]) -> int:
     return sum(len(row.key) + len(row.value) + _SORTED_ROW_BYTES for row in rows)
 
 
@@ -355,27 +357,27 @@ class _Row(NamedTuple):
     checksum: int
 
 
-class _Shape(NamedTuple):
+class _QueryOptions(NamedTuple):
     """All that tells two statements apart."""
 
     bounded: bool
-    past: bool
+    historical: bool
     with_values: bool
     filters: tuple[str, ...]
     descending: bool
 
 
-def _source(bounded: bool, past: bool) -> str:
-    row = _WALK if past else "h.row"
-    exists = "r.version > 0" if past else "h.deleted = 0"
+def _source(bounded: bool, historical: bool) -> str:
+    row = _WALK if historical else "h.row"
+    exists = "r.version > 0" if historical else "h.deleted = 0"
     end = " AND h.key < :end" if bounded else ""
     return f"FROM head h JOIN revisions r ON r.id = {row} WHERE h.key >= :start{end} AND {exists}"
 
 
 @lru_cache(maxsize=8)
-def _count_sql(bounded: bool, past: bool) -> str:
-    source = _source(bounded, past)
-    if not past:
+def _count_sql(bounded: bool, historical: bool) -> str:
+    source = _source(bounded, historical)
+    if not historical:
         source = source.replace("FROM head h JOIN revisions r ON r.id = h.row", "FROM head h")  # knows which keys exist
     return f"SELECT count(*) {source}"
 
@@ -388,11 +390,11 @@ def _edge_sql(bounded: bool, backwards: bool) -> str:
 
 
 @lru_cache(maxsize=512)
-def _rows_sql(shape: _Shape) -> str:
-    value = "r.value" if shape.with_values else "x''"
-    conditions = "".join(f" AND {_FILTERS[name]}" for name in shape.filters)
-    direction = "DESC" if shape.descending else "ASC"
+def _rows_sql(options: _QueryOptions) -> str:
+    value = "r.value" if options.with_values else "x''"
+    conditions = "".join(f" AND {_FILTERS[name]}" for name in options.filters)
+    direction = "DESC" if options.descending else "ASC"
     return (
         f"SELECT h.key, r.create_revision, r.revision, r.version, {value}, r.lease, r.id, {CHECKSUM}"
-        f" {_source(shape.bounded, shape.past)}{conditions} ORDER BY h.key {direction} LIMIT :limit"
+        f" {_source(options.bounded, options.historical)}{conditions} ORDER BY h.key {direction} LIMIT :limit"
     )

@@ -13,20 +13,20 @@ why the default bump happens at the first start, in `finish_restore`.
 import sqlite3
 
 from kvstore.state.checksums import META
-from kvstore.state.schema import forget_installed, read_progress, write_progress
+from kvstore.state.schema import clear_installed, read_progress, write_progress
 from kvstore.state.sessions import TOKEN_HASH_PREFIX
 from kvstore.state.store import Store
 
-__all__ = ["begin_anew", "finish_restore", "origin_of"]
+__all__ = ["finish_restore", "prepare_for_restore", "read_origin"]
 
 _ORIGIN = "restored_from"
 _BUMP_PENDING = "revision_bump_pending"
 _FALLBACK_BUMP = 1_000_000_000
 """Used if the clock is behind the backup's revision. This is the increment that etcd's recovery guide suggests."""
-_OF_THE_CLUSTER = ("members", "configurations", "sessions", "answers", "alarms")
+_CLUSTER_TABLES = ("members", "configurations", "sessions", "answers", "alarms")
 
 
-def begin_anew(connection: sqlite3.Connection, *, origin: str, bump_at_start: bool) -> None:
+def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_start: bool) -> None:
     """Turn a copy of a backup into the initial state of a new cluster, in one transaction.
 
     Args:
@@ -35,7 +35,7 @@ def begin_anew(connection: sqlite3.Connection, *, origin: str, bump_at_start: bo
         bump_at_start: Whether `finish_restore` is to bump the revision.
     """
     connection.execute("BEGIN IMMEDIATE")
-    for table in _OF_THE_CLUSTER:
+    for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
     connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{TOKEN_HASH_PREFIX}*", _BUMP_PENDING))
     progress = read_progress(connection)
@@ -44,12 +44,12 @@ def begin_anew(connection: sqlite3.Connection, *, origin: str, bump_at_start: bo
     write_progress(connection, progress._replace(applied_end=applied_end, leader_round=0, leader_node=0))
     if bump_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
-    forget_installed(connection)  # the new cluster's logs begin behind all of it
+    clear_installed(connection)  # the new cluster's logs begin behind all of it
     META.write(connection, [(_ORIGIN, origin)])
     connection.execute("COMMIT")
 
 
-def finish_restore(connection: sqlite3.Connection, store: Store, *, formed_at_ms: int) -> None:
+def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_time_ms: int) -> None:
     """Bump the revision if a restore left that to the first start; otherwise do nothing.
 
     The change is atomic and depends only on the arguments, so a node that crashes repeats it with the same result.
@@ -61,12 +61,12 @@ def finish_restore(connection: sqlite3.Connection, store: Store, *, formed_at_ms
     """
     if not list(META.read(connection, "WHERE name = ? AND value = ?", _BUMP_PENDING, str(store.applied_end))):
         return
-    formed_at_us = formed_at_ms * 1000
+    bootstrap_time_us = bootstrap_time_ms * 1000
     connection.execute("BEGIN IMMEDIATE")
     connection.execute("DELETE FROM meta WHERE name = ?", (_BUMP_PENDING,))
-    store.bump_revision(formed_at_us if formed_at_us > store.revision else store.revision + _FALLBACK_BUMP)
+    store.bump_revision(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 
 
-def origin_of(connection: sqlite3.Connection) -> str:
+def read_origin(connection: sqlite3.Connection) -> str:
     """The backup that the cluster began with; empty where it began with nothing."""
     return next((str(value) for _, value in META.read(connection, "WHERE name = ?", _ORIGIN)), "")

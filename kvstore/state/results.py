@@ -18,15 +18,15 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.errors import AnswerForgotten, Code, Refused, ResponseDropped, SessionExpired
+from kvstore.state.errors import Code, RequestRejected, ResponseDropped, ResponseEvicted, SessionExpired
 
 __all__ = [
-    "Answer",
+    "CommandResult",
     "LeasesExpired",
     "MemberPublished",
-    "PutsAnswered",
-    "Refusal",
-    "Reply",
+    "PutBatchResult",
+    "Rejection",
+    "Response",
     "Result",
     "SessionOpened",
     "SessionsExpired",
@@ -62,45 +62,45 @@ class MemberPublished:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class Rejection:
     """The command changed nothing. ``text`` is for the client, byte for byte."""
 
     code: Code
-    text: str
+    message: str
     session_expired: bool = False
     """The session is not known: this copy of the request was not applied, an earlier one may have been."""
-    fate_unknown: bool = False
+    outcome_unknown: bool = False
     """Whether an earlier copy of the request was applied cannot be told."""
 
     @classmethod
-    def of(cls, refused: Refused) -> "Refusal":
+    def from_error(cls, error: RequestRejected) -> "Rejection":
         return cls(
-            refused.code,
-            refused.text,
-            session_expired=isinstance(refused, SessionExpired),
-            fate_unknown=isinstance(refused, AnswerForgotten | ResponseDropped),
+            error.code,
+            error.message,
+            session_expired=isinstance(error, SessionExpired),
+            outcome_unknown=isinstance(error, ResponseEvicted | ResponseDropped),
         )
 
 
 @dataclass(frozen=True, slots=True)
-class PutsAnswered:
+class PutBatchResult:
     """The answers to a run of plain puts, in its order: the revision of each; 0 where ``refusals`` has its place."""
 
     revisions: Sequence[int]
-    refusals: Mapping[int, Refusal] = field(default_factory=dict)
+    rejections: Mapping[int, Rejection] = field(default_factory=dict)
 
-    def each(self) -> Iterator[PutResponse | Refusal]:
+    def results(self) -> Iterator[PutResponse | Rejection]:
         """As if each put had come alone."""
-        for place, revision in enumerate(self.revisions):
-            if place in self.refusals:
-                yield self.refusals[place]
+        for index, revision in enumerate(self.revisions):
+            if index in self.rejections:
+                yield self.rejections[index]
             else:
-                answer = PutResponse()
-                answer.header.revision = revision
-                yield answer
+                response = PutResponse()
+                response.header.revision = revision
+                yield response
 
 
-Reply = (
+Response = (
     PutResponse
     | DeleteRangeResponse
     | TxnResponse
@@ -113,7 +113,7 @@ Reply = (
     | SessionsExpired
     | MemberPublished
 )
-Answer = Reply | Refusal
+CommandResult = Response | Rejection
 """What one request yields."""
 
-Result = Answer | PutsAnswered
+Result = CommandResult | PutBatchResult

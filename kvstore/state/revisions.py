@@ -26,9 +26,9 @@ from zlib import crc32
 
 from kvproto.etcd.rpc_pb2 import KeyValue
 
-from kvstore.state.checksums import ROW, check_row, row_checksum, seal
-from kvstore.state.errors import Compacted, FutureRevision, StateDamaged
-from kvstore.state.leases import Leases
+from kvstore.state.checksums import ROW, check_row, record_checksum, row_checksum
+from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
+from kvstore.state.leases import LeaseTable
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
@@ -117,7 +117,7 @@ class Revisions:
         self,
         connection: sqlite3.Connection,
         state_hash: StateHash,
-        leases: Leases,
+        leases: LeaseTable,
         *,
         revision: int,
         compacted_revision: int,
@@ -161,7 +161,7 @@ class Revisions:
         if revision > self.revision:
             raise FutureRevision(required=revision, current=self.revision)
         self.compacted_revision = revision
-        self._hash.fact("compacted", revision)
+        self._hash.add_event("compacted", revision)
 
     def bump(self, revision: int) -> None:
         """Advance to `revision` and mark all earlier history compacted.
@@ -176,7 +176,7 @@ class Revisions:
             self.end_write()
         self.compacted_revision = revision
 
-    def oldest_read(self) -> int:
+    def oldest_pinned_revision(self) -> int:
         """The oldest revision that one of the readers is at; the current one if there is none."""
         return min((reader.revision for reader in self.readers), default=self.revision)
 
@@ -216,7 +216,7 @@ class Revisions:
         if value is None:
             found = self.connection.execute(_ROW, (row,)).fetchone()
             if found is None:
-                raise StateDamaged(f"row {row} is gone")
+                raise StateCorrupt(f"row {row} is gone")
             check_row(*found)
             value = found[3]
             self._values_bytes += len(value) + _CACHE_ENTRY_BYTES
@@ -276,8 +276,8 @@ class Revisions:
             page, more = self._page(_HEADS_OF_LEASE, lease_id, start)
             for row in page:
                 key, head = row[0], _make_head(row[1:-2])
-                if row[-2] != seal((lease_id, key)) or head.lease != lease_id:
-                    raise StateDamaged(f"the row of lease_keys for lease {lease_id} and key {key!r} is corrupt")
+                if row[-2] != record_checksum((lease_id, key)) or head.lease != lease_id:
+                    raise StateCorrupt(f"the row of lease_keys for lease {lease_id} and key {key!r} is corrupt")
                 yield key, head, 1 + row[-1] // BYTES_PER_UNIT
             if more:
                 start = page[-1][0] + b"\0"
@@ -357,13 +357,13 @@ class Revisions:
         else:
             self._append(key, value, self.revision + 1, 1, lease, head)
 
-    def put_run(self, keys: Sequence[bytes], values: Sequence[bytes]) -> range:
+    def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes]) -> range:
         """Plain puts, each a write transaction of its own. Returns their revisions.
 
         It does what ``put`` and ``end_write`` do for each, in one loop: this is where a busy store spends its time.
         """
         assert self._write_start == self.rows_end, "a write transaction is in progress"
-        heads, changed, waits = self._heads, self._changed, self._pending.append
+        heads, changed, add_pending = self._heads, self._changed, self._pending.append
         first_row, first_revision = self.rows_end, self.revision + 1
         row, revision = first_row, first_revision
         create_revisions, versions = [], []
@@ -382,19 +382,19 @@ class Revisions:
                     milestone = previous
                 ordinal += 1
                 if lease:
-                    self.leases.moved(key, old=lease, new=0)
+                    self.leases.move_key(key, old=lease, new=0)
             wide = revision ^ create_revision
             checksum = crc32(value, crc32(key, row ^ version ^ wide ^ (wide >> 32)))  # row_checksum, inline
             checksum += previous + milestone + ordinal
             k, v = bytearray(key), bytearray(value)
-            waits((row, revision, k, v, create_revision, version, 0, previous, milestone, ordinal, checksum))
+            add_pending((row, revision, k, v, create_revision, version, 0, previous, milestone, ordinal, checksum))
             create_revisions.append(create_revision)
             versions.append(version)
             changed[key] = row, False
             heads[key] = _make_head((row, revision, create_revision, version, 0, milestone, ordinal))
             row += 1
             revision += 1
-        self._hash.puts(first_row, first_revision, keys, values, create_revisions, versions)
+        self._hash.add_puts(first_row, first_revision, keys, values, create_revisions, versions)
         self.rows_end = self._write_start = first_row + len(keys)
         self.revision += len(keys)
         if len(self._pending) >= _PENDING_MAX:
@@ -440,9 +440,9 @@ class Revisions:
         stored = (row, revision, bytearray(key), bytearray(value), create_revision, version, lease)
         self._pending.append((*stored, previous, milestone, ordinal, checksum + previous + milestone + ordinal))
         self._changed[key] = row, version == 0
-        self._hash.row(row, revision, key, value, create_revision, version, lease)
+        self._hash.add_row(row, revision, key, value, create_revision, version, lease)
         if lease != old_lease:
-            self.leases.moved(key, old=old_lease, new=lease)
+            self.leases.move_key(key, old=old_lease, new=lease)
         self.rows_end = row + 1
         self._cache(key, _make_head((row, revision, create_revision, version, lease, milestone, ordinal)))
         self._pending_bytes += len(key) + len(value)

@@ -31,8 +31,8 @@ from typing import Final, NamedTuple
 
 import sqlite_utils
 
-from kvstore.state.checksums import META, PROGRESS, SEALED_TABLES, seal
-from kvstore.state.errors import StateDamaged, StateFailed, StateFormatError, unreadable
+from kvstore.state.checksums import CHECKSUMMED_TABLES, META, PROGRESS, record_checksum
+from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError, translate_open_error
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
 from kvstore.state.validation import Limits
 
@@ -42,7 +42,7 @@ __all__ = [
     "Pages",
     "Progress",
     "check_format",
-    "forget_installed",
+    "clear_installed",
     "installed_end",
     "mark_installed",
     "open_state",
@@ -51,7 +51,11 @@ __all__ = [
     "write_progress",
 ]
 
-_ID = 0
+_PROGRESS_ID = 0
+_STORED_LIMIT_NAMES = {  # fields of `Limits` that have another name in the file format
+    "responses_per_session_max": "answers_per_session_max",
+    "response_bytes_per_session_max": "answer_bytes_per_session_max",
+}
 
 
 class Progress(NamedTuple):
@@ -60,26 +64,26 @@ class Progress(NamedTuple):
     applied_end: int = 0
     revision: int = 1  # so that 0 can mean "now" in requests
     compacted_revision: int = 0
-    swept_revision: int = 0
+    gc_revision: int = 0
     rows_end: int = 1  # so that 0 can mean "none"
     sessions_opened: int = 0
     leader_round: int = 0
     leader_node: int = 0
     state_hash: str = EMPTY_DIGEST.hex()
     hash_version: int = HASH_VERSION
-    hash_begun_at: int = 0
+    hash_start_slot: int = 0
 
 
 def read_progress(connection: sqlite3.Connection) -> Progress:
     """Raises StateDamaged."""
     rows = list(PROGRESS.read(connection))
     if len(rows) != 1:
-        raise StateDamaged(f"it has {len(rows)} rows of progress, not one")
+        raise StateCorrupt(f"it has {len(rows)} rows of progress, not one")
     return Progress._make(rows[0][1:])
 
 
 def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
-    PROGRESS.write(connection, [(_ID, *progress)])
+    PROGRESS.write(connection, [(_PROGRESS_ID, *progress)])
 
 
 FORMAT_VERSION: Final = 8
@@ -118,16 +122,16 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
             connection.close()
             raise
     except (sqlite3.Error, UnicodeDecodeError) as error:
-        cause = unreadable(error)
-        if isinstance(cause, StateDamaged):
+        cause = translate_open_error(error)
+        if isinstance(cause, StateCorrupt):
             raise cause from error
-        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY and _asks_for_another_sqlite(path):
-            raise StateDamaged(f"its header asks for an SQLite that never was: {error}") from error
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY and _has_invalid_version_bytes(path):
+            raise StateCorrupt(f"its header asks for an SQLite that never was: {error}") from error
         raise StateFailed(f"cannot use the state {os.fspath(path)}: {error}") from error
     return connection
 
 
-def _asks_for_another_sqlite(path: str | os.PathLike[str]) -> bool:
+def _has_invalid_version_bytes(path: str | os.PathLike[str]) -> bool:
     """Bytes 18 and 19 say which versions may write and read the file; 1 and 2 are all that there are."""
     with open(path, "rb") as file:
         return not {*file.read(20)[18:]} <= {1, 2}
@@ -156,9 +160,9 @@ def prepare(connection: sqlite3.Connection, limits: Limits) -> None:
         db = sqlite_utils.Database(connection, recursive_triggers=False, execute_plugins=False)
         if not db.table_names():
             _create(db)
-            facts = {name: str(value) for name, value in asdict(limits).items()}
-            facts |= {"format_version": str(FORMAT_VERSION), "schema": _fingerprint(connection)}
-            META.write(connection, facts.items())
+            meta = _encode_limits(limits)
+            meta |= {"format_version": str(FORMAT_VERSION), "schema": _fingerprint(connection)}
+            META.write(connection, meta.items())
             write_progress(connection, Progress())
         _check_limits(check_format(connection), limits)
         connection.execute("COMMIT")
@@ -176,29 +180,35 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
     tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
     if "meta" not in tables:
         if "revisions" in tables:
-            raise StateDamaged("it has no table meta")
+            raise StateCorrupt("it has no table meta")
         raise StateFormatError(f"not a state: the database has the tables {sorted(tables)} and no meta")
     # The version first, and as it is written: others may have written all else otherwise.
     row = connection.execute("SELECT * FROM meta WHERE name = 'format_version'").fetchone()
-    if row is not None and row[1] != str(FORMAT_VERSION) and (len(row) == 2 or seal(row[:2]) == row[2]):
+    if row is not None and row[1] != str(FORMAT_VERSION) and (len(row) == 2 or record_checksum(row[:2]) == row[2]):
         raise StateFormatError(
             f"the state was written in format {row[1]}, this program reads {FORMAT_VERSION}: start the node with the "
             "version of kvstore that wrote it, or let it make its state anew (kv-admin rebuild)"
         )
-    facts = dict(META.read(connection, "ORDER BY name"))
-    if facts.get("schema") != _fingerprint(connection):
-        raise StateDamaged("its tables are not those that it was made with")
-    return facts
+    meta = dict(META.read(connection, "ORDER BY name"))
+    if meta.get("schema") != _fingerprint(connection):
+        raise StateCorrupt("its tables are not those that it was made with")
+    return meta
 
 
 def _fingerprint(connection: sqlite3.Connection) -> str:
     """Of what the tables and views are. Not of where they lie: copies lie elsewhere."""
-    return str(seal(tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name"))))
+    return str(
+        record_checksum(tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name")))
+    )
 
 
-def _check_limits(facts: dict[str, str], limits: Limits) -> None:
-    stored = {name: value for name, value in facts.items() if name.endswith("_max")}
-    wanted = {name: str(value) for name, value in sorted(asdict(limits).items())}
+def _encode_limits(limits: Limits) -> dict[str, str]:
+    return {_STORED_LIMIT_NAMES.get(name, name): str(value) for name, value in asdict(limits).items()}
+
+
+def _check_limits(meta: dict[str, str], limits: Limits) -> None:
+    stored = {name: value for name, value in meta.items() if name.endswith("_max")}
+    wanted = _encode_limits(limits)
     if stored != wanted:
         raise StateFormatError(f"the state was made under the limits {stored}, this program was given {wanted}")
 
@@ -207,16 +217,16 @@ def _create(db: sqlite_utils.Database) -> None:
     # previous: the key's row before this one, 0: none. ordinal: counts the key's rows, across deletions.
     # milestone: the key's newest row before this one whose ordinal is a multiple of 64, 0: none (see `revisions`).
     # version 0: a tombstone, the key was deleted.
-    _table(
+    _create_table(
         db,
         "revisions",
         {"id": int, "revision": int, "key": bytes, "value": bytes, "create_revision": int, "version": int, "lease": int}
         | {"previous": int, "milestone": int, "ordinal": int, "checksum": int},
         pk=("id",),
     )
-    _table(db, "head", {"key": bytes, "row": int, "deleted": int}, pk=("key",), by_key=True)
-    for table in SEALED_TABLES:
-        _table(db, table.name, table.columns, pk=table.key, by_key=table.by_key)
+    _create_table(db, "head", {"key": bytes, "row": int, "deleted": int}, pk=("key",), without_rowid=True)
+    for table in CHECKSUMMED_TABLES:
+        _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
     db.create_view(
         "current_keys",
         f"SELECT {_readable('r.key')} AS key, {_readable('r.value')} AS value, r.create_revision AS create_revision,"  # noqa: S608 - constants
@@ -231,12 +241,12 @@ def _create(db: sqlite_utils.Database) -> None:
     )
 
 
-def _table(
-    db: sqlite_utils.Database, name: str, columns: dict[str, type], *, pk: tuple[str, ...], by_key: bool = False
+def _create_table(
+    db: sqlite_utils.Database, name: str, columns: dict[str, type], *, pk: tuple[str, ...], without_rowid: bool = False
 ) -> None:
     """Creates a table; ``by_key`` keeps the rows themselves in the order of their key instead of beside an index."""
     sql = db.create_table_sql(name, columns, pk=pk if len(pk) > 1 else pk[0], not_null=columns)
-    db.execute(sql.rstrip().rstrip(";") + (" WITHOUT ROWID" if by_key else ""))
+    db.execute(sql.rstrip().rstrip(";") + (" WITHOUT ROWID" if without_rowid else ""))
 
 
 def _readable(column: str) -> str:
@@ -296,6 +306,6 @@ def installed_end(connection: sqlite3.Connection) -> int:
     return next((int(value) for _, value in META.read(connection, "WHERE name = ?", _INSTALLED_END)), 0)
 
 
-def forget_installed(connection: sqlite3.Connection) -> None:
+def clear_installed(connection: sqlite3.Connection) -> None:
     """For a state that begins with a log of its own."""
     connection.execute("DELETE FROM meta WHERE name = ?", (_INSTALLED_END,))

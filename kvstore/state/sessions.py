@@ -44,9 +44,16 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.budget import Budget
-from kvstore.state.checksums import ANSWERS, META, SESSIONS
-from kvstore.state.errors import AnswerForgotten, Code, SequenceInvalid, SessionExpired, StateDamaged
-from kvstore.state.results import Answer, LeasesExpired, MemberPublished, Refusal, SessionOpened, SessionsExpired
+from kvstore.state.checksums import META, RESPONSES, SESSIONS
+from kvstore.state.errors import Code, ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
+from kvstore.state.results import (
+    CommandResult,
+    LeasesExpired,
+    MemberPublished,
+    Rejection,
+    SessionOpened,
+    SessionsExpired,
+)
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import (
     BUFFER_BYTES_MAX,
@@ -57,46 +64,46 @@ from kvstore.state.validation import (
     Limits,
 )
 
-__all__ = ["TOKEN_HASH_PREFIX", "PutAnswers", "Sessions", "decode_answer", "encode_answer", "weight"]
+__all__ = ["TOKEN_HASH_PREFIX", "PutRevisions", "Sessions", "decode_result", "encode_result", "logical_size"]
 
 
-def weight(result: Answer) -> int:
+def logical_size(result: CommandResult) -> int:
     """The bytes of keys and values in an answer; 0 for what every put brings.
 
     It decides what a session forgets, so it is computed from the logical content, never from a serialized size (L8).
     """
     match result:
         case PutResponse():
-            return _weight_of(result.prev_kv) if result.HasField("prev_kv") else 0
+            return _pair_size(result.prev_kv) if result.HasField("prev_kv") else 0
         case DeleteRangeResponse():
-            return sum(_weight_of(kv) for kv in result.prev_kvs)
+            return sum(_pair_size(kv) for kv in result.prev_kvs)
         case TxnResponse():
-            return sum(_operation_weight(operation) for operation in result.responses)
-        case Refusal(fate_unknown=True):
+            return sum(_operation_size(operation) for operation in result.responses)
+        case Rejection(outcome_unknown=True):
             return RESPONSE_BYTES_MAX  # a dropped response must move the session's floor as the full one did
         case _:
             return 0
 
 
-def _operation_weight(operation: ResponseOp) -> int:
+def _operation_size(operation: ResponseOp) -> int:
     match operation.WhichOneof("response"):
         case "response_range":
-            return sum(_weight_of(kv) for kv in operation.response_range.kvs) + ITEM_BYTES
+            return sum(_pair_size(kv) for kv in operation.response_range.kvs) + ITEM_BYTES
         case "response_put":
-            return weight(operation.response_put) + ITEM_BYTES
+            return logical_size(operation.response_put) + ITEM_BYTES
         case "response_delete_range":
-            return weight(operation.response_delete_range) + ITEM_BYTES
+            return logical_size(operation.response_delete_range) + ITEM_BYTES
         case "response_txn":
-            return weight(operation.response_txn) + ITEM_BYTES
+            return logical_size(operation.response_txn) + ITEM_BYTES
         case other:
             raise AssertionError(f"a transaction answered an operation with {other}")
 
 
-def _weight_of(kv: KeyValue) -> int:
+def _pair_size(kv: KeyValue) -> int:
     return len(kv.key) + len(kv.value) + ITEM_BYTES
 
 
-def encode_answer(result: Answer) -> tuple[str, int, bytes]:
+def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
     """(kind, number, body). The number alone is enough for a plain put, the commonest answer by far."""
     match result:
         case PutResponse():
@@ -122,11 +129,11 @@ def encode_answer(result: Answer) -> tuple[str, int, bytes]:
             return "sessions_expired", result.count, b""
         case MemberPublished():
             return "member_published", result.node_id, b""
-        case Refusal():
-            return f"refused {result.code.name}", int(result.fate_unknown), result.text.encode()
+        case Rejection():
+            return f"refused {result.code.name}", int(result.outcome_unknown), result.message.encode()
 
 
-def decode_answer(kind: str, number: int, body: bytes) -> Answer:
+def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
     """The result that ``encode_answer`` was given."""
     match kind.split():
         case ["put"]:
@@ -154,12 +161,12 @@ def decode_answer(kind: str, number: int, body: bytes) -> Answer:
         case ["member_published"]:
             return MemberPublished(number)
         case ["refused", code]:
-            return Refusal(Code[code], body.decode(), fate_unknown=bool(number))
+            return Rejection(Code[code], body.decode(), outcome_unknown=bool(number))
         case _:
             raise AssertionError(f"the answers table holds an answer of kind {kind!r}")
 
 
-class _Run(NamedTuple):
+class _Span(NamedTuple):
     """Put ``sequence + n`` got ``revision + n``, for n below ``length``."""
 
     sequence: int
@@ -167,57 +174,57 @@ class _Run(NamedTuple):
     length: int
 
 
-class PutAnswers:
+class PutRevisions:
     """Runs by sequence, none of which could be one with the run before it."""
 
-    __slots__ = ("_runs",)
+    __slots__ = ("_spans",)
 
     def __init__(self) -> None:
-        self._runs: list[_Run] = []
+        self._spans: list[_Span] = []
 
     def add(self, sequence: int, revision: int, length: int = 1) -> None:
         """None of these was answered before."""
-        runs = self._runs
-        place = bisect_right(runs, (sequence,))
-        if place:
-            before = runs[place - 1]
+        spans = self._spans
+        index = bisect_right(spans, (sequence,))
+        if index:
+            before = spans[index - 1]
             if (before.sequence + before.length, before.revision + before.length) == (sequence, revision):
-                runs[place - 1] = _Run(before.sequence, before.revision, before.length + length)
+                spans[index - 1] = _Span(before.sequence, before.revision, before.length + length)
                 return
-        runs.insert(place, _Run(sequence, revision, length))
+        spans.insert(index, _Span(sequence, revision, length))
 
     def get(self, sequence: int) -> int | None:
         """The revision that a put got, if its answer is here."""
-        place = bisect_right(self._runs, (sequence + 1,)) - 1
-        if place < 0:
+        index = bisect_right(self._spans, (sequence + 1,)) - 1
+        if index < 0:
             return None
-        run = self._runs[place]
-        offset = sequence - run.sequence
-        return run.revision + offset if offset < run.length else None
+        span = self._spans[index]
+        offset = sequence - span.sequence
+        return span.revision + offset if offset < span.length else None
 
-    def forget(self, floor: int) -> None:
+    def discard_through(self, floor: int) -> None:
         """Those up to ``floor``."""
-        runs = self._runs
-        gone = 0
-        for run in runs:
-            past = floor + 1 - run.sequence
-            if past <= 0:
+        spans = self._spans
+        count = 0
+        for span in spans:
+            overlap = floor + 1 - span.sequence
+            if overlap <= 0:
                 break
-            if past < run.length:
-                runs[gone] = _Run(run.sequence + past, run.revision + past, run.length - past)
+            if overlap < span.length:
+                spans[count] = _Span(span.sequence + overlap, span.revision + overlap, span.length - overlap)
                 break
-            gone += 1
-        del runs[:gone]
+            count += 1
+        del spans[:count]
 
     def pack(self) -> bytes:
         """Three numbers a run."""
-        return struct.pack(f"<{3 * len(self._runs)}Q", *chain.from_iterable(self._runs))
+        return struct.pack(f"<{3 * len(self._spans)}Q", *chain.from_iterable(self._spans))
 
     @classmethod
     def unpack(cls, packed: bytes) -> Self:
         numbers = iter(struct.unpack(f"<{len(packed) // 8}Q", packed))
         answers = cls()
-        answers._runs = [_Run(*run) for run in zip(numbers, numbers, numbers, strict=True)]
+        answers._spans = [_Span(*span) for span in zip(numbers, numbers, numbers, strict=True)]
         return answers
 
 
@@ -240,20 +247,20 @@ _DROP_ANSWERS = "DELETE FROM answers WHERE session = ?"
 class _Session:
     id: int
     last_slot: int
-    highest: int = 0
+    highest_sequence: int = 0
     floor: int = 0
-    puts: PutAnswers = field(default_factory=PutAnswers)
-    weighty: list[tuple[int, int]] = field(default_factory=list)  # (sequence, weight) of large answers, in order
-    weight: int = 0  # their sum
+    puts: PutRevisions = field(default_factory=PutRevisions)
+    sizes: list[tuple[int, int]] = field(default_factory=list)  # (sequence, weight) of large answers, in order
+    cached_bytes: int = 0  # their sum
 
 
 class Sessions:
     """``opened`` counts all sessions that ever were: the last one's id."""
 
     def __init__(
-        self, connection: sqlite3.Connection, state_hash: StateHash, limits: Limits, budget: Budget, *, opened: int
+        self, connection: sqlite3.Connection, state_hash: StateHash, limits: Limits, budget: Budget, *, last_id: int
     ) -> None:
-        self.opened = opened
+        self.last_id = last_id
         self._connection = connection
         self._hash = state_hash
         self._limits = limits
@@ -261,20 +268,20 @@ class Sessions:
         self._unflushed_bytes = 0
         # In the order of last_slot, so that the one to drop is found at the front.
         self._sessions: dict[int, _Session] = {
-            id_: _Session(id_, last_slot, highest, floor, PutAnswers.unpack(puts))
+            id_: _Session(id_, last_slot, highest, floor, PutRevisions.unpack(puts))
             for id_, last_slot, highest, floor, puts in SESSIONS.read(connection, "ORDER BY last_slot, id")
         }
-        weighty = ANSWERS.read(connection, "WHERE weight > 0 ORDER BY session, sequence")
-        for id_, sequence, _, _, answer_weight, _ in weighty:
+        weighty = RESPONSES.read(connection, "WHERE weight > 0 ORDER BY session, sequence")
+        for id_, sequence, _, _, size, _ in weighty:
             session = self._sessions.get(id_)
             if session is None:
-                raise StateDamaged(f"it has answers of session {id_}, and no such session")
-            session.weighty.append((sequence, answer_weight))
-            session.weight += answer_weight
+                raise StateCorrupt(f"it has answers of session {id_}, and no such session")
+            session.sizes.append((sequence, size))
+            session.cached_bytes += size
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
         # Encoded at once: whoever gets the result may go on to fill in a header that is true on one node only.
-        self._answers: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
+        self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -282,11 +289,11 @@ class Sessions:
     def open(self, slot: int, token_hash: bytes) -> SessionOpened:
         """A new session; its id was never used before."""
         if len(self._sessions) >= self._limits.sessions_max:
-            self._drop(self._longest_unused())
-        self.opened += 1
-        session = _Session(self.opened, slot)
+            self._drop(self._least_recently_used())
+        self.last_id += 1
+        session = _Session(self.last_id, slot)
         self._sessions[session.id] = self._changed[session.id] = session
-        self._hash.fact("session opened", session.id)
+        self._hash.add_event("session opened", session.id)
         if token_hash:
             META.write(self._connection, [(f"{TOKEN_HASH_PREFIX}{session.id}", token_hash.hex())])
         return SessionOpened(session.id)
@@ -297,7 +304,7 @@ class Sessions:
         return next((bytes.fromhex(value) for _, value in rows), b"")
 
     @property
-    def oldest_use(self) -> float:
+    def oldest_used_slot(self) -> float:
         """The slot in which the session that was unused for longest was used; infinity where there is none."""
         return next((session.last_slot for session in self._sessions.values()), float("inf"))
 
@@ -312,111 +319,114 @@ class Sessions:
             self._drop(session)
         return SessionsExpired(len(expired))
 
-    def recall(self, session_id: int, sequence: int, slot: int, unanswered_from: int) -> Answer | None:
+    def lookup(self, session_id: int, sequence: int, slot: int, unanswered_from: int) -> CommandResult | None:
         """The first answer if there was one, None if the request is new. Raises if that cannot be told."""
         session = self._sessions.get(session_id)
         if session is None:
             raise SessionExpired(session_id)
         if not 1 <= sequence <= _INTEGER_MAX:
             raise SequenceInvalid(session=session_id, sequence=sequence)
-        self._use(session, sequence, slot, unanswered_from)
-        if sequence > session.highest:
+        self._touch(session, sequence, slot, unanswered_from)
+        if sequence > session.highest_sequence:
             return None
         if sequence <= session.floor:
-            raise AnswerForgotten(session=session_id, sequence=sequence, floor=session.floor)
+            raise ResponseEvicted(session=session_id, sequence=sequence, floor=session.floor)
         if (revision := session.puts.get(sequence)) is not None:
             answered = PutResponse()
             answered.header.revision = revision
             return answered
-        place = bisect_left(session.weighty, (sequence,))
-        if place < len(session.weighty) and session.weighty[place][0] == sequence:
-            self._budget.admit_unmeasured(session.weighty[place][1])
-        answer = self._answers.get((session_id, sequence))
+        index = bisect_left(session.sizes, (sequence,))
+        if index < len(session.sizes) and session.sizes[index][0] == sequence:
+            self._budget.admit_unmeasured(session.sizes[index][1])
+        answer = self._unflushed.get((session_id, sequence))
         if answer is not None:
             kind, number, _, body = answer
-            return decode_answer(kind, number, body)
-        for _, _, kind, number, _, body in ANSWERS.read(self._connection, _ANSWER, session_id, sequence):
-            return decode_answer(kind, number, body)
+            return decode_result(kind, number, body)
+        for _, _, kind, number, _, body in RESPONSES.read(self._connection, _ANSWER, session_id, sequence):
+            return decode_result(kind, number, body)
         return None
 
-    def are_new(self, session_id: int, sequence: int, count: int, slot: int, unanswered_from: int) -> bool:
+    def admit_put_batch(self, session_id: int, sequence: int, count: int, slot: int, unanswered_from: int) -> bool:
         """``recall`` for ``count`` requests at once: whether all are new for certain. If not, nothing is done."""
         session = self._sessions.get(session_id)
-        if session is None or sequence <= session.highest or sequence + count - 1 > _INTEGER_MAX:
+        if session is None or sequence <= session.highest_sequence or sequence + count - 1 > _INTEGER_MAX:
             return False
-        self._use(session, sequence, slot, unanswered_from)
+        self._touch(session, sequence, slot, unanswered_from)
         return True
 
-    def remember(self, session_id: int, sequence: int, result: Answer) -> None:
+    def record(self, session_id: int, sequence: int, result: CommandResult) -> None:
         """Keeps the answer of a request that ``recall`` found new."""
         session = self._sessions.get(session_id)
         if session is None:
             return  # the request itself opened a session, and this one had to make room
-        answer_weight = 0
+        size = 0
         if type(result) is PutResponse and not result.HasField("prev_kv"):
             session.puts.add(sequence, result.header.revision)
         else:
-            answer_weight = weight(result)
-            kind, number, body = encode_answer(result)
-            self._answers[session_id, sequence] = (kind, number, answer_weight, body)
-        if answer_weight:
-            insort(session.weighty, (sequence, answer_weight))
-            session.weight += answer_weight
-        self._answered(session, sequence, 1)
-        if answer_weight:
-            if answer_weight > SMALL_BYTES and self._budget.enforced:
+            size = logical_size(result)
+            kind, number, body = encode_result(result)
+            self._unflushed[session_id, sequence] = (kind, number, size, body)
+        if size:
+            insort(session.sizes, (sequence, size))
+            session.cached_bytes += size
+        self._advance(session, sequence, 1)
+        if size:
+            if size > SMALL_BYTES and self._budget.enforced:
                 self._evict_large_responses()
-            self._unflushed_bytes += answer_weight
+            self._unflushed_bytes += size
             if self._unflushed_bytes > BUFFER_BYTES_MAX:
                 self.flush()
 
     def _evict_large_responses(self) -> None:
         """Keep the large responses of the most recently used sessions, up to `CACHED_BYTES_MAX` in total."""
-        large = [session for session in self._sessions.values() if session.weight > SMALL_BYTES]
+        large = [session for session in self._sessions.values() if session.cached_bytes > SMALL_BYTES]
         total = 0
         for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
-            total += min(session.weight, RESPONSE_BYTES_MAX)  # the same whether or not a response was dropped
+            total += min(session.cached_bytes, RESPONSE_BYTES_MAX)  # the same whether or not a response was dropped
             if total > CACHED_BYTES_MAX:
-                session.floor = max(session.floor, session.weighty[-1][0])
-                self._shed(session)
+                session.floor = max(session.floor, session.sizes[-1][0])
+                self._evict_responses(session)
                 self._changed[session.id] = session
 
-    def remember_puts(self, session_id: int, sequence: int, revisions: range) -> None:
+    def record_puts(self, session_id: int, sequence: int, revisions: range) -> None:
         """The same for plain puts that ``are_new``, and for their revisions."""
         session = self._sessions[session_id]
         session.puts.add(sequence, revisions.start, len(revisions))
-        self._answered(session, sequence, len(revisions))
+        self._advance(session, sequence, len(revisions))
 
-    def _use(self, session: _Session, sequence: int, slot: int, unanswered_from: int) -> None:
+    def _touch(self, session: _Session, sequence: int, slot: int, unanswered_from: int) -> None:
         self._changed[session.id] = session
         if session.last_slot != slot:
             session.last_slot = slot
             self._sessions[session.id] = self._sessions.pop(session.id)
         session.floor = max(session.floor, min(unanswered_from, sequence) - 1)  # it never falls: answers are gone
-        while session.weighty and session.weighty[0][0] <= session.floor:  # a restart would not count these either
-            session.weight -= session.weighty.pop(0)[1]
+        while session.sizes and session.sizes[0][0] <= session.floor:  # a restart would not count these either
+            session.cached_bytes -= session.sizes.pop(0)[1]
 
-    def _answered(self, session: _Session, sequence: int, count: int) -> None:
-        self._hash.answered(session.id, sequence, count)
+    def _advance(self, session: _Session, sequence: int, count: int) -> None:
+        self._hash.add_responses(session.id, sequence, count)
         newest = sequence + count - 1
-        if newest > session.highest:
-            session.highest = newest
-            session.floor = max(session.floor, newest - self._limits.answers_per_session_max)
-        if session.weighty:
-            self._shed(session)
+        if newest > session.highest_sequence:
+            session.highest_sequence = newest
+            session.floor = max(session.floor, newest - self._limits.responses_per_session_max)
+        if session.sizes:
+            self._evict_responses(session)
 
-    def _shed(self, session: _Session) -> None:
+    def _evict_responses(self, session: _Session) -> None:
         """Raises the floor until what lies above it is light enough, or is the newest answer alone."""
-        weighty = session.weighty
+        weighty = session.sizes
         while weighty and (
             weighty[0][0] <= session.floor
-            or (session.weight > self._limits.answer_bytes_per_session_max and weighty[0][0] < session.highest)
+            or (
+                session.cached_bytes > self._limits.response_bytes_per_session_max
+                and weighty[0][0] < session.highest_sequence
+            )
         ):
-            sequence, answer_weight = weighty.pop(0)
-            session.weight -= answer_weight
+            sequence, size = weighty.pop(0)
+            session.cached_bytes -= size
             session.floor = max(session.floor, sequence)
 
-    def _longest_unused(self) -> _Session:
+    def _least_recently_used(self) -> _Session:
         """By (last_slot, id), which is what a restart knows as well. The sessions of one slot are few: a batch has a
         limit."""
         oldest = next(iter(self._sessions.values())).last_slot
@@ -428,7 +438,7 @@ class Sessions:
         self._changed.pop(session.id, None)
         self._dropped.append(session.id)
         self._connection.execute("DELETE FROM meta WHERE name = ?", (f"{TOKEN_HASH_PREFIX}{session.id}",))
-        self._hash.fact("session dropped", session.id)
+        self._hash.add_event("session dropped", session.id)
 
     def flush(self) -> None:
         """Moves what has changed into SQLite, leaving exactly the answers above the floors."""
@@ -440,18 +450,20 @@ class Sessions:
             execute(_DROP_SESSION, (session_id,))
         changed = sorted(self._changed.items())
         for _, s in changed:
-            s.puts.forget(s.floor)
-        SESSIONS.write(self._connection, [(id_, s.last_slot, s.highest, s.floor, s.puts.pack()) for id_, s in changed])
+            s.puts.discard_through(s.floor)
+        SESSIONS.write(
+            self._connection, [(id_, s.last_slot, s.highest_sequence, s.floor, s.puts.pack()) for id_, s in changed]
+        )
         executemany(_FORGET_ANSWERS, [(id_, s.floor) for id_, s in changed if s.floor])
-        ANSWERS.write(
+        RESPONSES.write(
             self._connection,
             [
                 (session_id, sequence, *answer)
-                for (session_id, sequence), answer in self._answers.items()
+                for (session_id, sequence), answer in self._unflushed.items()
                 if (session := self._sessions.get(session_id)) is not None and sequence > session.floor
             ],
         )
         self._changed.clear()
         self._dropped.clear()
-        self._answers.clear()
+        self._unflushed.clear()
         self._unflushed_bytes = 0

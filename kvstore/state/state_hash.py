@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Sequence
 
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
-__all__ = ["BEGINS_EVERY_SLOTS", "DIGEST_SIZE", "EMPTY_DIGEST", "HASH_VERSION", "StateHash"]
+__all__ = ["DIGEST_SIZE", "EMPTY_DIGEST", "HASH_VERSION", "RESTART_INTERVAL_SLOTS", "StateHash"]
 
 HASH_VERSION = 1
-BEGINS_EVERY_SLOTS = 1_000_000
+RESTART_INTERVAL_SLOTS = 1_000_000
 """A multiple of how often replicas compare: what differs at the end of one hash is seen before the next begins."""
 
 DIGEST_SIZE = 32
@@ -27,15 +27,15 @@ EMPTY_DIGEST = bytes(DIGEST_SIZE)
 
 _ROW = struct.Struct("<BQQQQqQQ")  # tag, row, revision, create_revision, version, lease, length of key, of value
 _PUTS = struct.Struct("<BQQQ")  # tag, first row, first revision, how many
-_FACT = struct.Struct("<BB")  # tag, number of fields
+_EVENT = struct.Struct("<BB")  # tag, number of fields
 _INTEGER = struct.Struct("<BQ")
 _BYTES = struct.Struct("<BQ")
-_ANSWERED = struct.Struct("<BQQQ")  # tag, session, first sequence, how many
+_RESPONSES = struct.Struct("<BQQQ")  # tag, session, first sequence, how many
 _SLOT = struct.Struct("<QQ")  # slot, length of what follows
 
-_INTEGERS = 2**64  # a negative one counts down from here
+_INTEGER_MODULUS = 2**64  # a negative one counts down from here
 
-_ROW_TAG, _FACT_TAG, _INTEGER_TAG, _BYTES_TAG, _ANSWERED_TAG, _PUTS_TAG = 1, 2, 3, 4, 5, 6
+_ROW_TAG, _EVENT_TAG, _INTEGER_TAG, _BYTES_TAG, _RESPONSES_TAG, _PUTS_TAG = 1, 2, 3, 4, 5, 6
 
 _BUFFER_BYTES_MAX = 4 << 20
 
@@ -47,10 +47,10 @@ class StateHash:
     """``digest`` is that of the slots from ``begun_at`` to the last one that ended; what came since waits for
     ``end_slot``."""
 
-    def __init__(self, digest: bytes, *, begun_at: int) -> None:
+    def __init__(self, digest: bytes, *, start_slot: int) -> None:
         assert len(digest) == DIGEST_SIZE, f"a digest has {DIGEST_SIZE} bytes, not {len(digest)}"
         self.digest = digest
-        self.begun_at = begun_at
+        self.start_slot = start_slot
         self._parts: list[bytes] = []
         # The digest starts with the length of a slot's effects, so they cannot be hashed as they occur. Once a slot has
         # filled the buffer, only the ids of its rows are kept, and ``end_slot`` reads those rows back.
@@ -58,7 +58,7 @@ class StateHash:
         self._deferred: list[tuple[bytes, range]] = []  # row ids, each range with the effects that precede it
         self._deferred_bytes = 0
 
-    def row(  # noqa: PLR0917 - the hottest call of all: keywords cost
+    def add_row(  # noqa: PLR0917 - the hottest call of all: keywords cost
         self, row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
     ) -> None:
         """One row of the revisions table; version 0 is a tombstone."""
@@ -73,7 +73,7 @@ class StateHash:
             value,
         )
 
-    def puts(  # noqa: PLR0917 - called for each run: keywords cost
+    def add_puts(  # noqa: PLR0917 - called for each run: keywords cost
         self,
         row: int,
         revision: int,
@@ -91,16 +91,16 @@ class StateHash:
             *values,
         )
 
-    def answered(self, session: int, sequence: int, count: int) -> None:
+    def add_responses(self, session: int, sequence: int, count: int) -> None:
         """So many of a session's requests, from this one on, got their first answers."""
-        self._parts.append(_ANSWERED.pack(_ANSWERED_TAG, session, sequence, count))
+        self._parts.append(_RESPONSES.pack(_RESPONSES_TAG, session, sequence, count))
 
-    def fact(self, kind: str, *fields: int | bytes | str) -> None:
+    def add_event(self, kind: str, *fields: int | bytes | str) -> None:
         """Anything else: a session opened, a member, a configuration."""
-        self._parts.append(_FACT.pack(_FACT_TAG, len(fields) + 1))
+        self._parts.append(_EVENT.pack(_EVENT_TAG, len(fields) + 1))
         for field in (kind, *fields):
             if isinstance(field, int):
-                self._parts.append(_INTEGER.pack(_INTEGER_TAG, field % _INTEGERS))
+                self._parts.append(_INTEGER.pack(_INTEGER_TAG, field % _INTEGER_MODULUS))
             else:
                 data = field.encode() if isinstance(field, str) else field
                 self._parts += (_BYTES.pack(_BYTES_TAG, len(data)), data)
@@ -114,7 +114,7 @@ class StateHash:
         """
         effects = b"".join(self._parts)
         self._parts.clear()
-        restarts = slot % BEGINS_EVERY_SLOTS == 0
+        restarts = slot % RESTART_INTERVAL_SLOTS == 0
         hasher = hashlib.blake2b(EMPTY_DIGEST if restarts else self.digest, digest_size=DIGEST_SIZE)
         hasher.update(_SLOT.pack(slot, self._deferred_bytes + len(effects)))
         for preceding, ids in self._deferred:
@@ -129,7 +129,7 @@ class StateHash:
         hasher.update(effects)
         self.digest = hasher.digest()
         if restarts:
-            self.begun_at = slot
+            self.start_slot = slot
         self._deferred.clear()
         self._buffered_bytes = self._deferred_bytes = 0
 

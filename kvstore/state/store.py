@@ -23,13 +23,13 @@ from typing import TypeVar
 from kvproto.command_pb2 import CommandBatch, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmMember, KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse
 
-from kvstore.state.apply import Commands
+from kvstore.state.apply import Executor
 from kvstore.state.budget import Budget
 from kvstore.state.checksums import CONFIGURATIONS
 from kvstore.state.cluster import Alarms, Members
-from kvstore.state.errors import KeyNotProvided, StateReplaced, UnknownCommand, unreadable, unusable
-from kvstore.state.history import Change, Changes, KvHash, Sweep
-from kvstore.state.leases import Lease, Leases
+from kvstore.state.errors import KeyNotProvided, StateReplaced, UnknownCommand, translate_error, translate_open_error
+from kvstore.state.history import Change, ChangeReader, GarbageCollector, KvHash
+from kvstore.state.leases import Lease, LeaseTable
 from kvstore.state.ranges import execute_range
 from kvstore.state.results import Result
 from kvstore.state.revisions import Pin, Revisions
@@ -56,19 +56,19 @@ class Store:
     _committed_rows_end: int
     _hash: StateHash
     _revisions: Revisions
-    _leases: Leases
+    _leases: LeaseTable
     _pages: Pages
-    _sweep: Sweep
-    _changes: Changes
+    _gc: GarbageCollector
+    _changes: ChangeReader
     _sessions: Sessions
     _members: Members
     _alarms: Alarms
     _budget: Budget
-    _commands: Commands
+    _executor: Executor
 
     def __init__(self, connection: sqlite3.Connection, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
-        self._in_turn = False
+        self._in_iteration = False
         self.is_applying = False
         """Whether a slot is partly applied."""
         self.attach(connection)
@@ -122,27 +122,27 @@ class Store:
         return self._hash.digest
 
     @property
-    def hash_begun_at(self) -> int:
+    def hash_start_slot(self) -> int:
         """The first slot that the state hash covers. Others can be compared with it only if they began there too."""
-        return self._hash.begun_at
+        return self._hash.start_slot
 
     @property
-    def corrupt_raised(self) -> int:
+    def corrupt_activations(self) -> int:
         """How often the alarm CORRUPT was raised, again or for the first time, since this state was opened."""
-        return self._alarms.corrupt_raised
+        return self._alarms.corrupt_activations
 
     # A turn
 
     def begin(self) -> None:
         """Begins a turn."""
-        assert not self._in_turn, "begin within a turn"
+        assert not self._in_iteration, "begin within a turn"
         if not self._connection.in_transaction:
             try:
                 self._connection.execute("BEGIN IMMEDIATE")
             except sqlite3.Error as error:
-                raise unusable(error) from error
+                raise translate_error(error) from error
         self._leases.take_changes()  # whoever wanted them took them
-        self._in_turn = True
+        self._in_iteration = True
 
     def apply(self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None) -> list[Result]:
         """Run `apply_in_steps` to its end without pausing."""
@@ -155,7 +155,7 @@ class Store:
 
         Returns a result per entry. ``configuration`` must be in a canonical encoding: it is hashed.
         """
-        assert self._in_turn, "apply outside of a turn"
+        assert self._in_iteration, "apply outside of a turn"
         assert slot == self._applied_end, f"L6: slot {slot} is not the next one, {self._applied_end}"
         assert batch is None or configuration is None, f"slot {slot} decided two values"
         self.is_applying = True
@@ -163,15 +163,15 @@ class Store:
         try:
             if batch is not None:
                 self._select_limits(slot, batch)
-                self._leases.led_by((batch.origin.round, batch.origin.node_id))
+                self._leases.begin_batch((batch.origin.round, batch.origin.node_id))
                 for entry in batch.entries:
                     yield 1
-                    results.append((yield from self._commands.apply(slot, entry)))
+                    results.append((yield from self._executor.apply(slot, entry)))
             if configuration is not None:
-                self._hash.fact("configuration", configuration)
+                self._hash.add_event("configuration", configuration)
             yield from self._hash.end_slot(slot, self._revisions.rows)
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
         self.is_applying = False
         self._applied_end = slot + 1
         return results
@@ -185,17 +185,17 @@ class Store:
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
         """Replaces the live configurations, as (from_slot, encoded). Not hashed: which ones live differs by node."""
-        assert self._in_turn, "set_configurations outside of a turn"
+        assert self._in_iteration, "set_configurations outside of a turn"
         try:
             self._connection.execute("DELETE FROM configurations")
             CONFIGURATIONS.write(self._connection, configurations)
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
 
-    def end_turn(self) -> None:
+    def end_iteration(self) -> None:
         """What it did waits for the next commit."""
-        assert self._in_turn, "a turn ends that never began"
-        self._in_turn = False
+        assert self._in_iteration, "a turn ends that never began"
+        self._in_iteration = False
 
     def commit(self) -> None:
         """All that was applied is in the database. Ends the turn, if there is one.
@@ -204,7 +204,7 @@ class Store:
         """
         if self.is_applying:
             return
-        self._in_turn = False
+        self._in_iteration = False
         if not self._connection.in_transaction:
             return
         try:
@@ -213,38 +213,38 @@ class Store:
             write_progress(self._connection, self._progress())
             self._connection.execute("COMMIT")
         except sqlite3.Error as error:
-            raise unusable(error) from error
-        self._committed()
+            raise translate_error(error) from error
+        self._mark_committed()
 
     def _progress(self) -> Progress:
-        leader_round, leader_node = self._leases.leadership
+        leader_round, leader_node = self._leases.highest_ballot
         return Progress(
             applied_end=self._applied_end,
             revision=self._revisions.revision,
             compacted_revision=self._revisions.compacted_revision,
-            swept_revision=self._sweep.swept_revision,
+            gc_revision=self._gc.gc_revision,
             rows_end=self._revisions.rows_end,
-            sessions_opened=self._sessions.opened,
+            sessions_opened=self._sessions.last_id,
             leader_round=leader_round,
             leader_node=leader_node,
             state_hash=self._hash.digest.hex(),
-            hash_begun_at=self._hash.begun_at,
+            hash_start_slot=self._hash.start_slot,
         )
 
     def checkpoint(self) -> None:
         """Moves what was committed from the WAL into the database; ``durable_end`` rises, unless a reader delays it."""
-        assert not self._in_turn, "checkpoint within a turn"
+        assert not self._in_iteration, "checkpoint within a turn"
         self.commit()
         try:
             _, frames, moved = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
         if moved == frames:
             self._durable_end = self._committed_end
 
     def detach(self) -> bool:
         """Closes the database, whole without its WAL. False, and nothing is closed, while somebody else reads it."""
-        assert not self._in_turn, "detach within a turn"
+        assert not self._in_iteration, "detach within a turn"
         self.commit()
         try:
             self._connection.execute("PRAGMA busy_timeout = 0")
@@ -254,7 +254,7 @@ class Store:
             else:
                 self._connection.close()
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
         return not busy
 
     def attach(self, connection: sqlite3.Connection) -> None:
@@ -266,7 +266,7 @@ class Store:
             prepare(connection, self.limits)
             self._load()
         except (sqlite3.Error, UnicodeDecodeError) as error:
-            raise unreadable(error) from error
+            raise translate_open_error(error) from error
 
     def bump_revision(self, revision: int) -> None:
         """Advance to `revision`, mark all earlier history compacted, and commit.
@@ -287,34 +287,38 @@ class Store:
         self._connection.close()
 
     def _load(self) -> None:
-        found = read_progress(self._connection)
-        self._applied_end = found.applied_end
-        if found.hash_version == HASH_VERSION:
-            self._hash = StateHash(bytes.fromhex(found.state_hash), begun_at=found.hash_begun_at)
+        progress = read_progress(self._connection)
+        self._applied_end = progress.applied_end
+        if progress.hash_version == HASH_VERSION:
+            self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.hash_start_slot)
         else:
-            self._hash = StateHash(EMPTY_DIGEST, begun_at=found.applied_end)
-        self._leases = Leases(self._connection, self._hash, leadership=(found.leader_round, found.leader_node))
+            self._hash = StateHash(EMPTY_DIGEST, start_slot=progress.applied_end)
+        self._leases = LeaseTable(
+            self._connection, self._hash, highest_ballot=(progress.leader_round, progress.leader_node)
+        )
         self._revisions = Revisions(
             self._connection,
             self._hash,
             self._leases,
-            revision=found.revision,
-            compacted_revision=found.compacted_revision,
-            rows_end=found.rows_end,
+            revision=progress.revision,
+            compacted_revision=progress.compacted_revision,
+            rows_end=progress.rows_end,
         )
         self._pages = Pages(self._connection)
-        self._sweep = Sweep(self._revisions, swept_revision=found.swept_revision)
-        self._changes = Changes(self._revisions, self._sweep)
-        self._budget = Budget(self._revisions, self._sweep)
-        self._sessions = Sessions(self._connection, self._hash, self.limits, self._budget, opened=found.sessions_opened)
+        self._gc = GarbageCollector(self._revisions, gc_revision=progress.gc_revision)
+        self._changes = ChangeReader(self._revisions, self._gc)
+        self._budget = Budget(self._revisions, self._gc)
+        self._sessions = Sessions(
+            self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
+        )
         self._members = Members(self._connection, self._hash)
         self._alarms = Alarms(self._connection, self._hash, self._members)
-        self._commands = Commands(
+        self._executor = Executor(
             self._revisions, self._members, self._alarms, self._sessions, self.limits, budget=self._budget
         )
-        self._committed()
+        self._mark_committed()
 
-    def _committed(self) -> None:
+    def _mark_committed(self) -> None:
         self._committed_end, self._committed_rows_end = self._applied_end, self._revisions.rows_end
 
     @contextmanager
@@ -329,29 +333,29 @@ class Store:
                 write_progress(self._connection, self._progress())
                 self._connection.execute("COMMIT")
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
 
     # Room
 
-    def sweep(self, *, rows_max: int) -> bool:
+    def collect_garbage(self, *, rows_max: int) -> bool:
         """Looks at this many rows that a compaction may have made unreadable, and deletes those that it did.
 
         Between turns. True while there is more to do, be it that a range which is being read must end first.
         """
-        if self.is_applying or not self._sweep.is_due:
-            return self._sweep.is_due
-        assert not self._in_turn, "sweep within a turn"
+        if self.is_applying or not self._gc.is_due:
+            return self._gc.is_due
+        assert not self._in_iteration, "sweep within a turn"
         with self._transaction():
             self._revisions.flush()
-            self._sweep.step(rows_max)
-        return self._sweep.is_due
+            self._gc.step(rows_max)
+        return self._gc.is_due
 
     def vacuum(self, *, pages_max: int) -> bool:
         """Gives so many free pages back to the file system, beyond those that new rows will soon need.
 
         Between turns. True while there is more to give back.
         """
-        assert not self._in_turn, "vacuum within a turn"
+        assert not self._in_iteration, "vacuum within a turn"
         with self._transaction():
             return self._pages.give_back(pages_max)
 
@@ -377,7 +381,7 @@ class Store:
         try:
             return self._revisions.get(key)
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
 
     def range(self, request: RangeRequest) -> RangeResponse:
         """Raises ``Refused``. The caller saw to it that this state may answer (L7)."""
@@ -397,11 +401,11 @@ class Store:
 
         First ``sweep`` to the end, so that all replicas hash the same rows.
         """
-        assert not self._sweep.is_due, "a hash before the end of a sweep"
+        assert not self._gc.is_due, "a hash before the end of a sweep"
         try:
             return KvHash(self._revisions, revision)
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
 
     def hash_in_steps(self, scan: KvHash) -> Work[int]:
         """Compute the hash that `begin_hash` started.
@@ -441,21 +445,21 @@ class Store:
                 from_revision=from_revision, rows_max=rows_max, bytes_max=bytes_max, from_row=from_row
             )
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
 
     def position_after(self, change: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `change`. The row is 0 at the start of a revision."""
         try:
             return self._changes.next_position(change)
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
 
     def key_value(self, row: int) -> KeyValue | None:
         """What ``Change.previous`` refers to; None where there was nothing or it was compacted."""
         try:
             return self._changes.key_value(row)
         except sqlite3.Error as error:
-            raise unusable(error) from error
+            raise translate_error(error) from error
 
     def leases(self) -> list[Lease]:
         """By id."""
@@ -479,9 +483,9 @@ class Store:
         return _reading(self._revisions.lease_keys(lease_id))
 
     @property
-    def leadership(self) -> tuple[int, int]:
+    def highest_ballot(self) -> tuple[int, int]:
         """The highest (round, node) in which any batch was proposed that is applied; (0, 0): there is none yet."""
-        return self._leases.leadership
+        return self._leases.highest_ballot
 
     def take_lease_changes(self) -> list[Lease]:
         """The leases that the last turn granted, and with ``ttl_s`` 0 those that it ended: for the leader's timers."""
@@ -493,7 +497,7 @@ class Store:
 
     def has_session_unused_since(self, slot: int) -> bool:
         """Whether there is a session that was last used in a slot below this one."""
-        return self._sessions.oldest_use < slot
+        return self._sessions.oldest_used_slot < slot
 
     def alarms(self) -> list[AlarmMember]:
         """By member, then by kind."""
@@ -517,7 +521,7 @@ def _reading(work: Work[T]) -> Work[T]:
     except sqlite3.ProgrammingError:  # its connection is closed
         raise StateReplaced from None
     except sqlite3.Error as error:
-        raise unusable(error) from error
+        raise translate_error(error) from error
 
 
 @contextmanager
@@ -526,4 +530,4 @@ def _translated_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise unusable(error) from error
+        raise translate_error(error) from error

@@ -35,7 +35,7 @@ from kvstore.state.work import BYTES_PER_UNIT, Work
 
 __all__ = ["check_put_key", "check_put_lease", "execute_delete_range", "execute_put", "execute_txn", "txn_is_readonly"]
 
-_HOLDS: dict[int, Callable[[Any, Any], Any]] = {
+_OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
     Compare.EQUAL: eq,
     Compare.GREATER: gt,
     Compare.LESS: lt,
@@ -103,7 +103,7 @@ def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse
     value, lease = request.value, request.lease
     size = len(key)
     if head is not None and head.version:
-        if request.prev_kv and budget.response_room_bytes >= 0:
+        if request.prev_kv and budget.response_bytes_left >= 0:
             response.prev_kv.CopyFrom(_previous(revisions, key, head, budget))
             size += len(response.prev_kv.value)
         if request.ignore_value:
@@ -122,7 +122,7 @@ def execute_delete_range(
     deleted, with_previous = 0, request.prev_kv
     for key, head, cost in _heads(revisions, request.key, request.range_end):
         if head.version:
-            if with_previous and budget.response_room_bytes >= 0:
+            if with_previous and budget.response_bytes_left >= 0:
                 previous = _previous(revisions, key, head, budget)
                 response.prev_kvs.append(previous)
                 yield len(previous.value) // BYTES_PER_UNIT
@@ -144,7 +144,7 @@ def _execute_range(
 ) -> Work[None]:
     """Read a range, or stop early once the command's response is certain to be dropped."""
     scan = RangeScan(revisions, request, at=at, limited=False)
-    while scan.response_bytes <= budget.response_room_bytes and not scan.step():
+    while scan.response_bytes <= budget.response_bytes_left and not scan.step():
         yield scan.cost
     yield scan.cost
     budget.add_to_response(scan.response_bytes)
@@ -171,7 +171,7 @@ def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | N
     yield from budget.charge_compares(request)
     succeeded = True
     for compare in request.compare:
-        succeeded = succeeded and (yield from _holds(revisions, compare, at))
+        succeeded = succeeded and (yield from _evaluate(revisions, compare, at))
     operations = tuple(request.success if succeeded else request.failure)
     yield len(request.compare) + len(operations)
     nested = []
@@ -223,26 +223,26 @@ def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: B
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
     for operation in plan.operations:
-        answer: ResponseOp = response.responses.add()
+        result: ResponseOp = response.responses.add()
         yield 1
         match operation.WhichOneof("request"):
             case "request_range":
-                yield from _execute_range(revisions, operation.request_range, answer.response_range, budget, at)
+                yield from _execute_range(revisions, operation.request_range, result.response_range, budget, at)
             case "request_put":
-                yield execute_put(revisions, operation.request_put, answer.response_put, budget)
+                yield execute_put(revisions, operation.request_put, result.response_put, budget)
             case "request_delete_range":
                 yield from execute_delete_range(
-                    revisions, operation.request_delete_range, answer.response_delete_range, budget
+                    revisions, operation.request_delete_range, result.response_delete_range, budget
                 )
             case "request_txn":
-                yield from _execute(revisions, next(nested), answer.response_txn, budget, at)
+                yield from _execute(revisions, next(nested), result.response_txn, budget, at)
             case other:
                 raise AssertionError(f"validate let a transaction's operation {other} pass")
 
 
-def _holds(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
+def _evaluate(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
     """Whether every key in range compares; an absent one, or an empty range, counts as zeros and equals no value."""
-    holds = _HOLDS[compare.result]
+    holds = _OPERATORS[compare.result]
     expected = _expected(compare)
     found = False
     rows_end = revisions.rows_end_at(at or revisions.revision)

@@ -122,18 +122,18 @@ class Limits:
     sessions_max: int = 10_000
     """At it, opening a session drops the one that was unused for the longest time."""
 
-    answers_per_session_max: int = 4096
+    responses_per_session_max: int = 4096
     """A client may have this many requests in flight in one session."""
 
-    answer_bytes_per_session_max: int = 4 * 1024 * 1024
+    response_bytes_per_session_max: int = 4 * 1024 * 1024
     """Keys and values in the kept answers; the answer to the highest sequence is kept whatever its size."""
 
     def __post_init__(self) -> None:
         assert self.txn_operations_max >= 1, f"at least one operation per branch: {self.txn_operations_max}"
         assert 1 <= self.txn_depth_max <= 24, f"four protobuf levels per transaction, 100 in all: {self.txn_depth_max}"
         assert self.sessions_max >= 1, f"at least one session: {self.sessions_max}"
-        assert self.answers_per_session_max >= 1, f"at least one answer: {self.answers_per_session_max}"
-        assert self.answer_bytes_per_session_max >= 0, f"not negative: {self.answer_bytes_per_session_max}"
+        assert self.responses_per_session_max >= 1, f"at least one answer: {self.responses_per_session_max}"
+        assert self.response_bytes_per_session_max >= 0, f"not negative: {self.response_bytes_per_session_max}"
 
 
 REQUEST_BYTES_MAX = 3 * 512 * 1024
@@ -183,15 +183,15 @@ def check_txn(request: TxnRequest, limits: Limits, *, limit_total: bool = True) 
     _check_writes(request.failure)
 
 
-def _check_shape(request: TxnRequest, operations_max: int, depth_max: int, room: float) -> float:
+def _check_shape(request: TxnRequest, operations_max: int, depth_max: int, remaining: float) -> float:
     """Return what is left of `room`, the number of compares and operations that the request may still hold."""
     lengths = len(request.compare), len(request.success), len(request.failure)
     operations = max(lengths)
     # depth_max has no counterpart in etcd, so no text of its own.
     if operations > operations_max or depth_max == 0:
         raise TooManyOperations
-    room -= sum(lengths)
-    if room < 0:
+    remaining -= sum(lengths)
+    if remaining < 0:
         raise LimitExceeded(
             f"it has more than the limit of {TXN_TOTAL_MAX} compares and operations, nested ones included",
             "split it into several transactions",
@@ -203,11 +203,11 @@ def _check_shape(request: TxnRequest, operations_max: int, depth_max: int, room:
             raise InvalidCompare
     for branch in (request.success, request.failure):
         for operation in branch:
-            room = _check_operation(operation, operations_max - operations, depth_max - 1, room)
-    return room
+            remaining = _check_operation(operation, operations_max - operations, depth_max - 1, remaining)
+    return remaining
 
 
-def _check_operation(operation: RequestOp, operations_max: int, depth_max: int, room: float) -> float:
+def _check_operation(operation: RequestOp, operations_max: int, depth_max: int, remaining: float) -> float:
     match operation.WhichOneof("request"):
         case "request_range":
             check_range(operation.request_range)
@@ -216,10 +216,10 @@ def _check_operation(operation: RequestOp, operations_max: int, depth_max: int, 
         case "request_delete_range":
             check_delete_range(operation.request_delete_range)
         case "request_txn":
-            return _check_shape(operation.request_txn, operations_max, depth_max, room)
+            return _check_shape(operation.request_txn, operations_max, depth_max, remaining)
         case _:
             raise KeyNotFound  # etcd's answer to an operation without a request
-    return room
+    return remaining
 
 
 def _check_writes(branch: Iterable[RequestOp]) -> tuple[list[bytes], list[Interval]]:

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.state.checksums import SEALED_TABLES, check_rows
-from kvstore.state.errors import StateDamaged
+from kvstore.state.checksums import CHECKSUMMED_TABLES, check_rows
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.schema import read_progress
 
 __all__ = ["Verification"]
@@ -28,12 +28,12 @@ __all__ = ["Verification"]
 class _Rule:
     """``broken`` is true of a row ``t`` that breaks it; it may ask for the columns of ``progress`` by their names."""
 
-    what: str
-    broken: str
+    message: str
+    violation: str
 
 
 @dataclass(frozen=True, slots=True)
-class _Walk:
+class _TableScan:
     """Through one table in the order of its key. ``check`` is given what follows FROM, and its parameters."""
 
     table: str
@@ -44,22 +44,22 @@ class _Walk:
     def step(self, connection: sqlite3.Connection, after: tuple[Any, ...] | None, rows_max: int) -> Any:
         """Verifies so many rows behind a key. Returns the last one's; None where there is no other behind it."""
         key = ", ".join(self.key)
-        which, parameters = f"FROM {self.table} t WHERE 1", dict(read_progress(connection)._asdict())
+        clause, parameters = f"FROM {self.table} t WHERE 1", dict(read_progress(connection)._asdict())
         if after is not None:
-            which += f" AND ({key}) > ({', '.join(f':after{n}' for n in range(len(after)))})"
+            clause += f" AND ({key}) > ({', '.join(f':after{n}' for n in range(len(after)))})"
             parameters |= {f"after{n}": column for n, column in enumerate(after)}
         last = connection.execute(
-            f"SELECT {key} {which} ORDER BY {key} LIMIT 1 OFFSET {rows_max - 1}",
+            f"SELECT {key} {clause} ORDER BY {key} LIMIT 1 OFFSET {rows_max - 1}",
             parameters,
         ).fetchone()
         if last is not None:
-            which += f" AND ({key}) <= ({', '.join(f':last{n}' for n in range(len(last)))})"
+            clause += f" AND ({key}) <= ({', '.join(f':last{n}' for n in range(len(last)))})"
             parameters |= {f"last{n}": column for n, column in enumerate(last)}
-        self.check(connection, which, parameters)
+        self.check(connection, clause, parameters)
         for rule in self.rules:
-            found = connection.execute(f"SELECT {key} {which} AND ({rule.broken}) LIMIT 1", parameters).fetchone()
+            found = connection.execute(f"SELECT {key} {clause} AND ({rule.violation}) LIMIT 1", parameters).fetchone()
             if found is not None:
-                raise StateDamaged(f"{rule.what} ({self.table} {', '.join(map(repr, found))})")
+                raise StateCorrupt(f"{rule.message} ({self.table} {', '.join(map(repr, found))})")
         return last
 
 
@@ -67,7 +67,7 @@ class Verification:
     """One pass. ``step`` until it is True."""
 
     def __init__(self) -> None:
-        self._walks = list(_WALKS)
+        self._scans = list(_SCANS)
         self._after: tuple[Any, ...] | None = None
 
     def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
@@ -75,14 +75,14 @@ class Verification:
         try:
             connection.execute("BEGIN")
             try:
-                self._after = self._walks[0].step(connection, self._after, rows_max)
+                self._after = self._scans[0].step(connection, self._after, rows_max)
             finally:
                 connection.execute("ROLLBACK")
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-            raise StateDamaged(error) from error
+            raise StateCorrupt(error) from error
         if self._after is None:
-            self._walks.pop(0)
-        return not self._walks
+            self._scans.pop(0)
+        return not self._scans
 
 
 _RULES: Final = {
@@ -105,7 +105,7 @@ _RULES: Final = {
         ),
     ),
 }
-_HISTORY: Final = _Walk(
+_HISTORY: Final = _TableScan(
     "revisions",
     ("id",),
     (
@@ -131,7 +131,7 @@ _HISTORY: Final = _Walk(
     ),
     check_rows,
 )
-_HEADS: Final = _Walk(
+_HEADS: Final = _TableScan(
     "head",
     ("key",),
     (
@@ -142,8 +142,8 @@ _HEADS: Final = _Walk(
         ),
     ),
 )
-_WALKS: Final = (
-    *(_Walk(table.name, table.key, _RULES.get(table.name, ()), table.check) for table in SEALED_TABLES),
+_SCANS: Final = (
+    *(_TableScan(table.name, table.key, _RULES.get(table.name, ()), table.check) for table in CHECKSUMMED_TABLES),
     _HISTORY,
     _HEADS,
 )

@@ -34,7 +34,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import NodeId
 from kvstore.server.config import ConfigError, ServerConfig
@@ -305,7 +305,7 @@ class InProcessCluster:
                 return
 
     def _configure_members(self, base_port: int) -> dict[NodeId, _Member]:
-        clients = {node_id: base_port + PORTS_A_NODE * (node_id - 1) for node_id in self._node_ids}
+        clients = {node_id: base_port + PORTS_PER_NODE * (node_id - 1) for node_id in self._node_ids}
         peers = ",".join(f"{node_id}={HOST}:{port + 1}" for node_id, port in clients.items())
         return {
             node_id: _Member(

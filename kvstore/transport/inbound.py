@@ -11,16 +11,16 @@ from typing import Final, Protocol, assert_never
 
 from kvproto.status import Code
 
-from kvstore.net import Http2Socket, Sending
+from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
+    BufferQuota,
     CallReceived,
-    CallRefused,
+    CallRejected,
     CallStarted,
     Cancelled,
     Connection,
     Drained,
     HalfClosed,
-    Held,
     MessageReceived,
 )
 from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
@@ -44,7 +44,7 @@ class Call(Protocol):
         """By either side, or with its connection. Nothing comes after this."""
 
 
-class Reply(Sending):
+class Reply(StreamWriter):
     """The way back to the caller."""
 
     def __init__(self, caller: "Caller", stream_id: int) -> None:
@@ -78,11 +78,11 @@ class Caller(Http2Socket[Reply]):
         self,
         open_call: OpenCall,
         *,
-        held: Held,
+        held: BufferQuota,
         introduction_timeout_s: float,
         gone: Callable[["Caller"], None],
     ) -> None:
-        super().__init__(Connection(message_bytes_max=FRAME_BYTES_MAX, held=held), lambda: gone(self))
+        super().__init__(Connection(message_bytes_max=FRAME_BYTES_MAX, quota=held), lambda: gone(self))
         self.calls = self._calls
         self.flush_soon = self._flush_soon
         self._open_call = open_call
@@ -107,7 +107,7 @@ class Caller(Http2Socket[Reply]):
 
     def trust(self) -> None:
         """It is a node of this cluster: however small its frames are, they lead somewhere."""
-        self._connection.trust()
+        self._connection.disable_flood_limit()
 
     def acknowledge_on(self, stream_id: int) -> None:
         """Acknowledge this connection's incoming bytes on the given stream for as long as it is open."""
@@ -146,7 +146,7 @@ class Caller(Http2Socket[Reply]):
                     self._forget(stream_id)
                 case Drained(stream_id):
                     if (reply := self._streams.get(stream_id)) is not None:  # what came before may have ended it
-                        reply.go_on()
+                        reply.resume()
                 case _:
                     assert_never(event)
         if self._connection.has_output:  # seldom: streams are heard in silence, and a pass of the loop has its price
@@ -173,10 +173,10 @@ class Caller(Http2Socket[Reply]):
         call = self._open.get(stream_id)
         if call is None:
             return
-        self._calls.taken(stream_id, len(message))
+        self._calls.consume(stream_id, len(message))
         try:
             call.take(message)
-        except CallRefused as refused:
+        except CallRejected as refused:
             self.end(stream_id, refused.status, refused.text)
 
     def _half_close(self, stream_id: int) -> None:
@@ -196,7 +196,7 @@ class Caller(Http2Socket[Reply]):
             self.close()
             return
         self._looked_at = self._calls.last_id
-        silent = set(self._calls.silent())
+        silent = set(self._calls.unstarted())
         for stream_id in sorted(silent & self._silent):
             self.end(stream_id, Code.DEADLINE_EXCEEDED, "no handshake came")
         self._silent = silent

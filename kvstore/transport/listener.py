@@ -20,7 +20,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
 from kvstore.net import Listener, Spawn, connection_limits
-from kvstore.net.http2 import CallRefused, Held
+from kvstore.net.http2 import BufferQuota, CallRejected
 from kvstore.paxos.types import NodeId
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
@@ -124,7 +124,7 @@ class IncomingStream:
         except MalformedMessage as error:
             who = "somebody" if self.introduced is None else f"node {self.introduced.node_id}"
             logger.error("closes the stream of %s at %s: %.1000s", who, self.reply.caller, error)
-            raise CallRefused(Code.INVALID_ARGUMENT, str(error)) from error
+            raise CallRejected(Code.INVALID_ARGUMENT, str(error)) from error
 
     def half_close(self) -> None:
         self.reply.end()
@@ -138,7 +138,7 @@ class IncomingStream:
         if frame.messages:
             raise MalformedMessage(f"{len(frame.messages)} messages came with the handshake, before it was accepted")
         if not self._streams.is_open:
-            raise CallRefused(Code.UNAVAILABLE, self._streams.vacancy)
+            raise CallRejected(Code.UNAVAILABLE, self._streams.vacancy)
         refused = self._streams.refusal(handshake)
         if refused is not None:
             logger.warning("refuses a %s stream of %s: %s", handshake.lane.value, self.reply.caller, refused.reason)
@@ -211,9 +211,9 @@ class PeerListener:
             on_lost=on_lost,
         )
         self._snapshots = SnapshotSender(supply_snapshot, verify=self._streams.refusal)
-        self._held = Held()
+        self._held = BufferQuota()
         self._callers: set[Caller] = set()
-        self._listener = Listener(self._meet, limit=connection_limits().peers, silence_s=wire.SILENCE_S)
+        self._listener = Listener(self._meet, limit=connection_limits().peers, tcp_timeout_s=wire.SILENCE_S)
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
         """Binds the port and returns it. OSError where it cannot be had."""
@@ -235,7 +235,7 @@ class PeerListener:
         callers = list(self._callers)
         for caller in callers:
             caller.close()
-        await asyncio.gather(*(caller.closed(timeout_s=grace_s) for caller in callers))
+        await asyncio.gather(*(caller.wait_closed(timeout_s=grace_s) for caller in callers))
         await self._snapshots.close()
 
     def _meet(self, release: Callable[[], None]) -> Caller:
@@ -271,7 +271,7 @@ class _Hello:
             request = pb.HelloRequest.FromString(message)
         except DecodeError as error:
             logger.warning("%s says hello in %d bytes that are no request", self._reply.caller, len(message))
-            raise CallRefused(Code.INVALID_ARGUMENT, "malformed HelloRequest") from error
+            raise CallRejected(Code.INVALID_ARGUMENT, "malformed HelloRequest") from error
         self._reply.put(self._answer(request).SerializeToString())
         self._reply.end()
 

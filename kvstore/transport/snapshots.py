@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
-from kvstore.net.http2 import CallRefused
+from kvstore.net.http2 import CallRejected
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import Handshake, Refusal, handshake_from_wire, handshake_to_wire
 from kvstore.transport.inbound import Reply
@@ -127,10 +127,10 @@ class SnapshotSender:
             request = pb.SnapshotRequest.FromString(raw)
             caller = handshake_from_wire(request)
         except (DecodeError, MalformedMessage) as error:
-            raise CallRefused(Code.INVALID_ARGUMENT, f"malformed SnapshotRequest: {error}") from error
+            raise CallRejected(Code.INVALID_ARGUMENT, f"malformed SnapshotRequest: {error}") from error
         refused = self._verify(caller)
         if refused is not None:
-            raise CallRefused(Code.PERMISSION_DENIED, refused.reason)
+            raise CallRejected(Code.PERMISSION_DENIED, refused.reason)
         task = asyncio.get_running_loop().create_task(self._answer(request, caller.node_id, reply))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -158,7 +158,7 @@ class SnapshotSender:
         except TimeoutError:
             # Otherwise a black-holed transfer would pin the snapshot, and the log after it, for ever.
             logger.warning("snapshot receiver stopped reading", extra={"peer": caller, "timeout_s": _SILENCE_S})
-            reply.caller.cut_off()
+            reply.caller.abort()
         except Exception as error:
             logger.exception("node %s gets no snapshot", caller)
             reply.end(Code.UNKNOWN, str(error))
@@ -205,7 +205,7 @@ class _Transfer:
 
     def take(self, message: bytes) -> None:
         if self._sending is not None:
-            raise CallRefused(Code.INVALID_ARGUMENT, "a second SnapshotRequest in one call")
+            raise CallRejected(Code.INVALID_ARGUMENT, "a second SnapshotRequest in one call")
         self._sending = self._sender.begin(message, self._reply)
 
     def half_close(self) -> None:

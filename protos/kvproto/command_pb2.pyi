@@ -29,7 +29,7 @@ class Origin(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., limits_version: _Optional[int] = ...) -> None: ...
 
 class Entry(_message.Message):
-    __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_run", "unanswered_from")
+    __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_batch", "unanswered_from")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -43,7 +43,7 @@ class Entry(_message.Message):
     EXPIRE_LEASES_FIELD_NUMBER: _ClassVar[int]
     COMPACTION_FIELD_NUMBER: _ClassVar[int]
     ALARM_FIELD_NUMBER: _ClassVar[int]
-    PUT_RUN_FIELD_NUMBER: _ClassVar[int]
+    PUT_BATCH_FIELD_NUMBER: _ClassVar[int]
     UNANSWERED_FROM_FIELD_NUMBER: _ClassVar[int]
     session: int
     sequence: int
@@ -58,9 +58,9 @@ class Entry(_message.Message):
     expire_leases: ExpireLeases
     compaction: _rpc_pb2.CompactionRequest
     alarm: _rpc_pb2.AlarmRequest
-    put_run: PutRun
+    put_batch: PutBatch
     unanswered_from: int
-    def __init__(self, session: _Optional[int] = ..., sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ..., publish_member: _Optional[_Union[PublishMember, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., lease_grant: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeRequest, _Mapping]] = ..., expire_leases: _Optional[_Union[ExpireLeases, _Mapping]] = ..., compaction: _Optional[_Union[_rpc_pb2.CompactionRequest, _Mapping]] = ..., alarm: _Optional[_Union[_rpc_pb2.AlarmRequest, _Mapping]] = ..., put_run: _Optional[_Union[PutRun, _Mapping]] = ..., unanswered_from: _Optional[int] = ...) -> None: ...
+    def __init__(self, session: _Optional[int] = ..., sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ..., publish_member: _Optional[_Union[PublishMember, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., lease_grant: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeRequest, _Mapping]] = ..., expire_leases: _Optional[_Union[ExpireLeases, _Mapping]] = ..., compaction: _Optional[_Union[_rpc_pb2.CompactionRequest, _Mapping]] = ..., alarm: _Optional[_Union[_rpc_pb2.AlarmRequest, _Mapping]] = ..., put_batch: _Optional[_Union[PutBatch, _Mapping]] = ..., unanswered_from: _Optional[int] = ...) -> None: ...
 
 class PublishMember(_message.Message):
     __slots__ = ("node_id", "name", "client_urls", "peer_urls")
@@ -100,7 +100,7 @@ class ExpireLeases(_message.Message):
     applied_end: int
     def __init__(self, ids: _Optional[_Iterable[int]] = ..., applied_end: _Optional[int] = ...) -> None: ...
 
-class PutRun(_message.Message):
+class PutBatch(_message.Message):
     __slots__ = ("keys", "values")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]

@@ -10,7 +10,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvproto.session_pb2 import Leader
 
 from kvstore.api import ApiError, ConfiguredMember, HeaderFields, NodeStatus, SessionSink
-from kvstore.state import PutsAnswered, Refusal, Result, SessionOpened, Store
+from kvstore.state import PutBatchResult, Rejection, Result, SessionOpened, Store
 
 __all__ = ["FakeReplica"]
 
@@ -56,8 +56,8 @@ class FakeReplica:
         self.proposed.append(entry)
         await self._wait()
         result = self.apply(entry)
-        if isinstance(result, Refusal):
-            raise ApiError(result.code, result.text)
+        if isinstance(result, Rejection):
+            raise ApiError(result.code, result.message)
         assert isinstance(result, Message)
         return result
 
@@ -65,8 +65,8 @@ class FakeReplica:
         self.proposed.append(entry)
         await self._wait()
         result = self.apply(entry)
-        assert isinstance(result, PutsAnswered)
-        refusals = {place: ApiError(refusal.code, refusal.text) for place, refusal in result.refusals.items()}
+        assert isinstance(result, PutBatchResult)
+        refusals = {place: ApiError(refusal.code, refusal.message) for place, refusal in result.rejections.items()}
         return [refusals.get(place, revision) for place, revision in enumerate(result.revisions)]
 
     async def open_session(self, token_hash: bytes) -> int:

@@ -71,10 +71,10 @@ def test_a_compaction_is_proposed_and_a_physical_one_leaves_no_row():
             await kv.put(put(b"a", b"%d" % value), CONTEXT)
 
         assert (await kv.compact(compact(3), CONTEXT)).header == header(6)
-        assert replica.store.sweep(rows_max=1), "nothing was deleted yet"
+        assert replica.store.collect_garbage(rows_max=1), "nothing was deleted yet"
         physical = CompactionRequest(revision=6, physical=True)
         assert (await kv.compact(physical, CONTEXT)).header == header(6)
-        assert not replica.store.sweep(rows_max=1)
+        assert not replica.store.collect_garbage(rows_max=1)
         assert replica.proposed[-1] == Entry(compaction=physical)
 
     asyncio.run(story())

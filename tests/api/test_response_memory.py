@@ -30,7 +30,7 @@ def test_concurrent_large_ranges_take_turns(monkeypatch):
 
     def measured_step(scan):
         scans.add(scan)
-        held.append(sum(one.held_bytes for one in scans))
+        held.append(sum(one.memory_bytes for one in scans))
         return step(scan)
 
     monkeypatch.setattr(ranges.RangeScan, "step", measured_step)

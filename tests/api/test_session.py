@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 
 import pytest
-from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutRun
+from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutBatch
 from kvproto.session_pb2 import ClientBatch, Read
 
 from kvstore.api import ApiError, Context
@@ -42,8 +42,8 @@ def test_the_puts_of_a_batch_are_answered_in_columns():
 
 
 def run_of(talk: Conversation, sequence: int, *keys: bytes, values: int | None = None) -> Entry:
-    run = PutRun(keys=keys, values=[b"v"] * (len(keys) if values is None else values))
-    return talk.write(sequence, put_run=run)
+    run = PutBatch(keys=keys, values=[b"v"] * (len(keys) if values is None else values))
+    return talk.write(sequence, put_batch=run)
 
 
 def test_a_run_of_puts_is_answered_as_a_run():
@@ -80,8 +80,8 @@ def test_a_run_that_is_too_large_is_refused_put_by_put():
     async def story() -> None:
         async with conversation(FakeReplica()) as talk:
             await talk.opened()
-            large = PutRun(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
-            talk.send(talk.write(7, put_run=large))
+            large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
+            talk.send(talk.write(7, put_batch=large))
             answers = await talk.next()
             assert [(one.sequence, one.refusal.text) for one in answers.writes] == [
                 (7, "etcdserver: request is too large"),
@@ -277,7 +277,7 @@ def test_a_stream_that_does_not_begin_with_open_ends(batch, code):
         Entry(session=1, put=put(b"a")),
         Entry(session=1, sequence=1, open_session=OpenSession()),
         Entry(session=1, sequence=1),
-        Entry(session=1, sequence=2**64 - 1, put_run=PutRun(keys=[b"a", b"b"], values=[b"", b""])),
+        Entry(session=1, sequence=2**64 - 1, put_batch=PutBatch(keys=[b"a", b"b"], values=[b"", b""])),
     ],
     ids=["another session", "no sequence", "not a client's command", "no command", "sequence overflow"],
 )

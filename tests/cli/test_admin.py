@@ -92,7 +92,7 @@ def test_the_log_tells_what_was_decided(directory: Path) -> None:
     records = [json.loads(line) for line in dumped.output.splitlines()]
     assert records[0]["kind"] == "promise"
     commands = [one for record in records for one in record.get("commands", ())]
-    puts = [one["put_run"] for one in commands if "put_run" in one]
+    puts = [one["put_batch"] for one in commands if "put_batch" in one]
     assert {"keys": ["ada"], "values": ["Lovelace"]} in puts
     assert {"keys": ["gone"], "values": ["0xff"]} in puts
     some = admin("dump-log", directory, "--from", 1, "--to", 3)

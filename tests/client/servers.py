@@ -135,7 +135,7 @@ class ApiServer:
     @property
     def writes(self) -> int:
         """How many writes have reached the replica; puts that came together share an entry."""
-        return sum(len(entry.put_run.keys) or 1 for entry in self.replica.proposed)
+        return sum(len(entry.put_batch.keys) or 1 for entry in self.replica.proposed)
 
     def close(self) -> None:
         self.resume()

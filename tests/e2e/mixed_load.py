@@ -167,9 +167,9 @@ def logged(decided: list[Value]) -> list[LoggedSlot]:
 
 def _singly(entry: Entry) -> list[Entry]:
     """The puts of a run as if each had come alone."""
-    if not entry.HasField("put_run"):
+    if not entry.HasField("put_batch"):
         return [entry]
-    puts = zip(entry.put_run.keys, entry.put_run.values, strict=True)
+    puts = zip(entry.put_batch.keys, entry.put_batch.values, strict=True)
     return [
         Entry(session=entry.session, sequence=entry.sequence + index, put=rpc.PutRequest(key=key, value=value))
         for index, (key, value) in enumerate(puts)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.net.ports import HOST, PORTS_A_NODE, free_base_port
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from tests.e2e.test_etcdctl import run
 from tests.waiting import until_blocking
 
@@ -23,7 +23,7 @@ def test_what_launches_an_etcd_launches_this(tmp_path: Path) -> None:
     launched.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.cli.etcd "$@"\n', encoding="utf-8")
     launched.chmod(0o755)
     base = free_base_port()
-    names = {name: base + PORTS_A_NODE * number for number, name in enumerate("abc")}
+    names = {name: base + PORTS_PER_NODE * number for number, name in enumerate("abc")}
     cluster = ",".join(f"{name}=http://{HOST}:{port + 1}" for name, port in names.items())
     endpoints = ",".join(f"{HOST}:{port}" for port in names.values())
     with ExitStack() as undo:

@@ -12,7 +12,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.net.ports import PORTS_A_NODE, free_base_port
+from kvstore.net.ports import PORTS_PER_NODE, free_base_port
 from tests.e2e.clusters import WAIT_S, installed, leader_of
 from tests.tcp_proxy import ProxiedConnection, TcpProxy
 from tests.waiting import until
@@ -88,16 +88,16 @@ async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
     """Run three nodes whose advertised peer ports are proxies. Node N really listens on the port of a node N + 3."""
     base = free_base_port(nodes=6)
     # The arguments begin with "--id N".
-    script = f'exec "$0" "$@" --listen-peer 127.0.0.1:$(({base} + ($2 + 2) * {PORTS_A_NODE}))'
+    script = f'exec "$0" "$@" --listen-peer 127.0.0.1:$(({base} + ($2 + 2) * {PORTS_PER_NODE}))'
     cluster = LocalCluster(
         data_dir, nodes=3, base_port=base, server_command=("sh", "-c", script, installed("kv-server"))
     )
-    proxies = {node: TcpProxy(f"127.0.0.1:{base + (node + 2) * PORTS_A_NODE}") for node in cluster.node_ids}
+    proxies = {node: TcpProxy(f"127.0.0.1:{base + (node + 2) * PORTS_PER_NODE}") for node in cluster.node_ids}
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(asyncio.to_thread, cluster.stop)
         cluster.start()
         for node, proxy in proxies.items():
-            await stack.enter_async_context(proxy.listening(base + (node - 1) * PORTS_A_NODE + 1))
+            await stack.enter_async_context(proxy.listening(base + (node - 1) * PORTS_PER_NODE + 1))
         await asyncio.to_thread(cluster.wait_serving, timeout_s=WAIT_S)
         yield ProxiedCluster(cluster, proxies)
 

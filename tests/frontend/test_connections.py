@@ -127,7 +127,7 @@ def test_wildcard_accepts_both_address_families(wildcard):
 def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run):
     async def scenario() -> None:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, silence_s=60, tls=tls)
+        listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, tcp_timeout_s=60, tls=tls)
         port = listener.listen("127.0.0.1:0")
         listener.start()
         hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1")

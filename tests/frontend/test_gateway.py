@@ -259,7 +259,7 @@ def test_who_asks_again_and_again_and_reads_nothing_gets_no_further_answers():
 
 
 def test_bodies_that_do_not_end_are_bounded_in_all(monkeypatch):
-    monkeypatch.setattr(limits, "HELD_BYTES_MAX", 3000)
+    monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 3000)
 
     async def story() -> None:
         async with fronted() as served:

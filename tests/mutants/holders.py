@@ -5,8 +5,8 @@ from typing import Final
 from kvstore.api.concurrency import WaitingLines
 from kvstore.replica.lease_expiry import LeaseTimers
 from kvstore.replica.leases import LeaseAnswers, LeaseQuestions, Leases
-from kvstore.state.apply import Commands
-from kvstore.state.leases import Leases as LeasesOfTheState
+from kvstore.state.apply import Executor
+from kvstore.state.leases import LeaseTable as LeasesOfTheState
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["HOLDERS"]
@@ -64,18 +64,18 @@ _ENDS: Final = (
     Mutant(
         "deletes the keys of a lease in a revision each",
         Edit(
-            Commands._end_lease,
+            Executor._revoke,
             "revisions.delete(key, head)",
             "revisions.delete(key, head)\n        revisions.end_write()",
         ),
     ),
     Mutant(
         "keeps the keys of a lease that is revoked",
-        Edit(Commands._end_lease, "in revisions.heads_of_lease(lease_id):", "in ():"),
+        Edit(Executor._revoke, "in revisions.heads_of_lease(lease_id):", "in ():"),
     ),
     Mutant(
         "leaves a key with the lease of its first put",
-        Edit(LeasesOfTheState.moved, "if old:", "if False:"),
+        Edit(LeasesOfTheState.move_key, "if old:", "if False:"),
     ),
 )
 

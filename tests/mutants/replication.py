@@ -9,7 +9,7 @@ from kvstore.replica.node_session import UnarySession
 from kvstore.replica.router import Departures
 from kvstore.replica.writes import Proposals, Queue, Writes
 from kvstore.state import txn
-from kvstore.state.apply import Commands
+from kvstore.state.apply import Executor
 from kvstore.state.budget import Budget
 from kvstore.state.revisions import Revisions
 from kvstore.state.sessions import Sessions
@@ -76,7 +76,7 @@ _SUSPENDED: Final = (
 _SESSIONS: Final = (
     Mutant(
         "applies a repeated request again",
-        Edit(Commands._apply, "if answer is None:", "if True:"),
+        Edit(Executor._apply, "if answer is None:", "if True:"),
     ),
     Mutant(
         "forgets the answers of a session with its next request",
@@ -89,23 +89,23 @@ _SESSIONS: Final = (
     ),
     Mutant(
         "gives the session's newest answer",
-        Edit(Sessions.recall, "_ANSWER, session_id, sequence)", "_ANSWER, session_id, session.highest)"),
+        Edit(Sessions.lookup, "_ANSWER, session_id, sequence)", "_ANSWER, session_id, session.highest)"),
         test="tests/state/test_sessions.py::test_a_retry_of_an_older_request_gets_its_own_stored_answer",
     ),
     Mutant(
         "takes a request at its floor for a new one",
-        Edit(Sessions.recall, "if sequence <= session.floor:", "if sequence < session.floor:"),
+        Edit(Sessions.lookup, "if sequence <= session.floor:", "if sequence < session.floor:"),
         test="tests/state/test_sessions.py::test_only_the_newest_answers_are_kept",
     ),
     Mutant(
         "forgets all answers of a session but the newest",
-        Edit(Sessions._answered, "newest - self._limits.answers_per_session_max", "newest - 1"),
+        Edit(Sessions._advance, "newest - self._limits.answers_per_session_max", "newest - 1"),
         test="tests/state/test_sessions.py::test_sequences_may_come_out_of_order",
     ),
     Mutant(
         "keeps the answers of a session for ever",
         Edit(
-            Sessions._answered,
+            Sessions._advance,
             "session.floor = max(session.floor, newest - self._limits.answers_per_session_max)",
             "pass",
         ),
@@ -129,7 +129,7 @@ _SESSIONS: Final = (
     Mutant(
         "begins anew with a session that it dropped",
         Edit(
-            Sessions.recall,
+            Sessions.lookup,
             "raise SessionExpired(session_id)",
             "session = self._sessions[session_id] = _Session(session_id, slot)",
         ),
@@ -137,12 +137,12 @@ _SESSIONS: Final = (
     ),
     Mutant(
         "does not see a session as used by its requests",
-        Edit(Sessions._use, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
+        Edit(Sessions._touch, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
         test="tests/state/test_sessions.py::test_the_session_unused_for_longest_makes_room",
     ),
     Mutant(
         "drops of the sessions of one slot the one that was used first",
-        Edit(Sessions._longest_unused, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
+        Edit(Sessions._least_recently_used, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
         test="tests/state/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
     ),
     Mutant(
@@ -268,7 +268,7 @@ _DATA: Final = (
     ),
     Mutant(
         "gives a delete and the next write one revision",
-        Edit(Commands._delete_range, "self._revisions.end_write()", "pass"),
+        Edit(Executor._delete_range, "self._revisions.end_write()", "pass"),
     ),
     Mutant(
         "takes a revision for what changes nothing",
@@ -280,7 +280,7 @@ _DATA: Final = (
     ),
     Mutant(
         "holds no compare with a key that is not there",
-        Edit(txn._holds, "found or (compare.target != Compare.VALUE and bool(holds(0, expected)))", "found"),
+        Edit(txn._evaluate, "found or (compare.target != Compare.VALUE and bool(holds(0, expected)))", "found"),
     ),
 )
 

@@ -233,7 +233,7 @@ class Cluster:
         self.settings = ProcessSettings(
             paxos=core,
             replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
-            limits=Limits(answers_per_session_max=answers_max),
+            limits=Limits(responses_per_session_max=answers_max),
             inline_commits=False,
         )
         self.consensus = ConsensusJudge(

@@ -7,8 +7,8 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, PutResponse
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.corruption import COMPARED_EVERY_SLOTS, Agreement, corrupt
 from kvstore.replica.messages import StateDigest
-from kvstore.state.errors import StateDamaged
-from kvstore.state.results import Refusal
+from kvstore.state.errors import StateCorrupt
+from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put
 
 END = Slot(COMPARED_EVERY_SLOTS)
@@ -86,9 +86,9 @@ def published(**limits: object) -> tuple[Cluster, Member, Member, Member]:
 def flip(member: Member, bit: bytes = b"flipped") -> None:
     """The state has something that nobody wrote."""
     member.store.begin()
-    member.store._hash.fact("a bit", bit)
+    member.store._hash.add_event("a bit", bit)
     list(member.store._hash.end_slot(0, lambda _ids: ()))
-    member.store.end_turn()
+    member.store.end_iteration()
 
 
 def work(cluster: Cluster, through: Member, *, puts: int = 20) -> None:
@@ -118,7 +118,7 @@ def test_where_nobody_knows_whose_state_is_right_every_change_is_refused() -> No
     for member in members:
         assert corrupt_members(member) == [1, 2, 3]
         assert not member.fenced
-    assert isinstance(cluster.write(leader, put("key")), Refusal)
+    assert isinstance(cluster.write(leader, put("key")), Rejection)
 
     state = cluster.copy_of_state(leader.node_id)
     cluster.crash(second.node_id, state=state)
@@ -155,7 +155,7 @@ def test_a_fenced_replica_votes_and_leads_until_it_has_handed_over() -> None:
     """With one of three nodes away, the vote of the one whose state is damaged is needed, whoever leads."""
     cluster, leader, other, away = published()
     cluster.crash(away.node_id)
-    leader.replica.fence(StateDamaged("a test says so"))
+    leader.replica.fence(StateCorrupt("a test says so"))
     cluster.run_until(lambda: corrupt_members(other) == [leader.node_id])
     assert [step.is_known for step in leader.fenced] == [False, True]
     assert leader.replica.hand_over(cluster.now) == other.node_id

@@ -11,7 +11,7 @@ from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
 from kvstore.storage.directory import open_state_read_only
 from tests.replica.cluster import Cluster, put
-from tests.state.helpers import batch, compact, entry, new_store, run, turn, txn
+from tests.state.helpers import apply_batches, batch, compact, entry, new_store, run, txn
 from tests.state.helpers import put as mvcc_put
 
 
@@ -77,13 +77,13 @@ def test_replicas_compact_alike_and_delete_what_that_lets_go() -> None:
 def test_a_sweep_ends_though_more_is_written_than_a_step_looks_at() -> None:
     """Each step takes as many more rows as were written since the last; one in progress goes on after a restart."""
     store = new_store()
-    turn(store, *(batch(entry(mvcc_put(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
+    apply_batches(store, *(batch(entry(mvcc_put(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
     for restart, (upkeep, steps_max) in enumerate(((Upkeep(store), 3), (Upkeep(store), 10))):
         for step in range(steps_max):
             upkeep.work(float(step))
-            turn(store, *(batch(entry(txn(success=[mvcc_put(b"k"), mvcc_put(b"l")]))) for _ in range(250)))
+            apply_batches(store, *(batch(entry(txn(success=[mvcc_put(b"k"), mvcc_put(b"l")]))) for _ in range(250)))
         assert (upkeep.next_deadline == inf) == (restart == 1)
-    assert not store.sweep(rows_max=1)
+    assert not store.collect_garbage(rows_max=1)
 
 
 def test_in_the_end_the_file_is_small(tmp_path: Path) -> None:
@@ -111,7 +111,7 @@ def test_in_the_end_the_file_is_small(tmp_path: Path) -> None:
 
 def test_a_step_is_followed_by_a_pause() -> None:
     store = new_store()
-    turn(store, *(batch(entry(mvcc_put(b"k"))) for _ in range(1000)))
+    apply_batches(store, *(batch(entry(mvcc_put(b"k"))) for _ in range(1000)))
     upkeep = Upkeep(store)
     upkeep.work(0.0)
     assert upkeep.next_deadline == inf
@@ -128,7 +128,7 @@ def test_what_a_turn_has_written_and_compacted_can_still_be_read_when_it_ends() 
     """Watchers that keep up lose nothing, on any node."""
     store = new_store()
     upkeep = Upkeep(store)
-    turn(store, batch(entry(mvcc_put(b"k"))), batch(entry(mvcc_put(b"k"))), batch(entry(compact(3))))
+    apply_batches(store, batch(entry(mvcc_put(b"k"))), batch(entry(mvcc_put(b"k"))), batch(entry(compact(3))))
     upkeep.work(0.0)
     assert [change.revision for change in store.changes(from_revision=2, rows_max=9, bytes_max=9)] == [2, 3]
     upkeep.work(1.0)

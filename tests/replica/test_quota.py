@@ -4,10 +4,10 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest
 
 from kvstore.state.errors import Code
-from kvstore.state.results import Refusal
+from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, put
 
-FULL = Refusal(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+FULL = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
 
 
 def test_a_full_cluster_is_cleared_by_deleting_compacting_and_saying_so() -> None:

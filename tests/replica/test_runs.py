@@ -1,19 +1,19 @@
 """Runs of puts on their way: whole, or made of neighbours; whoever waits is told what its own requests came to."""
 
 import pytest
-from kvproto.command_pb2 import CommandBatch, Entry, PutRun
+from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.writes import Overloaded, Submitted, Writes, joined
 from kvstore.sim.workloads.actions import requests_of
-from kvstore.state.results import PutsAnswered, Refusal
+from kvstore.state.results import PutBatchResult, Rejection
 from tests.replica.cluster import Cluster, of_session, put
 
 
 def run_of(session: int, sequence: int, length: int) -> Entry:
-    run = PutRun(keys=[b"k%d" % n for n in range(sequence, sequence + length)], values=[b"v"] * length)
-    return Entry(session=session, sequence=sequence, put_run=run)
+    run = PutBatch(keys=[b"k%d" % n for n in range(sequence, sequence + length)], values=[b"v"] * length)
+    return Entry(session=session, sequence=sequence, put_batch=run)
 
 
 def writes(**limits: int) -> Writes:
@@ -30,7 +30,7 @@ def test_a_run_is_answered_whole_on_the_node_that_was_given_it() -> None:
     cluster.settle()
     cluster.run_until(lambda: (session, 1) in follower.answers)
     (answer,) = follower.answers[session, 1]
-    assert isinstance(answer, PutsAnswered)
+    assert isinstance(answer, PutBatchResult)
     assert len(answer.revisions) == 5
     assert leader.value("k5") == "v"
 
@@ -55,13 +55,13 @@ def test_a_run_that_was_cut_differently_elsewhere_answers_for_nobody(decided: li
     waiting = writes()
     waiting.submit(1, [run_of(1, 1, 2), run_of(1, 3, 3), run_of(1, 6, 3)])
     foreign = [run_of(1, *one) for one in decided]
-    waiting.settle(CommandBatch(entries=foreign), [PutsAnswered(range(9, 9 + length)) for _, length in decided])
+    waiting.settle(CommandBatch(entries=foreign), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
     assert [answers for _, answers in waiting.take_answers()] == []
     proposal = waiting.take_batch()
     assert proposal is not None
     assert proposal.requests == 8
     waiting.settle(
-        proposal.batch, [PutsAnswered(range(9, 11)), PutsAnswered(range(11, 14)), PutsAnswered(range(14, 17))]
+        proposal.batch, [PutBatchResult(range(9, 11)), PutBatchResult(range(11, 14)), PutBatchResult(range(14, 17))]
     )
     ((_, answers),) = waiting.take_answers()
     assert [sequence for sequence, _ in answers] == [1, 3, 6]
@@ -73,11 +73,11 @@ def test_a_run_that_left_twice_into_a_session_that_is_gone_is_in_doubt() -> None
     for _ in range(2):
         ((_, batch),) = waiting.take_forwards(0.0)
         waiting.resend(())
-    expired = Refusal(code=None, text="", session_expired=True)  # type: ignore[arg-type]
-    waiting.settle(batch, [PutsAnswered([0, 0], {0: expired, 1: expired})])
+    expired = Rejection(code=None, message="", session_expired=True)  # type: ignore[arg-type]
+    waiting.settle(batch, [PutBatchResult([0, 0], {0: expired, 1: expired})])
     ((_, ((_, answer),)),) = waiting.take_answers()
-    assert isinstance(answer, PutsAnswered)
-    assert all(refusal.fate_unknown for refusal in answer.refusals.values())
+    assert isinstance(answer, PutBatchResult)
+    assert all(refusal.outcome_unknown for refusal in answer.rejections.values())
 
 
 # Neighbours
@@ -114,7 +114,7 @@ def test_only_neighbours_are_joined() -> None:
         of_session(1, 14, "n"),
     ]
     made = list(joined(map(Submitted.of, entries)))
-    lengths = [len(entry.put_run.keys) for entry in made]
+    lengths = [len(entry.put_batch.keys) for entry in made]
     assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]
     assert made[4].unanswered_from == 4
     assert list(requests_of(made)) == list(requests_of(entries))

@@ -12,7 +12,7 @@ from kvstore.replica.messages import Forward
 from kvstore.replica.steps import AnswerAll, SessionAnswers
 from kvstore.replica.writes import Writes
 from kvstore.sim.workloads.actions import requests_of
-from kvstore.state.results import Refusal
+from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, of_session
 
 # Attached
@@ -146,8 +146,8 @@ def test_an_answer_that_its_client_has_is_not_kept() -> None:
     submit(leader, session, 2)
     cluster.settle()
     _, again = leader.answers[session, 2]
-    assert isinstance(again, Refusal)
-    assert again.fate_unknown
+    assert isinstance(again, Rejection)
+    assert again.outcome_unknown
     assert not again.session_expired
     assert leader.times_put("s2") == 1
 
@@ -160,8 +160,8 @@ def test_a_request_of_an_unknown_session_is_refused() -> None:
     submit(leader, 99, 1)
     cluster.settle()
     ((refusal,),) = leader.answers.values()
-    assert isinstance(refusal, Refusal)
-    assert (refusal.session_expired, refusal.fate_unknown) == (True, False)
+    assert isinstance(refusal, Rejection)
+    assert (refusal.session_expired, refusal.outcome_unknown) == (True, False)
     assert leader.value("s1") is None
 
 
@@ -174,11 +174,11 @@ def test_the_fate_of_a_request_that_left_twice_before_its_session_was_gone_is_un
     if resent:
         waiting.resend(())
         ((_, batch),) = waiting.take_forwards(0.0)
-    waiting.settle(CommandBatch(entries=batch.entries), [Refusal(code=None, text="", session_expired=True)])  # type: ignore[arg-type]
+    waiting.settle(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
     ((session, ((sequence, result),)),) = waiting.take_answers()
     assert (session, sequence) == (5, 1)
-    assert isinstance(result, Refusal)
-    assert result.fate_unknown == resent
+    assert isinstance(result, Rejection)
+    assert result.outcome_unknown == resent
     assert waiting.room == 9
 
 

@@ -23,7 +23,7 @@ from kvstore.net.ports import free_base_port
 from kvstore.server import server as assembly
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import flip
 from tests.waiting import WAIT_S, start_task, until
 
@@ -134,7 +134,7 @@ def assert_quarantines(config: ServerConfig, read: Callable[[Server, grpc.aio.Ch
             await call(channel, "/etcdserverpb.Lease/LeaseLeases", [rpc.LeaseLeasesRequest()])
             assert not is_state_marked_corrupt(config.data_dir)
             await read(server, channel)
-            assert isinstance(await asyncio.shield(server.failure), StateDamaged)
+            assert isinstance(await asyncio.shield(server.failure), StateCorrupt)
             assert is_state_marked_corrupt(config.data_dir)
 
     asyncio.run(run())
@@ -181,7 +181,7 @@ def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config
         async with server._supply_snapshot(b"") as snapshot:
             waiting = asyncio.gather(running.linearizable(), running.time_to_live(LEASE), return_exceptions=True)
             await asyncio.sleep(0)
-            running.quarantine(StateDamaged("its hash differs from the majority's"))
+            running.quarantine(StateCorrupt("its hash differs from the majority's"))
         for source in (server._supply_snapshot(snapshot.header.snapshot_id), running.snapshot()):
             with pytest.raises(Quarantined):
                 async with source:

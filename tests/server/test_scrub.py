@@ -10,7 +10,7 @@ import pytest
 from kvstore.bootstrap import open_store
 from kvstore.server import integrity
 from kvstore.server.integrity import verify_state
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until
 
@@ -60,6 +60,6 @@ def test_waiting_for_descriptors_is_no_work(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_a_state_that_is_gone_is_damaged(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    with pytest.raises(StateDamaged, match="unable to open"):
+    with pytest.raises(StateCorrupt, match="unable to open"):
         asyncio.run(integrity.scrub(log))
     log.close()

@@ -19,7 +19,7 @@ from kvstore.server import server as assembly
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.integrity import consume_shutdown_marker, mark_clean_shutdown
 from kvstore.server.server import Server, serve
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import flip, hide_rows
 
 
@@ -167,7 +167,7 @@ def test_nobody_reads_from_a_state_with_hidden_rows(config: ServerConfig) -> Non
                 else:
                     with pytest.raises(KvError):
                         await client.get_prefix("key/")
-                    assert isinstance(await server.failure, StateDamaged)
+                    assert isinstance(await server.failure, StateCorrupt)
         finally:
             await server.stop()
 

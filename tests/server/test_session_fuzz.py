@@ -52,8 +52,8 @@ def random_batch(rng: Random, session: int) -> bytes:
         sequence = abs(rng.choice(NUMBERS)) if rng.random() < 0.2 else rng.randrange(1, 12)
         entry = batch.entries.add(session=session, sequence=sequence)
         if rng.random() < 0.4:
-            entry.put_run.keys.extend(rng.choices(KEYS, k=rng.randrange(1, 5)))
-            entry.put_run.values.extend(entry.put_run.keys)
+            entry.put_batch.keys.extend(rng.choices(KEYS, k=rng.randrange(1, 5)))
+            entry.put_batch.values.extend(entry.put_batch.keys)
         else:
             randomize(rng.choice([entry.put, entry.delete_range, entry.txn] * 5 + [entry]), rng)
     randomize(batch if rng.random() < 0.1 else batch.reads.add(), rng)

@@ -10,7 +10,7 @@ from kvstore.state.work import finish
 
 
 def hash_of(store: Store) -> int:
-    while store.sweep(rows_max=1000):
+    while store.collect_garbage(rows_max=1000):
         pass
     return finish(store.hash_in_steps(store.begin_hash(0)))
 

@@ -289,7 +289,7 @@ def _states_depend_on_whose_they_are(patch: pytest.MonkeyPatch) -> None:
     original = StateHash.end_slot
 
     def end_slot(self: StateHash, slot: int) -> None:
-        self.fact("noise", id(self))
+        self.add_event("noise", id(self))
         original(self, slot)
 
     patch.setattr(StateHash, "end_slot", end_slot)

@@ -13,18 +13,18 @@ from kvstore.sim.checkers.state import SessionBooks, StateJudge
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.model import Put, Range
 from kvstore.sim.world import World, WorldConfig
-from kvstore.state.checksums import ANSWERS, SESSIONS
-from kvstore.state.errors import AnswerForgotten, SessionExpired
-from kvstore.state.results import Refusal, Result, SessionOpened, SessionsExpired
+from kvstore.state.checksums import RESPONSES, SESSIONS
+from kvstore.state.errors import ResponseEvicted, SessionExpired
+from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpired
 from kvstore.state.validation import Limits
 from tests.sim.stories import ask, elect, started
 
 N1, N2, N3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
-LIMITS = Limits(sessions_max=2, answers_per_session_max=2, answer_bytes_per_session_max=100)
+LIMITS = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
 OPEN = Entry(open_session=OpenSession())
 ANSWER = PutResponse()
-EXPIRED = Refusal.of(SessionExpired(1))
-FORGOTTEN = Refusal.of(AnswerForgotten(session=1, sequence=1, floor=1))
+EXPIRED = Rejection.from_error(SessionExpired(1))
+FORGOTTEN = Rejection.from_error(ResponseEvicted(session=1, sequence=1, floor=1))
 HEAVY = DeleteRangeResponse()
 HEAVY.prev_kvs.add(value=bytes(60))
 
@@ -145,10 +145,10 @@ def test_a_state_that_keeps_too_much(judge: StateJudge) -> None:
     file.look(Limits())
     assert not file.too_many(LIMITS)
     SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (1, 2)])
-    ANSWERS.write(file.connection, [(*one, "put", 1, 0, b"") for one in ((1, 1), (1, 2), (2, 1))])
+    RESPONSES.write(file.connection, [(*one, "put", 1, 0, b"") for one in ((1, 1), (1, 2), (2, 1))])
     assert not file.too_many(LIMITS)
     SESSIONS.write(file.connection, [(3, 0, 3, 0, b"")])
-    ANSWERS.write(file.connection, [(*one, "put", 1, 0, b"") for one in ((1, 3), (4, 1))])
+    RESPONSES.write(file.connection, [(*one, "put", 1, 0, b"") for one in ((1, 3), (4, 1))])
     found = file.too_many(LIMITS)
     assert found == ["sessions: 3", "answers of one session: 3", "answers of no session: 1"]
     start: dict[str, Any] = {"applied_end": 0, "state_hash": b"", "power_lost": False, "beyond": []}

@@ -11,7 +11,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
 from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state import Store, open_state
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from tests.waiting import start_task
 
 KEYS = 50
@@ -87,7 +87,7 @@ def test_a_copy_that_nobody_waits_for_any_more_leaves_nothing(tmp_path: Path) ->
 def test_a_state_that_cannot_be_read_gives_no_copy(tmp_path: Path) -> None:
     async def story() -> None:
         (tmp_path / "state.db").write_bytes(b"no database" * 100)
-        with pytest.raises(StateDamaged, match="not a database"):
+        with pytest.raises(StateCorrupt, match="not a database"):
             await saved(Snapshotter(tmp_path / "state.db"), tmp_path / "never.db")
 
     asyncio.run(story())

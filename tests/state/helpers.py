@@ -2,7 +2,7 @@
 
 import sqlite3
 
-from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, ExpireSessions, OpenSession, PublishMember, PutRun
+from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, ExpireSessions, OpenSession, PublishMember, PutBatch
 from kvproto.etcd.rpc_pb2 import (
     AlarmRequest,
     CompactionRequest,
@@ -16,14 +16,14 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.state import LeasesExpired, Limits, Refusal, Store
+from kvstore.state import LeasesExpired, Limits, Rejection, Store
 
 
 def new_store(limits: Limits = Limits()) -> Store:  # noqa: B008 - frozen
     return Store(sqlite3.connect(":memory:"), limits)
 
 
-def killed(store: Store) -> Store:
+def crash_and_reopen(store: Store) -> Store:
     """The store of the next process, where this one's was killed: all since the last commit is gone."""
     connection = store._connection
     if connection.in_transaction:
@@ -38,7 +38,7 @@ def entry(command, *, session: int = 0, sequence: int = 0) -> Entry:
         TxnRequest: "txn",
         CompactionRequest: "compaction",
         AlarmRequest: "alarm",
-        PutRun: "put_run",
+        PutBatch: "put_batch",
         LeaseGrantRequest: "lease_grant",
         LeaseRevokeRequest: "lease_revoke",
         ExpireLeases: "expire_leases",
@@ -55,7 +55,7 @@ def batch(*entries: Entry) -> CommandBatch:
     return made
 
 
-def turn(store: Store, *batches: CommandBatch):
+def apply_batches(store: Store, *batches: CommandBatch):
     """Applies the batches in one turn; returns the results of all entries, flat."""
     store.begin()
     results = [result for one in batches for result in store.apply(store.applied_end, one)]
@@ -65,11 +65,11 @@ def turn(store: Store, *batches: CommandBatch):
 
 def run(store: Store, command, *, session: int = 0, sequence: int = 0):
     """One command in a turn of its own."""
-    (result,) = turn(store, batch(entry(command, session=session, sequence=sequence)))
+    (result,) = apply_batches(store, batch(entry(command, session=session, sequence=sequence)))
     return result
 
 
-def interleaved(store: Store, work, commands):
+def interleave(store: Store, work, commands):
     """Run resumable work, applying one of `commands` at each pause, and return its result."""
     commands = iter(commands)
     try:
@@ -81,10 +81,10 @@ def interleaved(store: Store, work, commands):
         return done.value
 
 
-def plain(result):
+def normalize(result):
     """A result as the model returns it: a refusal as a pair, what is no message as its number."""
     match result:
-        case Refusal(code, text):
+        case Rejection(code, text):
             return code.name, text
         case LeasesExpired(lease_ids):
             return len(lease_ids)
@@ -97,9 +97,9 @@ def dump(store: Store) -> list[str]:
     return list(store._connection.iterdump())
 
 
-def sweep(store: Store) -> None:
+def collect_garbage(store: Store) -> None:
     """To the end, in small steps."""
-    while store.sweep(rows_max=2):
+    while store.collect_garbage(rows_max=2):
         pass
 
 

@@ -19,8 +19,8 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state import Store, revisions, txn_is_readonly
-from kvstore.state.errors import Refused
-from tests.state.helpers import batch, dump, entry, grant, new_store, op, plain, sweep, turn
+from kvstore.state.errors import RequestRejected
+from tests.state.helpers import apply_batches, batch, collect_garbage, dump, entry, grant, new_store, normalize, op
 from tests.state.model import Model
 
 KEYS = (b"a", b"a\0", b"ab", b"b", b"\0", b"\xff", b"\xff\xff")
@@ -112,8 +112,8 @@ steps = st.lists(
 def answer_of_read(store: Store, request):
     try:
         return store.read_txn(request) if isinstance(request, TxnRequest) else store.range(request)
-    except Refused as refused:
-        return (refused.code.name, refused.text)
+    except RequestRejected as refused:
+        return (refused.code.name, refused.message)
 
 
 @pytest.mark.slow
@@ -124,17 +124,17 @@ def test_every_answer_is_the_models(steps, cuts):
     that applies the same slots in one single turn, and a third that reopens after each slot, end up the same."""
     store, model, slots = drive(steps, cuts)
     at_once = new_store()
-    turn(at_once, *slots)
+    apply_batches(at_once, *slots)
     connection = sqlite3.connect(":memory:")
     reopened = Store(connection)
     for slot in slots:
-        turn(reopened, slot)
+        apply_batches(reopened, slot)
         reopened = Store(connection)
     assert store.state_hash == at_once.state_hash == reopened.state_hash
     assert dump(store) == dump(at_once) == dump(reopened)
     for one in (store, reopened):
         check_history(one, model)
-        sweep(one)
+        collect_garbage(one)
         check_history(one, model)
         check_what_is_left(one, model)
 
@@ -148,12 +148,12 @@ def test_buffers_caches_pages_and_sweeps_change_no_answer(steps, cuts, swept_row
         patch.setattr(revisions, "_PAGE", 1)
         patch.setattr(revisions, "_CACHE_BYTES_MAX", 0)
         patch.setattr(revisions, "MILESTONE_EVERY", 2)
-        store, model, slots = drive(steps, cuts, between_turns=lambda store: store.sweep(rows_max=swept_rows))
+        store, model, slots = drive(steps, cuts, between_turns=lambda store: store.collect_garbage(rows_max=swept_rows))
         check_history(store, model)
-        sweep(store)
+        collect_garbage(store)
         check_what_is_left(store, model)
         again = new_store()
-        turn(again, *slots)
+        apply_batches(again, *slots)
     assert store.state_hash == again.state_hash
 
 
@@ -168,7 +168,7 @@ def drive(steps, cuts, *, between_turns=lambda _store: None):
         else:
             slots.append(batch(entry(step)))
             (result,) = store.apply(store.applied_end, slots[-1])
-            assert plain(result) == model.apply(step)
+            assert normalize(result) == model.apply(step)
             assert store.revision == model.revision
         if cut:
             store.commit()

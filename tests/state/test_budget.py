@@ -7,15 +7,28 @@ import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import HealthCheck, Phase, given, settings, target
 from hypothesis import strategies as st
-from kvproto.command_pb2 import CommandBatch, Entry, OpenSession, PutRun
+from kvproto.command_pb2 import CommandBatch, Entry, OpenSession, PutBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, RangeRequest, TxnRequest
 
-from kvstore.state import Refusal, Store, budget, ranges, sessions
+from kvstore.state import Rejection, Store, budget, ranges, sessions
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import Code, LimitExceeded, UnknownCommand
-from kvstore.state.sessions import weight
+from kvstore.state.sessions import logical_size
 from kvstore.state.validation import LIMITS_VERSION, RESPONSE_BYTES_MAX
-from tests.state.helpers import batch, compact, delete, entry, get, grant, killed, put, revoke, run, turn, txn
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    compact,
+    crash_and_reopen,
+    delete,
+    entry,
+    get,
+    grant,
+    put,
+    revoke,
+    run,
+    txn,
+)
 
 MB = 1_000_000
 BIG, SMALL, GONE, ALL = (b"big/", b"big0"), (b"small/", b"small0"), (b"gone/", b"gone0"), (b"\0", b"\0")
@@ -29,12 +42,12 @@ def template() -> sqlite3.Connection:
     store = Store(connection)
     session = run(store, OpenSession()).session
     keys = [b"%s/%04d" % (prefix, n) for prefix in (b"small", b"gone") for n in range(5000)]
-    run(store, PutRun(keys=keys, values=[bytes(100)] * len(keys)), session=session, sequence=1)
+    run(store, PutBatch(keys=keys, values=[bytes(100)] * len(keys)), session=session, sequence=1)
     for n in range(18):
         run(store, put(b"big/%02d" % n, bytes(MB)))
     assert run(store, put(b"hot")).header.revision == OLD_REVISION
     run(store, delete(*GONE))
-    run(store, PutRun(keys=[b"hot"] * 500, values=[b""] * 500), session=session, sequence=20_000)
+    run(store, PutBatch(keys=[b"hot"] * 500, values=[b""] * 500), session=session, sequence=20_000)
     return connection
 
 
@@ -58,7 +71,7 @@ def compare_range(keys: tuple[bytes, bytes], field) -> Compare:
 
 
 def is_rejected(result) -> bool:
-    return isinstance(result, Refusal) and result.code is Code.RESOURCE_EXHAUSTED
+    return isinstance(result, Rejection) and result.code is Code.RESOURCE_EXHAUSTED
 
 
 def proposed(*entries, limits_version: int) -> CommandBatch:
@@ -95,7 +108,7 @@ def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
     rows_end = store.rows_end
     result = run(store, txn(success=[put(b"marker"), *operations]))
     assert is_rejected(result)
-    assert limit in result.text
+    assert limit in result.message
     assert store.rows_end == rows_end
 
 
@@ -109,7 +122,7 @@ def test_response_limit_is_exact(store):
     run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used + 1)))
     assert is_rejected(run(store, delete(b"big/", b"big/17", prev_kv=True)))
     run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used)))
-    assert weight(run(store, delete(b"big/", b"big/17", prev_kv=True))) == RESPONSE_BYTES_MAX
+    assert logical_size(run(store, delete(b"big/", b"big/17", prev_kv=True))) == RESPONSE_BYTES_MAX
 
 
 def test_cheap_requests_over_much_data_succeed(store):
@@ -142,7 +155,7 @@ def test_range_across_many_tombstones_returns_each_key_once(store, order, field,
 
 def test_full_slot_accepts_only_small_commands(store):
     large = txn(success=[put(b"marker"), get(b"big/", b"big/15")])
-    *results, small = turn(store, batch(*[entry(large)] * 100, entry(txn(success=[put(b"a"), get(b"hot")]))))
+    *results, small = apply_batches(store, batch(*[entry(large)] * 100, entry(txn(success=[put(b"a"), get(b"hot")]))))
     assert [is_rejected(result) for result in results] == [False] * 5 + [True] * 95
     assert small.succeeded
     assert run(store, large).succeeded
@@ -151,9 +164,9 @@ def test_full_slot_accepts_only_small_commands(store):
 def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
     session = run(store, OpenSession()).session
     large = entry(txn(success=[put(b"marker"), get(b"big/", b"big/15")]), session=session, sequence=1)
-    results = turn(store, batch(*[large] * 30))
-    assert all(result.fate_unknown for result in results[5:])
-    assert turn(store, batch(large))[0].header == results[0].header
+    results = apply_batches(store, batch(*[large] * 30))
+    assert all(result.outcome_unknown for result in results[5:])
+    assert apply_batches(store, batch(large))[0].header == results[0].header
 
 
 def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
@@ -162,9 +175,14 @@ def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
     ids = [run(store, OpenSession()).session for _ in range(4)]
     for session in ids:
         run(store, request, session=session, sequence=1)
-    store, revision = killed(store), store.revision
+    store, revision = crash_and_reopen(store), store.revision
     retried = [run(store, request, session=session, sequence=1) for session in ids]
-    assert [isinstance(result, Refusal) and result.fate_unknown for result in retried] == [True, True, False, False]
+    assert [isinstance(result, Rejection) and result.outcome_unknown for result in retried] == [
+        True,
+        True,
+        False,
+        False,
+    ]
     assert store.revision == revision
 
 
@@ -179,22 +197,22 @@ def test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly():
 
 
 def test_compaction_lowers_costs_only_from_the_next_slot(store):
-    assert is_rejected(turn(store, batch(entry(compact(store.revision)), entry(fan_out(get(*GONE)))))[1])
+    assert is_rejected(apply_batches(store, batch(entry(compact(store.revision)), entry(fan_out(get(*GONE)))))[1])
 
 
 def test_batch_from_before_the_limits_keeps_its_writes(store):
     session = run(store, OpenSession()).session
     request = txn(success=[put(b"first"), *[get(*BIG)] * 125, delete(*BIG, prev_kv=True), put(b"last")])
-    (result,) = turn(store, proposed(entry(request, session=session, sequence=1), limits_version=0))
-    assert result.fate_unknown
+    (result,) = apply_batches(store, proposed(entry(request, session=session, sequence=1), limits_version=0))
+    assert result.outcome_unknown
     assert [store.range(get(key)).count for key in (b"first", b"big/17", b"last")] == [1, 0, 1]
-    assert run(killed(store), request, session=session, sequence=1) == result
+    assert run(crash_and_reopen(store), request, session=session, sequence=1) == result
 
 
 def test_batch_from_before_the_limits_keeps_a_small_response(store):
     request = txn(compare=[compare_range(BIG, Compare.VALUE)] * 4, success=[put(b"marker")])
-    assert is_rejected(turn(store, proposed(entry(request), limits_version=LIMITS_VERSION))[0])
-    assert turn(store, proposed(entry(request), limits_version=0))[0].succeeded
+    assert is_rejected(apply_batches(store, proposed(entry(request), limits_version=LIMITS_VERSION))[0])
+    assert apply_batches(store, proposed(entry(request), limits_version=0))[0].succeeded
 
 
 def test_logged_entry_with_deeply_nested_unknown_fields_is_decoded():
@@ -208,7 +226,7 @@ def test_logged_entry_with_deeply_nested_unknown_fields_is_decoded():
 
 def test_batch_with_unknown_limits_stops_the_replica(store):
     with pytest.raises(UnknownCommand, match="upgrade"):
-        turn(store, proposed(entry(put(b"a")), limits_version=LIMITS_VERSION + 1))
+        apply_batches(store, proposed(entry(put(b"a")), limits_version=LIMITS_VERSION + 1))
 
 
 INTEGERS = st.sampled_from([0, 1, 3, OLD_REVISION, -1, 2**63 - 1, -(2**63)])
@@ -262,7 +280,7 @@ def test_search_for_expensive_requests(request_, compacted):
     swept, unswept = map(Store, connections)
     for replica in (swept, unswept):
         run(replica, compact(compacted))
-    while swept.sweep(rows_max=10_000):
+    while swept.collect_garbage(rows_max=10_000):
         pass
     rows_end = swept.rows_end
 
@@ -272,14 +290,14 @@ def test_search_for_expensive_requests(request_, compacted):
         connection.close()
 
     target(instructions, label="SQLite instructions")
-    target(weight(result), label="response bytes")
+    target(logical_size(result), label="response bytes")
     assert instructions < 150_000_000
-    assert weight(result) <= RESPONSE_BYTES_MAX
+    assert logical_size(result) <= RESPONSE_BYTES_MAX
     agree = result == other  # not in the assertion, whose report would print megabytes
     assert agree
     assert swept.state_hash == unswept.state_hash
-    if isinstance(result, Refusal):
-        assert not result.fate_unknown, "the response was larger than measured"
+    if isinstance(result, Rejection):
+        assert not result.outcome_unknown, "the response was larger than measured"
         assert swept.rows_end == rows_end
 
 
@@ -291,7 +309,7 @@ EXTREME_COMMANDS = st.one_of(
     st.builds(compact, INTEGERS),
     st.builds(put, st.just(b"a"), lease=INTEGERS),
     st.builds(AlarmRequest, action=ENUMS, memberID=UNSIGNED, alarm=ENUMS),
-    st.just(PutRun(keys=[b"a", b"b"], values=[b"", b""])),
+    st.just(PutBatch(keys=[b"a", b"b"], values=[b"", b""])),
     (RANGES | st.builds(get, st.just(b"a"), revision=INTEGERS, sort_target=ENUMS)).map(lambda one: txn(success=[one])),
 )
 
@@ -300,5 +318,5 @@ EXTREME_COMMANDS = st.one_of(
 @given(st.lists(st.builds(entry, EXTREME_COMMANDS, session=UNSIGNED, sequence=UNSIGNED), min_size=10, max_size=20))
 def test_extreme_integers_never_stop_a_replica(entries):
     store = Store(sqlite3.connect(":memory:"))
-    turn(store, batch(entry(OpenSession()), entry(OpenSession()), *entries))
-    assert killed(store).state_hash == store.state_hash
+    apply_batches(store, batch(entry(OpenSession()), entry(OpenSession()), *entries))
+    assert crash_and_reopen(store).state_hash == store.state_hash

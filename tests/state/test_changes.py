@@ -2,7 +2,7 @@
 
 from kvproto.etcd.rpc_pb2 import KeyValue
 
-from tests.state.helpers import batch, delete, entry, new_store, put, run, turn, txn
+from tests.state.helpers import apply_batches, batch, delete, entry, new_store, put, run, txn
 
 
 def revisions(changes):
@@ -30,7 +30,7 @@ def test_a_revision_is_split_only_if_it_exceeds_a_limit_by_itself():
 
 def test_readers_at_different_places_do_not_confuse_each_other():
     store = new_store()
-    turn(store, *(batch(entry(put(b"a", b"%d" % n))) for n in range(2, 50)))
+    apply_batches(store, *(batch(entry(put(b"a", b"%d" % n))) for n in range(2, 50)))
     positions = [1, 20, 40]
     for _ in range(5):
         for reader, position in enumerate(positions):

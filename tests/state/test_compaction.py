@@ -6,9 +6,21 @@ import pytest
 from kvproto.etcd.rpc_pb2 import CompactionResponse, ResponseHeader
 
 from kvstore.state import Store, open_state
-from kvstore.state.errors import Compacted, Refused
+from kvstore.state.errors import Compacted, RequestRejected
 from kvstore.state.work import finish
-from tests.state.helpers import batch, compact, delete, entry, get, new_store, plain, put, run, sweep, turn
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    collect_garbage,
+    compact,
+    delete,
+    entry,
+    get,
+    new_store,
+    normalize,
+    put,
+    run,
+)
 
 COMPACTED = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compacted")
 FUTURE = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision is a future revision")
@@ -29,7 +41,7 @@ def test_compacting_moves_the_oldest_readable_revision():
         run(store, put(b"a", value))
     assert run(store, compact(3)) == CompactionResponse(header=ResponseHeader(revision=4))
     for revision, refusal in ((3, COMPACTED), (2, COMPACTED), (0, COMPACTED), (-1, COMPACTED), (5, FUTURE)):
-        assert plain(run(store, compact(revision))) == refusal
+        assert normalize(run(store, compact(revision))) == refusal
     with pytest.raises(Compacted, match="has been compacted"):
         read(store, b"a", 2)
     assert (store.compacted_revision, read(store, b"a", 3), read(store, b"a", 4)) == (3, [b"3"], [b"4"])
@@ -41,13 +53,13 @@ def test_a_sweep_leaves_what_can_still_be_read():
     for command in (put(b"a"), put(b"a"), put(b"gone"), put(b"late"), delete(b"gone"), delete(b"late"), put(b"new")):
         run(store, command)
     run(store, compact(7))
-    assert store.sweep(rows_max=1)  # there is more
-    sweep(store)
+    assert store.collect_garbage(rows_max=1)  # there is more
+    collect_garbage(store)
     assert rows(store) == [(3, b"a", 2), (7, b"late", 0), (8, b"new", 1)]
-    assert not store.sweep(rows_max=1)
+    assert not store.collect_garbage(rows_max=1)
 
     run(store, compact(8))
-    sweep(store)
+    collect_garbage(store)
     assert rows(store) == [(3, b"a", 2), (8, b"new", 1)]
     assert store._connection.execute("SELECT key FROM head ORDER BY key").fetchall() == [(b"a",), (b"new",)]
     run(store, put(b"gone", b"again"))
@@ -58,9 +70,9 @@ def test_a_sweep_leaves_what_can_still_be_read():
 def test_who_keeps_up_with_the_changes_loses_none_by_a_compaction():
     """One at the head may come in the same turn as the writes before it; rows go with the first step of the sweep."""
     store = new_store()
-    turn(store, *(batch(entry(command)) for command in (put(b"a"), put(b"a"), delete(b"a"), compact(4))))
+    apply_batches(store, *(batch(entry(command)) for command in (put(b"a"), put(b"a"), delete(b"a"), compact(4))))
     assert [c.revision for c in store.changes(from_revision=2, rows_max=9, bytes_max=9)] == [2, 3, 4]
-    sweep(store)
+    collect_garbage(store)
     with pytest.raises(Compacted) as refused:
         store.changes(from_revision=3, rows_max=9, bytes_max=9)
     assert refused.value.first_revision == 4
@@ -71,16 +83,16 @@ def test_who_keeps_up_with_the_changes_loses_none_by_a_compaction():
 def test_no_sweep_overtakes_a_range_that_is_being_read():
     """It was begun at a revision and ends at that one, whatever is compacted meanwhile."""
     store = new_store()
-    turn(store, *(batch(entry(put(b"%04d" % n, b"old"))) for n in range(1500)))
+    apply_batches(store, *(batch(entry(put(b"%04d" % n, b"old"))) for n in range(1500)))
     scan = store.range_in_steps(get(b"\0", b"\0"))
     next(scan)
-    turn(store, *(batch(entry(put(b"%04d" % n, b"new"))) for n in range(1500)), batch(entry(compact(3001))))
+    apply_batches(store, *(batch(entry(put(b"%04d" % n, b"new"))) for n in range(1500)), batch(entry(compact(3001))))
     for _ in range(10):
-        assert store.sweep(rows_max=1000)
+        assert store.collect_garbage(rows_max=1000)
     assert {kv.value for kv in finish(scan).kvs} == {b"old"}
     assert len(rows(store)) == 3000
     del scan
-    sweep(store)
+    collect_garbage(store)
     assert len(rows(store)) == 1500
 
 
@@ -90,28 +102,28 @@ def test_a_restart_in_the_middle_of_a_sweep_goes_on_with_it():
     for _ in range(9):
         run(store, put(b"a"))
     run(store, compact(10))
-    store.sweep(rows_max=3)
+    store.collect_garbage(rows_max=3)
     again = Store(connection)
     with pytest.raises(Compacted):
         again.changes(from_revision=9, rows_max=1, bytes_max=1)
-    sweep(again)
+    collect_garbage(again)
     assert rows(again) == [(10, b"a", 9)]
-    assert not Store(connection).sweep(rows_max=1)
+    assert not Store(connection).collect_garbage(rows_max=1)
 
 
 def test_a_sweep_is_no_part_of_the_state_hash_and_a_compaction_is():
     swept, unswept, uncompacted = new_store(), new_store(), new_store()
     for store in (swept, unswept, uncompacted):
-        turn(store, batch(entry(put(b"a")), entry(put(b"a"))))
+        apply_batches(store, batch(entry(put(b"a")), entry(put(b"a"))))
     for store in (swept, unswept):
         run(store, compact(3))
     run(uncompacted, compact(2))
-    sweep(swept)
+    collect_garbage(swept)
     assert swept.state_hash == unswept.state_hash != uncompacted.state_hash
 
 
 def hash_of(store, revision=0):
-    sweep(store)
+    collect_garbage(store)
     scan = store.hash_in_steps(store.begin_hash(revision))
     return finish(scan)
 
@@ -120,36 +132,38 @@ def test_replicas_that_were_compacted_alike_hash_alike():
     """However each came to have what it has; at any revision after the compacted one."""
     once, twice, never = new_store(), new_store(), new_store()
     for store in (once, twice, never):
-        turn(store, *(batch(entry(put(b"%d" % (n % 7), b"%d" % n))) for n in range(2500)), batch(entry(delete(b"3"))))
+        apply_batches(
+            store, *(batch(entry(put(b"%d" % (n % 7), b"%d" % n))) for n in range(2500)), batch(entry(delete(b"3")))
+        )
     run(twice, compact(1200))
-    sweep(twice)
+    collect_garbage(twice)
     for store in (twice, once):
         run(store, compact(2000))
     assert hash_of(once, 2001) == hash_of(twice, 2001) != hash_of(never, 2001)
     assert hash_of(once) == hash_of(twice) == hash_of(once, 2502) != hash_of(once, 2501)
     for revision, refusal in ((2000, "has been compacted"), (2503, "is a future revision")):
-        with pytest.raises(Refused, match=refusal):
+        with pytest.raises(RequestRejected, match=refusal):
             once.begin_hash(revision)
 
 
 def test_a_hash_covers_what_was_applied_and_not_committed_yet():
     committed, applied = new_store(), new_store()
     command = batch(entry(put(b"a")))
-    turn(committed, command)
+    apply_batches(committed, command)
     applied.begin()
     applied.apply(applied.applied_end, command)
-    applied.end_turn()
+    applied.end_iteration()
     assert hash_of(applied) == hash_of(committed) != hash_of(new_store())
 
 
 def test_a_hash_holds_up_sweeps_and_no_writes():
     store, still = new_store(), new_store()
     for one in (store, still):
-        turn(one, *(batch(entry(put(b"%d" % n))) for n in range(1500)))
+        apply_batches(one, *(batch(entry(put(b"%d" % n))) for n in range(1500)))
     scan = store.hash_in_steps(store.begin_hash(0))
     next(scan)
-    turn(store, *(batch(entry(delete(b"%d" % n))) for n in range(1500)), batch(entry(compact(3001))))
-    assert store.sweep(rows_max=5000)
+    apply_batches(store, *(batch(entry(delete(b"%d" % n))) for n in range(1500)), batch(entry(compact(3001))))
+    assert store.collect_garbage(rows_max=5000)
     assert finish(scan) == hash_of(still)
 
 
@@ -161,7 +175,7 @@ def test_the_file_gets_smaller_in_small_steps(tmp_path):
         run(store, put(b"a", bytes(100_000)))
     run(store, compact(store.revision))
     assert not store.vacuum(pages_max=10)
-    sweep(store)
+    collect_garbage(store)
     full = store.size_bytes()
     assert store.size_in_use_bytes() < full // 10
     assert store.vacuum(pages_max=10)
@@ -183,6 +197,6 @@ def test_a_file_that_was_not_made_for_it_keeps_its_size(tmp_path):
     for _ in range(10):
         run(store, put(b"a", bytes(100_000)))
     run(store, compact(store.revision))
-    sweep(store)
+    collect_garbage(store)
     assert not store.vacuum(pages_max=10)
     connection.close()

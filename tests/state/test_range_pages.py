@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.state import ranges
-from tests.state.helpers import delete, get, interleaved, new_store, put, run
+from tests.state.helpers import delete, get, interleave, new_store, put, run
 
 KEYS = [b"%c" % letter for letter in b"abcdefgh"]
 
@@ -46,7 +46,7 @@ def test_pages_are_one_revision(before, during, request, past):
         run(store, command)
     request.revision = max(0, store.revision - past) if past else 0
     at_once = store.range(request)
-    assert interleaved(store, store.range_in_steps(request), during) == at_once
+    assert interleave(store, store.range_in_steps(request), during) == at_once
 
 
 def test_a_page_ends_with_its_bytes_too():

@@ -4,9 +4,9 @@ import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.state import revisions
-from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, Refused
+from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
 from kvstore.state.schema import read_progress, write_progress
-from tests.state.helpers import batch, delete, entry, get, killed, new_store, put, run, turn, txn
+from tests.state.helpers import apply_batches, batch, crash_and_reopen, delete, entry, get, new_store, put, run, txn
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -123,7 +123,7 @@ def test_a_compacted_revision_is_refused_and_the_compacted_one_itself_is_not(sto
     """The compacted revision is the first that can still be read."""
     connection = store._connection
     write_progress(connection, read_progress(connection)._replace(compacted_revision=5))
-    store = killed(store)
+    store = crash_and_reopen(store)
     assert store.compacted_revision == 5
     assert keys(store.range(get(b"\0", b"\0", revision=5))) == "ab"
     with pytest.raises(Compacted) as caught:
@@ -146,7 +146,7 @@ def test_a_compacted_revision_is_refused_and_the_compacted_one_itself_is_not(sto
 def test_a_malformed_range_is_refused(store, request_, error):
     with pytest.raises(error) as caught:
         store.range(request_)
-    assert isinstance(caught.value, Refused)
+    assert isinstance(caught.value, RequestRejected)
 
 
 @pytest.mark.parametrize("every", [2, 3, revisions.MILESTONE_EVERY])
@@ -159,7 +159,7 @@ def test_a_long_history_can_be_read_at_every_revision(monkeypatch, every):
     for number in range(2, 400):
         changes.append(delete(b"k") if number % 7 == 0 else put(b"k", b"%d" % number))
         expected[number] = None if number % 7 == 0 else b"%d" % number
-    turn(store, batch(*map(entry, changes)))
+    apply_batches(store, batch(*map(entry, changes)))
     for revision, value in expected.items():
         found = [kv.value for kv in store.range(get(b"k", revision=revision)).kvs]
         assert found == ([] if value is None else [value])
@@ -168,7 +168,7 @@ def test_a_long_history_can_be_read_at_every_revision(monkeypatch, every):
 def test_the_walk_to_an_old_revision_is_short():
     """2,000 changes: a handful of milestones and at most 64 rows between two of them, not 2,000 rows."""
     store = new_store()
-    turn(store, batch(*(entry(put(b"k", b"%d" % number)) for number in range(2000))))
+    apply_batches(store, batch(*(entry(put(b"k", b"%d" % number)) for number in range(2000))))
     (walked,) = store._connection.execute(
         "WITH RECURSIVE walk (id) AS (SELECT row FROM head UNION ALL"
         " SELECT CASE WHEN w.milestone > 5 THEN w.milestone ELSE w.previous END"

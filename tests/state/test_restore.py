@@ -3,13 +3,13 @@
 import sqlite3
 
 import pytest
-from kvproto.command_pb2 import OpenSession, PutRun
+from kvproto.command_pb2 import OpenSession, PutBatch
 
 from kvstore.state import Store
-from kvstore.state.errors import Compacted, StateDamaged
-from kvstore.state.restore import begin_anew, finish_restore
+from kvstore.state.errors import Compacted, StateCorrupt
+from kvstore.state.restore import finish_restore, prepare_for_restore
 from kvstore.state.verification import Verification
-from tests.state.helpers import compact, delete, get, put, run, sweep
+from tests.state.helpers import collect_garbage, compact, delete, get, put, run
 
 NOW_MS = 1_800_000_000_000
 
@@ -19,9 +19,9 @@ def restored(formed_at_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]:
     store = Store(connection)
     for command in (OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b")):
         run(store, command)
-    begin_anew(connection, origin="backup", bump_at_start=True)
+    prepare_for_restore(connection, origin="backup", bump_at_start=True)
     store = Store(connection)
-    finish_restore(connection, store, formed_at_ms=formed_at_ms)
+    finish_restore(connection, store, bootstrap_time_ms=formed_at_ms)
     return connection, store
 
 
@@ -50,7 +50,7 @@ def test_revision_is_bumped_even_if_the_clock_is_behind():
 def test_restart_changes_neither_revision_nor_state_hash():
     (_, running), (connection, _) = restored(), restored()
     restarted = Store(connection)
-    finish_restore(connection, restarted, formed_at_ms=NOW_MS)
+    finish_restore(connection, restarted, bootstrap_time_ms=NOW_MS)
     assert run(restarted, put(b"c")) == run(running, put(b"c"))
     assert restarted.state_hash == running.state_hash
 
@@ -59,11 +59,11 @@ def test_bumped_state_verifies_through_writes_compactions_and_another_bump():
     connection, store = restored()
     verify(connection)
     for _ in range(2):
-        sweep(store)
+        collect_garbage(store)
         verify(connection)
         store.bump_revision(store.revision + 10)
         session = run(store, OpenSession()).session
-        run(store, PutRun(keys=[b"a", b"c"], values=[b"2", b"3"]), session=session, sequence=1)
+        run(store, PutBatch(keys=[b"a", b"c"], values=[b"2", b"3"]), session=session, sequence=1)
         verify(connection)
         run(store, compact(store.revision))
 
@@ -73,5 +73,5 @@ def test_checksum_covers_the_high_bits_of_revisions(column):
     connection, store = restored()
     run(store, put(b"c"))
     connection.execute(f"UPDATE revisions SET {column} = ? WHERE key = ?", (store.revision ^ 1 << 40, b"c"))
-    with pytest.raises(StateDamaged):
+    with pytest.raises(StateCorrupt):
         Store(connection).get(b"c")

@@ -5,31 +5,31 @@ import sqlite3
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kvproto.command_pb2 import Entry, OpenSession, PutRun
+from kvproto.command_pb2 import Entry, OpenSession, PutBatch
 
-from kvstore.state import Limits, PutsAnswered, Refusal, Store
+from kvstore.state import Limits, PutBatchResult, Rejection, Store
 from kvstore.state.errors import Code
 from kvstore.state.schema import Progress, read_progress
-from kvstore.state.sessions import PutAnswers
-from tests.state.helpers import batch, dump, entry, get, new_store, put, run, turn, txn
+from kvstore.state.sessions import PutRevisions
+from tests.state.helpers import apply_batches, batch, dump, entry, get, new_store, put, run, txn
 
-LIMITS = Limits(sessions_max=2, answers_per_session_max=5, answer_bytes_per_session_max=100)
+LIMITS = Limits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)
 SEQUENCES_MAX = 2**64 - 1
 
 
 def run_of(session: int, sequence: int, *puts: tuple[bytes, bytes], unanswered_from: int = 0) -> Entry:
     made = Entry(session=session, sequence=sequence, unanswered_from=unanswered_from)
-    made.put_run.CopyFrom(PutRun(keys=[key for key, _ in puts], values=[value for _, value in puts]))
+    made.put_batch.CopyFrom(PutBatch(keys=[key for key, _ in puts], values=[value for _, value in puts]))
     return made
 
 
 def apart(one: Entry) -> list[Entry]:
     """The same puts, each as an entry."""
-    if not one.HasField("put_run"):
+    if not one.HasField("put_batch"):
         return [one]
     singles = [
         entry(put(key, value), session=one.session, sequence=one.sequence + place)
-        for place, (key, value) in enumerate(zip(one.put_run.keys, one.put_run.values, strict=True))
+        for place, (key, value) in enumerate(zip(one.put_batch.keys, one.put_batch.values, strict=True))
     ]
     singles[0].unanswered_from = one.unanswered_from
     return singles
@@ -37,8 +37,8 @@ def apart(one: Entry) -> list[Entry]:
 
 def revisions(results: list) -> list:
     """Of each request its revision or its refusal: a put may have the sequence of what was no plain put."""
-    each = (one for result in results for one in (result.each() if isinstance(result, PutsAnswered) else [result]))
-    return [one if isinstance(one, Refusal) else one.header.revision for one in each]
+    each = (one for result in results for one in (result.results() if isinstance(result, PutBatchResult) else [result]))
+    return [one if isinstance(one, Rejection) else one.header.revision for one in each]
 
 
 def all_but_the_hash(store: Store) -> tuple[Progress, list[str]]:
@@ -74,13 +74,15 @@ def test_a_run_does_what_its_puts_do_one_by_one(slots):
     the answers, the rows and what the sessions know are the same; so they are if the process starts anew each time."""
     together, one_by_one = new_store(LIMITS), new_store(LIMITS)
     connection = sqlite3.connect(":memory:")
-    turn(Store(connection, LIMITS), batch(entry(OpenSession()), entry(OpenSession())))
+    apply_batches(Store(connection, LIMITS), batch(entry(OpenSession()), entry(OpenSession())))
     for store in (together, one_by_one):
-        turn(store, batch(entry(OpenSession()), entry(OpenSession())))
+        apply_batches(store, batch(entry(OpenSession()), entry(OpenSession())))
     for entries in slots:
-        answers = revisions(turn(together, batch(*entries)))
-        assert answers == revisions(turn(one_by_one, batch(*(single for one in entries for single in apart(one)))))
-        assert answers == revisions(turn(Store(connection, LIMITS), batch(*entries)))
+        answers = revisions(apply_batches(together, batch(*entries)))
+        assert answers == revisions(
+            apply_batches(one_by_one, batch(*(single for one in entries for single in apart(one))))
+        )
+        assert answers == revisions(apply_batches(Store(connection, LIMITS), batch(*entries)))
     assert all_but_the_hash(together) == all_but_the_hash(one_by_one)
     assert dump(together) == dump(Store(connection, LIMITS))
 
@@ -88,24 +90,24 @@ def test_a_run_does_what_its_puts_do_one_by_one(slots):
 def test_a_new_run_gets_neighbouring_revisions():
     store = new_store()
     run(store, OpenSession())
-    (answered,) = turn(store, batch(run_of(1, 1, (b"a", b"1"), (b"b", b"2"), (b"a", b"3"))))
-    assert answered == PutsAnswered(range(2, 5))
+    (answered,) = apply_batches(store, batch(run_of(1, 1, (b"a", b"1"), (b"b", b"2"), (b"a", b"3"))))
+    assert answered == PutBatchResult(range(2, 5))
     assert [(kv.value, kv.version) for kv in store.range(get(b"a", b"c")).kvs] == [(b"3", 2), (b"2", 1)]
 
 
 def test_of_a_run_that_is_sent_again_only_the_rest_is_new():
     store = new_store()
     run(store, OpenSession())
-    turn(store, batch(run_of(1, 2, (b"a", b""), (b"b", b""))))
-    (answered,) = turn(store, batch(run_of(1, 1, (b"z", b""), (b"a", b""), (b"b", b""), (b"c", b""))))
-    assert answered == PutsAnswered([4, 2, 3, 5])
+    apply_batches(store, batch(run_of(1, 2, (b"a", b""), (b"b", b""))))
+    (answered,) = apply_batches(store, batch(run_of(1, 1, (b"z", b""), (b"a", b""), (b"b", b""), (b"c", b""))))
+    assert answered == PutBatchResult([4, 2, 3, 5])
 
 
 def test_sequences_beyond_the_last_are_refused_and_stop_nobody():
     store = new_store()
     run(store, OpenSession())
-    (answered,) = turn(store, batch(run_of(1, SEQUENCES_MAX, (b"a", b""), (b"b", b""))))
-    assert [answer.code for answer in answered.each()] == [Code.INVALID_ARGUMENT] * 2
+    (answered,) = apply_batches(store, batch(run_of(1, SEQUENCES_MAX, (b"a", b""), (b"b", b""))))
+    assert [answer.code for answer in answered.results()] == [Code.INVALID_ARGUMENT] * 2
     assert store.revision == 1
 
 
@@ -114,18 +116,20 @@ def test_an_old_request_that_knows_more_answers_does_not_lower_the_floor():
     store = new_store(LIMITS)
     large = txn(success=[put(b"b", bytes(40)), get(b"b")])
     run(store, OpenSession())
-    turn(store, batch(run_of(1, 1, (b"a", b"")), entry(large, session=1, sequence=3), run_of(1, 4, (b"a", b""))))
-    turn(store, batch(run_of(1, 1, (b"a", b""), unanswered_from=5)))
-    (answered,) = turn(store, batch(run_of(1, 3, (b"a", b""))))
-    assert [answer.fate_unknown for answer in answered.each()] == [True]
+    apply_batches(
+        store, batch(run_of(1, 1, (b"a", b"")), entry(large, session=1, sequence=3), run_of(1, 4, (b"a", b"")))
+    )
+    apply_batches(store, batch(run_of(1, 1, (b"a", b""), unanswered_from=5)))
+    (answered,) = apply_batches(store, batch(run_of(1, 3, (b"a", b""))))
+    assert [answer.outcome_unknown for answer in answered.results()] == [True]
 
 
 def test_a_run_without_a_session_is_applied_as_often_as_it_comes():
     store = new_store()
     asked = batch(run_of(0, 0, (b"a", b""), (b"", b""), (b"b", b"")))
-    assert turn(store, asked, asked) == [
-        PutsAnswered([2, 0, 3], {1: Refusal(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),
-        PutsAnswered([4, 0, 5], {1: Refusal(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),
+    assert apply_batches(store, asked, asked) == [
+        PutBatchResult([2, 0, 3], {1: Rejection(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),
+        PutBatchResult([4, 0, 5], {1: Rejection(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),
     ]
 
 
@@ -143,19 +147,19 @@ def test_a_run_without_a_session_is_applied_as_often_as_it_comes():
     ],
 )
 def test_neighbours_in_both_numbers_are_one_run(added, runs):
-    answers = PutAnswers()
+    answers = PutRevisions()
     for one in added:
         answers.add(*one)
-    assert answers._runs == runs
-    assert PutAnswers.unpack(answers.pack())._runs == runs
+    assert answers._spans == runs
+    assert PutRevisions.unpack(answers.pack())._spans == runs
 
 
 @pytest.mark.parametrize("floor", range(10))
 def test_what_is_above_the_floor_is_kept(floor):
-    answers = PutAnswers()
+    answers = PutRevisions()
     answers.add(2, 20, 3)
     answers.add(6, 40, 2)
     before = {sequence: answers.get(sequence) for sequence in range(10)}
     assert before == {2: 20, 3: 21, 4: 22, 6: 40, 7: 41} | dict.fromkeys((0, 1, 5, 8, 9))
-    answers.forget(floor)
+    answers.discard_through(floor)
     assert {n: answers.get(n) for n in range(10)} == {n: r if n > floor else None for n, r in before.items()}

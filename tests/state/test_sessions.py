@@ -6,9 +6,9 @@ import struct
 import pytest
 from kvproto.command_pb2 import ExpireSessions, OpenSession
 
-from kvstore.state import Limits, Refusal, SessionOpened, SessionsExpired, Store
+from kvstore.state import Limits, Rejection, SessionOpened, SessionsExpired, Store
 from kvstore.state.errors import Code
-from tests.state.helpers import batch, delete, dump, entry, get, new_store, put, run, turn, txn
+from tests.state.helpers import apply_batches, batch, delete, dump, entry, get, new_store, put, run, txn
 
 
 def opened(store) -> int:
@@ -40,10 +40,10 @@ def test_a_retry_gets_the_first_answer_and_is_not_applied_again(command, turns):
     asked = batch(entry(command, session=session, sequence=1))
     later = batch(entry(put(b"a", b"later")))
     if turns == "one turn":
-        first, _, again = turn(store, asked, later, asked)
+        first, _, again = apply_batches(store, asked, later, asked)
     else:
-        first, _ = turn(store, asked, later)
-        (again,) = turn(Store(connection) if turns == "a restart" else store, asked)
+        first, _ = apply_batches(store, asked, later)
+        (again,) = apply_batches(Store(connection) if turns == "a restart" else store, asked)
     assert again == first
     assert Store(connection).range(get(b"a")).kvs[0].value == b"later"
 
@@ -59,7 +59,7 @@ def test_the_kept_answer_is_not_what_the_caller_does_to_its_own():
     (second,) = store.apply(store.applied_end, asked)
     second.header.member_id = 43
     store.commit()
-    (third,) = turn(store, asked)
+    (third,) = apply_batches(store, asked)
     assert third.header.member_id == 0
 
 
@@ -75,10 +75,10 @@ def test_eviction_ties_are_broken_by_session_id():
     """Determinism: the order of use within a slot is not stored, so a restarted replica would not know it."""
     store = new_store(Limits(sessions_max=2))
     first, second = opened(store), opened(store)
-    turn(store, batch(*(entry(put(b"a"), session=session, sequence=1) for session in (second, first))))
+    apply_batches(store, batch(*(entry(put(b"a"), session=session, sequence=1) for session in (second, first))))
     opened(store)
-    assert isinstance(run(store, put(b"a"), session=first, sequence=2), Refusal)
-    assert not isinstance(run(store, put(b"a"), session=second, sequence=2), Refusal)
+    assert isinstance(run(store, put(b"a"), session=first, sequence=2), Rejection)
+    assert not isinstance(run(store, put(b"a"), session=second, sequence=2), Rejection)
 
 
 def test_sessions_are_numbered_by_a_counter_that_never_repeats():
@@ -90,7 +90,7 @@ def test_sessions_are_numbered_by_a_counter_that_never_repeats():
 def test_an_unknown_session_is_refused_its_fate_unknown(session):
     store = new_store()
     refusal = run(store, put(b"a"), session=session, sequence=1)
-    assert refusal == Refusal(
+    assert refusal == Rejection(
         Code.FAILED_PRECONDITION,
         f"kvstore: session {session} is unknown or has expired; the fate of its requests is unknown",
         session_expired=True,
@@ -118,32 +118,32 @@ def test_sequences_may_come_out_of_order():
 @pytest.mark.parametrize("grouping", ["one turn", "many turns"])
 def test_only_the_newest_answers_are_kept(grouping):
     """Below the floor a request is refused, wherever turns ended; above it all is as before."""
-    store = new_store(Limits(answers_per_session_max=3))
+    store = new_store(Limits(responses_per_session_max=3))
     session = opened(store)
     asked = [batch(entry(put(b"%d" % n), session=session, sequence=n)) for n in range(1, 6)]
     if grouping == "one turn":
-        turn(store, *asked)
+        apply_batches(store, *asked)
     else:
         for one in asked:
-            turn(store, one)
+            apply_batches(store, one)
     ((kept,),) = store._connection.execute("SELECT puts FROM sessions").fetchall()
     assert struct.unpack("<3Q", kept) == (3, 4, 3), "from sequence 3 and revision 4 on, three"
-    results = turn(store, *asked)
+    results = apply_batches(store, *asked)
     assert [result.code for result in results[:2]] == [Code.FAILED_PRECONDITION] * 2
-    assert "keeps no answers up to sequence 2" in results[0].text
+    assert "keeps no answers up to sequence 2" in results[0].message
     assert [result.header.revision for result in results[2:]] == [4, 5, 6]
     assert store.revision == 6
 
 
 def test_large_answers_make_room_by_their_weight():
     """The answer to the highest sequence is kept, whatever its size."""
-    store = new_store(Limits(answer_bytes_per_session_max=1000))
+    store = new_store(Limits(response_bytes_per_session_max=1000))
     session = opened(store)
     big = txn(success=[put(b"a", bytes(800)), get(b"a")])
     for sequence in (1, 2, 3):
         run(store, big, session=session, sequence=sequence)
     assert store._connection.execute("SELECT sequence FROM answers").fetchall() == [(3,)]
-    assert isinstance(run(store, big, session=session, sequence=2), Refusal)
+    assert isinstance(run(store, big, session=session, sequence=2), Rejection)
     assert run(store, big, session=session, sequence=3).header.revision == 4
 
 
@@ -160,7 +160,7 @@ def test_the_session_unused_for_longest_makes_room(restart):
     if restart:
         store = Store(connection, limits)
     third = opened(store)
-    assert "unknown or has expired" in run(store, put(b"a"), session=second, sequence=1).text
+    assert "unknown or has expired" in run(store, put(b"a"), session=second, sequence=1).message
     assert run(store, put(b"a"), session=first, sequence=2).header.revision == 2
     assert connection.execute("SELECT id FROM sessions ORDER BY id").fetchall() == [(first,), (third,)]
     assert connection.execute("SELECT DISTINCT session FROM answers").fetchall() == [(first,)]
@@ -174,10 +174,10 @@ def test_an_answer_that_the_client_has_is_not_kept():
         run(store, put(b"a"), session=session, sequence=sequence)
     fourth = entry(put(b"a"), session=session, sequence=4)
     fourth.unanswered_from = 3
-    turn(store, batch(fourth))
+    apply_batches(store, batch(fourth))
     ((kept,),) = store._connection.execute("SELECT puts FROM sessions").fetchall()
     assert struct.unpack("<3Q", kept) == (3, 4, 2), "from sequence 3 and revision 4 on, two"
-    assert "keeps no answers up to sequence 2" in run(store, put(b"a"), session=session, sequence=2).text
+    assert "keeps no answers up to sequence 2" in run(store, put(b"a"), session=session, sequence=2).message
     assert run(store, put(b"a"), session=session, sequence=3).header.revision == 4
 
 
@@ -186,7 +186,7 @@ def test_a_client_cannot_declare_answered_what_it_has_yet_to_ask():
     session = opened(store)
     bold = entry(put(b"a"), session=session, sequence=1)
     bold.unanswered_from = 100
-    turn(store, batch(bold))
+    apply_batches(store, batch(bold))
     assert run(store, put(b"a"), session=session, sequence=2).header.revision == 3
     assert run(store, put(b"a"), session=session, sequence=1).header.revision == 2
 
@@ -210,7 +210,7 @@ def test_sessions_that_were_unused_for_long_expire_together(restart):
 
 def test_how_slots_are_grouped_into_turns_does_not_matter():
     """Floors, drops and answers are decided by slots alone."""
-    limits = Limits(sessions_max=2, answers_per_session_max=2, answer_bytes_per_session_max=500)
+    limits = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=500)
     slots = [batch(entry(OpenSession()), entry(OpenSession()))]
     for number in range(1, 30):
         heavy = txn(success=[put(b"k", bytes(number * 20)), get(b"k")])
@@ -223,7 +223,7 @@ def test_how_slots_are_grouped_into_turns_does_not_matter():
         if number % 9 == 0:
             slots.append(batch(entry(OpenSession())))
     one_by_one, at_once = new_store(limits), new_store(limits)
-    answers = [result for slot in slots for result in turn(one_by_one, slot)]
-    assert turn(at_once, *slots) == answers
+    answers = [result for slot in slots for result in apply_batches(one_by_one, slot)]
+    assert apply_batches(at_once, *slots) == answers
     assert dump(at_once) == dump(one_by_one)
     assert at_once.state_hash == one_by_one.state_hash

@@ -11,8 +11,20 @@ from kvstore.state import Limits, MemberPublished, Store, open_state
 from kvstore.state.checksums import META
 from kvstore.state.errors import StateFailed, StateFormatError, StateFull
 from kvstore.state.schema import FORMAT_VERSION, read_progress, write_progress
-from kvstore.state.state_hash import BEGINS_EVERY_SLOTS, EMPTY_DIGEST, HASH_VERSION
-from tests.state.helpers import batch, delete, dump, entry, get, killed, new_store, put, run, turn, txn
+from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, RESTART_INTERVAL_SLOTS
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    crash_and_reopen,
+    delete,
+    dump,
+    entry,
+    get,
+    new_store,
+    put,
+    run,
+    txn,
+)
 
 CONFIGURATION = b'{"epoch":1,"voters":[1,2,3]}'
 
@@ -33,11 +45,11 @@ def test_an_exception_in_the_middle_of_a_turn_leaves_the_state_untouched(monkeyp
         patch.setattr(store._members, "publish", lambda _member: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             store.apply(4, batch(entry(put(b"c")), entry(PublishMember(node_id=2))))
-    store = killed(store)
+    store = crash_and_reopen(store)
 
     assert (dump(store), store.state_hash, store.revision, store.applied_end, store.range(get(b"a"))) == before
     assert (store.members(), store.configurations()) == ([], [])
-    turn(store, batch(entry(put(b"a", b"2"), session=session, sequence=2)))
+    apply_batches(store, batch(entry(put(b"a", b"2"), session=session, sequence=2)))
     assert (store.applied_end, store.revision, store.range(get(b"a")).kvs[0].value) == (3, 3, b"2")
 
 
@@ -47,7 +59,7 @@ def test_slots_are_applied_in_order_and_only_in_turns():
     with pytest.raises(AssertionError, match="outside of a turn"):
         store.apply(0, None)
     with pytest.raises(AssertionError, match="never began"):
-        store.end_turn()
+        store.end_iteration()
     store.begin()
     with pytest.raises(AssertionError, match="within a turn"):
         store.begin()
@@ -69,7 +81,9 @@ def test_everything_survives_reopening(tmp_path):
     one = PublishMember(node_id=2, name="two", client_urls=["http://a:1", "http://a:2"], peer_urls=["http://a:3"])
     other = PublishMember(node_id=1, name="one")
     assert run(store, one) == MemberPublished(2)
-    turn(store, batch(entry(other), entry(put(b"a", b"1"))), batch(entry(delete(b"a")), entry(put(b"b", b"2"))))
+    apply_batches(
+        store, batch(entry(other), entry(put(b"a", b"1"))), batch(entry(delete(b"a")), entry(put(b"b", b"2")))
+    )
     store.begin()
     store.set_configurations([(40, b"later"), (8, b"now")])
     store.commit()
@@ -145,7 +159,7 @@ def test_the_state_hash_covers_every_slot_and_its_effects():
 def test_the_state_hash_is_the_same_in_every_version():
     """Replicas of different versions compare it: this value may never change."""
     store = new_store()
-    turn(store, batch(entry(put(b"a", b"1")), entry(delete(b"a"))), batch(entry(OpenSession())))
+    apply_batches(store, batch(entry(put(b"a", b"1")), entry(delete(b"a"))), batch(entry(OpenSession())))
     row = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (1, 2, 2, 1, 0, 1, 1)) + b"a1"
     tombstone = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (2, 3, 0, 0, 0, 1, 0)) + b"a"
     opened = bytes([2, 2, 4]) + (14).to_bytes(8, "little") + b"session opened" + bytes([3, 1, 0, 0, 0, 0, 0, 0, 0])
@@ -163,16 +177,16 @@ def test_replicas_that_were_upgraded_one_by_one_can_be_compared_again():
         store = new_store()
         old = read_progress(store._connection)
         write_progress(store._connection, old._replace(applied_end=applied_end, hash_version=HASH_VERSION - 1))
-        store = killed(store)
-        assert (store.state_hash, store.hash_begun_at) == (EMPTY_DIGEST, applied_end)
-        write_progress(store._connection, store._progress()._replace(applied_end=BEGINS_EVERY_SLOTS - 1))
-        store = killed(store)
-        turn(store, batch(entry(put(b"a"))))
-        assert store.hash_begun_at == applied_end
-        turn(store, batch(entry(put(b"a"))))
-        ends.append((store.state_hash, store.hash_begun_at))
+        store = crash_and_reopen(store)
+        assert (store.state_hash, store.hash_start_slot) == (EMPTY_DIGEST, applied_end)
+        write_progress(store._connection, store._progress()._replace(applied_end=RESTART_INTERVAL_SLOTS - 1))
+        store = crash_and_reopen(store)
+        apply_batches(store, batch(entry(put(b"a"))))
+        assert store.hash_start_slot == applied_end
+        apply_batches(store, batch(entry(put(b"a"))))
+        ends.append((store.state_hash, store.hash_start_slot))
     assert ends[0] == ends[1]
-    assert ends[0][1] == BEGINS_EVERY_SLOTS
+    assert ends[0][1] == RESTART_INTERVAL_SLOTS
 
 
 def test_the_file_is_opened_as_the_design_says(tmp_path):
@@ -229,7 +243,7 @@ def test_a_full_disk_is_told_from_other_failures(tmp_path):
     store.apply(0, batch(entry(put(b"a", bytes(100_000)))))
     with pytest.raises(StateFull):
         store.commit()
-    store = killed(store)
+    store = crash_and_reopen(store)
     assert (store.applied_end, store.revision) == (0, 1)
     connection.execute("PRAGMA max_page_count = 100000")
     assert run(store, put(b"a", bytes(100_000))).header.revision == 2
@@ -247,7 +261,7 @@ def test_turns_share_a_transaction_until_it_is_committed(tmp_path):
     for value in (b"2", b"3"):
         store.begin()
         store.apply(store.applied_end, batch(entry(put(b"a", value)), entry(put(value))))
-        store.end_turn()
+        store.end_iteration()
     assert (store.applied_end, store.committed_end, store.uncommitted_rows) == (3, 1, 4)
     assert store.range(get(b"a")).kvs[0].value == b"3"
     assert store.range(get(b"\0", b"\0")).count == 3
@@ -260,8 +274,8 @@ def test_turns_share_a_transaction_until_it_is_committed(tmp_path):
     other.close()
     store.begin()
     store.apply(3, batch(entry(put(b"a", b"4"))))
-    store.end_turn()
-    store = killed(store)
+    store.end_iteration()
+    store = crash_and_reopen(store)
     assert (store.applied_end, store.range(get(b"a")).kvs[0].value) == (3, b"3")
     connection.close()
 

@@ -9,7 +9,7 @@ from kvproto.command_pb2 import OpenSession, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest
 
 from kvstore.state import Store, open_state
-from kvstore.state.errors import StateDamaged
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.verification import Verification
 from tests.state.helpers import compact, delete, dump, get, grant, new_store, put, revoke, run, txn
 
@@ -51,12 +51,12 @@ def test_a_sound_state_is_found_sound():
         verify(store._connection, rows_max)
     run(store, compact(store.revision - 10))
     verify(store._connection)
-    while store.sweep(rows_max=7):
+    while store.collect_garbage(rows_max=7):
         verify(store._connection)
     verify(store._connection)
     run(store, delete(b"often"))
     run(store, compact(store.revision))
-    while store.sweep(rows_max=7):
+    while store.collect_garbage(rows_max=7):
         pass
     verify(store._connection)
     run(store, put(b"often", b"anew"))
@@ -94,7 +94,7 @@ def test_an_empty_state_is_sound():
 def test_what_changed_or_is_gone_is_found(statement: str, finding: str):
     store = fill(new_store())
     store._connection.execute(statement)
-    with pytest.raises(StateDamaged, match=finding):
+    with pytest.raises(StateCorrupt, match=finding):
         verify(store._connection)
 
 
@@ -105,7 +105,7 @@ def opened(content: bytes) -> Store:
     store = Store(connection)
     verdict = connection.execute("PRAGMA quick_check(1)").fetchone()
     if verdict != ("ok",):
-        raise StateDamaged(verdict)
+        raise StateCorrupt(verdict)
     verify(connection, 1000)
     return store
 
@@ -123,7 +123,7 @@ def test_a_bit_that_flips_anywhere_is_found_or_harmless():
         try:
             with closing(opened(bytes(content))) as flipped:
                 assert dump(flipped) == expected, f"nobody found what changed at {offset}"
-        except StateDamaged:
+        except StateCorrupt:
             found += 1
     assert found > 100
 
@@ -140,5 +140,5 @@ def test_a_bit_that_flips_in_the_head_of_the_file_is_found_or_harmless(tmp_path,
             with closing(Store(open_state(state))) as flipped:
                 verify(flipped._connection, 1000)
                 assert flipped.revision > 100
-        except StateDamaged:
+        except StateCorrupt:
             pass

@@ -8,19 +8,19 @@ from kvproto.etcd.rpc_pb2 import Compare
 
 from kvstore.state import Store, state_hash
 from tests.state.helpers import (
+    apply_batches,
     batch,
     compact,
+    crash_and_reopen,
     delete,
     entry,
     get,
     grant,
-    interleaved,
-    killed,
+    interleave,
     new_store,
     put,
     revoke,
     run,
-    turn,
     txn,
 )
 
@@ -46,7 +46,7 @@ READ_TXN = txn(
 def filled(count: int = 10, *, key_suffix: bytes = b"", value: bytes = b"v") -> Store:
     store = new_store()
     run(store, grant(LEASE))
-    turn(store, *(batch(entry(put(b"k%02d" % n + key_suffix, value, lease=LEASE))) for n in range(count)))
+    apply_batches(store, *(batch(entry(put(b"k%02d" % n + key_suffix, value, lease=LEASE))) for n in range(count)))
     return store
 
 
@@ -89,9 +89,9 @@ def test_a_half_applied_command_is_never_committed():
     work = start(store, delete(*ALL))
     while store.rows_end < rows_end + 5:
         next(work)
-    store.sweep(rows_max=100)
+    store.collect_garbage(rows_max=100)
     store.commit()
-    assert visible(killed(store)) == before
+    assert visible(crash_and_reopen(store)) == before
 
 
 @pytest.mark.parametrize("idle_steps", range(0, 24, 3))
@@ -99,18 +99,18 @@ def test_a_paused_read_stays_at_its_revision(idle_steps, monkeypatch):
     monkeypatch.setattr("kvstore.state.revisions._PAGE", 2)
     writes = [None] * idle_steps + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
     store = filled()
-    assert interleaved(store, store.read_txn_in_steps(READ_TXN), writes) == filled().read_txn(READ_TXN)
+    assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == filled().read_txn(READ_TXN)
     store = filled()
-    assert interleaved(store, store.lease_keys_in_steps(LEASE), writes) == filled().lease_keys(LEASE)
+    assert interleave(store, store.lease_keys_in_steps(LEASE), writes) == filled().lease_keys(LEASE)
 
 
 @DELETIONS
 def test_state_hash_does_not_depend_on_its_buffer_size(command, monkeypatch):
     slot = batch(entry(put(b"x")), entry(command), entry(grant(8)), entry(put(b"y", b"1")), entry(grant(9)))
     buffered, reread = filled(), filled()
-    turn(buffered, slot)
+    apply_batches(buffered, slot)
     monkeypatch.setattr(state_hash, "_BUFFER_BYTES_MAX", 100)
-    turn(reread, slot)
+    apply_batches(reread, slot)
     assert reread.state_hash == buffered.state_hash
 
 
@@ -132,4 +132,4 @@ def test_sweep_of_large_values_takes_several_steps():
     store = filled(20, value=bytes(1 << 20))
     run(store, delete(*ALL))
     run(store, compact(store.revision))
-    assert store.sweep(rows_max=1000)
+    assert store.collect_garbage(rows_max=1000)

@@ -4,10 +4,24 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 
-from kvstore.state import Limits, Refusal, txn_is_readonly
+from kvstore.state import Limits, Rejection, txn_is_readonly
 from kvstore.state.errors import Code, RequestTooLarge, UnknownCommand
 from kvstore.state.validation import check_size
-from tests.state.helpers import batch, delete, dump, entry, get, killed, new_store, op, plain, put, run, turn, txn
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    crash_and_reopen,
+    delete,
+    dump,
+    entry,
+    get,
+    new_store,
+    normalize,
+    op,
+    put,
+    run,
+    txn,
+)
 
 INVALID, NOT_FOUND, OUT_OF_RANGE = "INVALID_ARGUMENT", "NOT_FOUND", "OUT_OF_RANGE"
 NO_KEY = (INVALID, "etcdserver: key is not provided")
@@ -180,7 +194,7 @@ def test_refusals_have_etcds_words_and_change_nothing(command, refusal):
     for earlier in (put(b"a", b"1"), put(b"gone"), delete(b"gone")):
         run(store, earlier)
     rows = [line for line in dump(store) if '"progress"' not in line]
-    assert plain(run(store, command)) == refusal
+    assert normalize(run(store, command)) == refusal
     assert store.revision == 4
     assert [line for line in dump(store) if '"progress"' not in line] == rows
 
@@ -201,12 +215,12 @@ def test_refusals_have_etcds_words_and_change_nothing(command, refusal):
     ],
 )
 def test_these_are_no_duplicates_and_not_too_many(command):
-    assert not isinstance(run(new_store(), command), Refusal)
+    assert not isinstance(run(new_store(), command), Rejection)
 
 
 def test_a_refused_entry_leaves_its_neighbours_alone():
     store = new_store()
-    first, second, third = turn(store, batch(entry(put(b"a")), entry(put(b"")), entry(put(b"b"))))
+    first, second, third = apply_batches(store, batch(entry(put(b"a")), entry(put(b"")), entry(put(b"b"))))
     assert (first.header.revision, second.code, third.header.revision) == (2, Code.INVALID_ARGUMENT, 3)
 
 
@@ -216,13 +230,13 @@ def test_an_entry_of_a_newer_version_stops_the_replica():
     store.begin()
     with pytest.raises(UnknownCommand, match="slot 0"):
         store.apply(0, batch(Entry()))
-    store = killed(store)
+    store = crash_and_reopen(store)
     assert store.applied_end == 0
 
 
 def test_a_range_delete_of_many_pages():
     store = new_store()
-    turn(store, batch(*(entry(put(b"%05d" % i)) for i in range(5000))))
+    apply_batches(store, batch(*(entry(put(b"%05d" % i)) for i in range(5000))))
     assert run(store, delete(b"00001", b"\0")).deleted == 4999
     assert store.range(get(b"\0", b"\0")).count == 1
     assert store.range(get(b"\0", b"\0", revision=5001, count_only=True)).count == 5000

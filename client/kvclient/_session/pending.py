@@ -274,7 +274,7 @@ class BatchBuilder:
         entry = self.message.entries.add()
         entry.session = self._session
         entry.sequence = self._put_start
-        puts = entry.put_run
+        puts = entry.put_batch
         puts.keys.extend(self._put_keys)
         puts.values.extend(self._put_values)
         self._put_keys.clear()

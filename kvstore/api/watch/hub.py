@@ -179,7 +179,7 @@ class Stream:
         start = request.start_revision
         keys = interval(request.key or b"\0", request.range_end)
         if start < 0:
-            self._refuse(Compacted.text)
+            self._refuse(Compacted.message)
         elif keys.end is not None and keys.end <= keys.start:
             self._refuse(_EMPTY_RANGE)
         elif request.watch_id in self._watches and request.watch_id:

@@ -22,7 +22,7 @@ from kvstore.api import ApiError, Context, Method
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher
 from kvstore.frontend.gateway.json_codec import Converter, http_status, text_of_refusal, text_of_stream_refusal
 from kvstore.frontend.gateway.probes import Page, Pages
-from kvstore.net.http2 import Held
+from kvstore.net.http2 import BufferQuota
 from kvstore.state.errors import Code
 
 __all__ = ["BODY_BYTES_MAX", "HEAD_BYTES_MAX", "IDLE_S", "PREFIXES", "REQUEST_S", "HttpClient", "json_routes"]
@@ -117,7 +117,7 @@ class HttpClient(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._request: h11.Request | None = None
         self._body = bytearray()
-        self._held = Held(dispatcher.held)
+        self._held = BufferQuota(dispatcher.held)
         self._answering: asyncio.Task[None] | None = None
         self._streams = False
         self._timer = self._loop.call_later(REQUEST_S, self._give_up)
@@ -137,19 +137,19 @@ class HttpClient(asyncio.Protocol):
         if self._answering is None and self._transport is not None:
             self._transport.close()
 
-    async def closed(self, *, timeout_s: float) -> None:
+    async def wait_closed(self, *, timeout_s: float) -> None:
         """Returns when nothing is left of it; cuts it off when the time is up."""
         await asyncio.wait((self._gone,), timeout=timeout_s)
         if self._transport is not None:
             self._transport.abort()
         await asyncio.wait((self._gone, *((self._answering,) if self._answering else ())))
 
-    def cut_off(self) -> None:
+    def abort(self) -> None:
         """At once, with all that waits for it."""
         assert self._transport is not None
         self._transport.abort()
 
-    evict = cut_off
+    evict = abort
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while one is being answered."""
@@ -162,7 +162,7 @@ class HttpClient(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's are none by descent
 
     def data_received(self, data: bytes) -> None:
-        if not self._held.change(len(data)) or self._held.bytes > _RECEIVED_BYTES_MAX:
+        if not self._held.add(len(data)) or self._held.bytes > _RECEIVED_BYTES_MAX:
             self._give_up()
             return
         self._count()
@@ -192,7 +192,7 @@ class HttpClient(asyncio.Protocol):
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._timer.cancel()
-        self._held.change(-self._held.bytes)
+        self._held.add(-self._held.bytes)
         self._dispatcher.unread.count(self, 0)
         if self._answering is not None:
             self._answering.cancel()
@@ -207,7 +207,7 @@ class HttpClient(asyncio.Protocol):
 
     def _give_up(self) -> None:
         """A request that does not come whole, or none at all, or too much at once."""
-        self.cut_off()
+        self.abort()
 
     def _wait_at_most(self, seconds: float) -> None:
         self._timer.cancel()
@@ -300,7 +300,7 @@ class HttpClient(asyncio.Protocol):
             self._end()
             return
         self._http.start_next_cycle()
-        self._held.change(len(self._http.trailing_data[0]) - self._held.bytes)
+        self._held.add(len(self._http.trailing_data[0]) - self._held.bytes)
         self._count()
         self._request = None
         self._last_request_at = self._loop.time()

@@ -4,10 +4,10 @@ from kvstore.net.http2.calls import Calls
 from kvstore.net.http2.connection import Connection
 from kvstore.net.http2.frames import PREFACE
 from kvstore.net.http2.headers import RequestHead
-from kvstore.net.http2.limits import Held
+from kvstore.net.http2.limits import BufferQuota
 from kvstore.net.http2.stream import (
     CallReceived,
-    CallRefused,
+    CallRejected,
     CallStarted,
     Cancelled,
     Drained,
@@ -18,8 +18,9 @@ from kvstore.net.http2.stream import (
 
 __all__ = [
     "PREFACE",
+    "BufferQuota",
     "CallReceived",
-    "CallRefused",
+    "CallRejected",
     "CallStarted",
     "Calls",
     "Cancelled",
@@ -27,7 +28,6 @@ __all__ = [
     "Drained",
     "Event",
     "HalfClosed",
-    "Held",
     "MessageReceived",
     "RequestHead",
 ]

@@ -18,9 +18,9 @@ __all__ = [
     "END_HEADERS",
     "END_STREAM",
     "FRAME_BYTES_MAX",
+    "FRAME_HEADER_BYTES",
     "GOAWAY",
     "HEADERS",
-    "HEAD_BYTES",
     "PADDED",
     "PING",
     "PREFACE",
@@ -31,14 +31,14 @@ __all__ = [
     "WINDOW_DEFAULT",
     "WINDOW_MAX",
     "WINDOW_UPDATE",
-    "ConnectionBroken",
     "ErrorCode",
+    "Http2ConnectionError",
+    "Http2StreamError",
     "PeerSettings",
-    "StreamBroken",
-    "announcement",
+    "encode_settings",
     "frame",
-    "unpack_head",
-    "unpadded",
+    "strip_padding",
+    "unpack_frame_header",
     "window_update",
 ]
 
@@ -62,7 +62,7 @@ class ErrorCode(enum.IntEnum):
     HTTP_1_1_REQUIRED = 0xD
 
 
-class ConnectionBroken(Exception):
+class Http2ConnectionError(Exception):
     """What both sides know of the connection can no longer be trusted, or the peer abuses it: it ends with a GOAWAY."""
 
     def __init__(self, code: ErrorCode, text: str) -> None:
@@ -71,7 +71,7 @@ class ConnectionBroken(Exception):
         self.text = text
 
 
-class StreamBroken(Exception):
+class Http2StreamError(Exception):
     """One stream ends with a RST_STREAM; the others do not notice."""
 
     def __init__(self, code: ErrorCode, text: str) -> None:
@@ -97,12 +97,12 @@ END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 PRIORITY_FLAG: Final = 0x20
 
-HEAD_BYTES: Final = 9
+FRAME_HEADER_BYTES: Final = 9
 PRIORITY_BYTES: Final = 5
 FRAME_BYTES_MAX: Final = 16384
 """The largest payload that is taken: the least that the protocol allows to announce."""
 
-unpack_head: Final = Struct(">HBBBL").unpack_from
+unpack_frame_header: Final = Struct(">HBBBL").unpack_from
 """(length >> 8, length & 255, kind, flags, stream id with a reserved bit in front) of the head at an offset."""
 
 
@@ -115,12 +115,12 @@ def window_update(stream_id: int, increment: int) -> bytes:
     return frame(WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big"))
 
 
-def unpadded(flags: int, payload: bytes) -> bytes:
+def strip_padding(flags: int, payload: bytes) -> bytes:
     """Of DATA or HEADERS. Raises ConnectionBroken."""
     if not flags & PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
-        raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, "more padding than payload")
+        raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "more padding than payload")
     return payload[1 : len(payload) - payload[0]]
 
 
@@ -137,14 +137,14 @@ _MAX_HEADER_LIST_SIZE: Final = 6
 _SETTING: Final = Struct(">HL")
 
 
-def announcement(*, streams_max: int, stream_window: int, header_list_bytes_max: int) -> bytes:
+def encode_settings(*, streams_max: int, stream_window: int, header_list_bytes_max: int) -> bytes:
     """The payload of our SETTINGS. What is not in it has the protocol's default."""
-    ours = (
+    settings = (
         (_MAX_CONCURRENT_STREAMS, streams_max),
         (_INITIAL_WINDOW_SIZE, stream_window),
         (_MAX_HEADER_LIST_SIZE, header_list_bytes_max),
     )
-    return b"".join(_SETTING.pack(name, value) for name, value in ours)
+    return b"".join(_SETTING.pack(name, value) for name, value in settings)
 
 
 class PeerSettings:
@@ -156,18 +156,18 @@ class PeerSettings:
         self.stream_window = WINDOW_DEFAULT
         self.frame_bytes_max = FRAME_BYTES_MAX
 
-    def take(self, payload: bytes) -> None:
+    def update(self, payload: bytes) -> None:
         """Raises ConnectionBroken. Settings that nobody knows are ignored, as they must be."""
         if len(payload) % _SETTING.size:
-            raise ConnectionBroken(ErrorCode.FRAME_SIZE_ERROR, f"SETTINGS of {len(payload)} bytes")
+            raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"SETTINGS of {len(payload)} bytes")
         for name, value in _SETTING.iter_unpack(payload):
             if name == _INITIAL_WINDOW_SIZE:
                 if value > WINDOW_MAX:
-                    raise ConnectionBroken(ErrorCode.FLOW_CONTROL_ERROR, f"an initial window of {value} bytes")
+                    raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"an initial window of {value} bytes")
                 self.stream_window = value
             elif name == _MAX_FRAME_SIZE:
                 if not FRAME_BYTES_MAX <= value <= _FRAME_BYTES_LIMIT:
-                    raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, f"frames of at most {value} bytes")
+                    raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"frames of at most {value} bytes")
                 self.frame_bytes_max = value
             elif name == _ENABLE_PUSH and value > 1:
-                raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, f"push enabled: {value}")
+                raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"push enabled: {value}")

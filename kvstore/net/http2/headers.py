@@ -24,32 +24,32 @@ from typing import Final, NamedTuple
 from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple, OversizedHeaderListError
 from hpack.table import HeaderTable
 
-from kvstore.net.http2.frames import ConnectionBroken, ErrorCode, StreamBroken
-from kvstore.net.http2.limits import Patience
+from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, Http2StreamError
+from kvstore.net.http2.limits import FloodLimiter
 
 __all__ = [
     "HEADER_LIST_BYTES_MAX",
     "NO_TABLE",
+    "RESPONSE_HEADERS",
     "HeaderReader",
     "RequestHead",
-    "encoded",
-    "headers_block",
-    "read_head",
-    "refusal_block",
+    "encode_block",
+    "parse_head",
     "status_block",
     "trailers_block",
+    "trailers_only_block",
 ]
 
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
 _PSEUDO: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
-_OF_THE_CONNECTION: Final = frozenset(
+_CONNECTION_SPECIFIC: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
 _OBJECT_BYTES: Final = 100
 """What Python takes for a field, or for a head, beside its text."""
 
-_NO_METADATA: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
+_RESERVED_HEADERS: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
 
 
 class RequestHead(NamedTuple):
@@ -68,7 +68,7 @@ class RequestHead(NamedTuple):
         return _OBJECT_BYTES + len(self.path) + texts
 
 
-def read_head(fields: Iterable[tuple[bytes, bytes]]) -> RequestHead:
+def parse_head(fields: Iterable[tuple[bytes, bytes]]) -> RequestHead:
     """Of decoded header fields. Raises StreamBroken where they are malformed (RFC 9113, section 8)."""
     pseudo: dict[bytes, bytes] = {}
     regular: list[tuple[str, str]] = []
@@ -78,7 +78,7 @@ def read_head(fields: Iterable[tuple[bytes, bytes]]) -> RequestHead:
                 raise _malformed(name)
             pseudo[name] = value
         else:
-            if not _NAME.fullmatch(name) or name in _OF_THE_CONNECTION or (name == b"te" and value != b"trailers"):
+            if not _NAME.fullmatch(name) or name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers"):
                 raise _malformed(name)
             if b"\0" in value or b"\r" in value or b"\n" in value:
                 raise _malformed(name)
@@ -101,8 +101,8 @@ def read_head(fields: Iterable[tuple[bytes, bytes]]) -> RequestHead:
     )
 
 
-def _malformed(name: bytes) -> StreamBroken:
-    return StreamBroken(ErrorCode.PROTOCOL_ERROR, f"malformed headers: {name!r}")
+def _malformed(name: bytes) -> Http2StreamError:
+    return Http2StreamError(ErrorCode.PROTOCOL_ERROR, f"malformed headers: {name!r}")
 
 
 def _timeout_s(text: str | None) -> float:
@@ -121,7 +121,7 @@ def _timeout_s(text: str | None) -> float:
 def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | bytes]]:
     """Binary values come in base64, with or without padding, several of them joined by commas."""
     for name, text in fields:
-        if name in _NO_METADATA:
+        if name in _RESERVED_HEADERS:
             continue
         if not name.endswith("-bin"):
             yield name, text
@@ -137,13 +137,13 @@ def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | by
 HEADER_LIST_BYTES_MAX: Final = 64 << 10
 """Of a call's header fields, decoded; and of the block that they come in."""
 
-_REMEMBERED_BYTES_MAX: Final = 64 << 10
-_LARGE_BYTES: Final = 4 << 10
+_CACHE_BYTES_MAX: Final = 64 << 10
+_CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
 """A head that takes more is read anew each time."""
 
-_NEWEST_MAX: Final = 8
+_INTERNED_MAX: Final = 8
 
-_FIELDS_PER_COST: Final = 16
+_FIELDS_PER_TOKEN: Final = 16
 """So many are usual, and cost a client nothing."""
 
 _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
@@ -158,74 +158,76 @@ class _Table(HeaderTable):
 
     def __init__(self) -> None:
         super().__init__()
-        self.added = 0
+        self.insertions = 0
 
     def add(self, name: bytes, value: bytes) -> None:
-        self.added += 1
+        self.insertions += 1
         super().add(name, value)
 
 
 class HeaderReader:
     """Of one connection: each header block must pass through it, in order."""
 
-    __slots__ = ("_decoder", "_newest", "_patience", "_remembered_bytes", "_table", "heads")
+    __slots__ = ("_cache_bytes", "_decoder", "_flood_limiter", "_interned", "_table", "cache")
 
-    def __init__(self, patience: Patience) -> None:
-        self._patience = patience
+    def __init__(self, flood_limiter: FloodLimiter) -> None:
+        self._flood_limiter = flood_limiter
         self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
         self._table = self._decoder.header_table = _Table()
-        self.heads: dict[bytes, RequestHead] = {}
+        self.cache: dict[bytes, RequestHead] = {}
         """By the block, while it means the same. Look here first."""
-        self._remembered_bytes = 0
-        self._newest: dict[RequestHead, RequestHead] = {}
+        self._cache_bytes = 0
+        self._interned: dict[RequestHead, RequestHead] = {}
 
     def read(self, block: bytes) -> RequestHead:
         """The same object for equal heads that follow each other soon, in whatever blocks they come, if they are small.
 
         Raises ConnectionBroken where the table can no longer be known, StreamBroken where the headers are wrong.
         """
-        head = self.heads.get(block)
+        head = self.cache.get(block)
         if head is None:
-            added = self._table.added
+            insertions = self._table.insertions
             fields = self.decode(block)
-            head = read_head(fields)
+            head = parse_head(fields)
             size = len(block) + head.size
-            if size > _LARGE_BYTES:
+            if size > _CACHE_ENTRY_BYTES_MAX:
                 return head
-            if len(self._newest) >= _NEWEST_MAX:
-                self._newest.clear()
-            head = self._newest.setdefault(head, head)
-            if head.http_status == 200 and self._table.added == added and not _resizes(block):
-                if self._remembered_bytes + size > _REMEMBERED_BYTES_MAX:
-                    self._forget()
-                self.heads[block] = head
-                self._remembered_bytes += size
+            if len(self._interned) >= _INTERNED_MAX:
+                self._interned.clear()
+            head = self._interned.setdefault(head, head)
+            if head.http_status == 200 and self._table.insertions == insertions and not _resizes(block):
+                if self._cache_bytes + size > _CACHE_BYTES_MAX:
+                    self._clear_cache()
+                self.cache[block] = head
+                self._cache_bytes += size
         return head
 
     def decode(self, block: bytes) -> Sequence[tuple[bytes, bytes]]:
         """The fields; whatever block it is, the table follows. Raises ConnectionBroken."""
         if _MANY_RESIZES.match(block):
-            raise ConnectionBroken(ErrorCode.COMPRESSION_ERROR, "a header block that resizes the table again and again")
-        added = self._table.added
+            raise Http2ConnectionError(
+                ErrorCode.COMPRESSION_ERROR, "a header block that resizes the table again and again"
+            )
+        insertions = self._table.insertions
         try:
             fields = list(self._decoder.decode(block, raw=True))
-            self._patience.spend(len(fields) // _FIELDS_PER_COST)
+            self._flood_limiter.spend(len(fields) // _FIELDS_PER_TOKEN)
             return fields
         except OversizedHeaderListError:
-            raise ConnectionBroken(
+            raise Http2ConnectionError(
                 ErrorCode.ENHANCE_YOUR_CALM, f"a header list of more than {HEADER_LIST_BYTES_MAX} bytes"
             ) from None
         except (HPACKError, IndexError, ValueError) as error:
-            raise ConnectionBroken(
+            raise Http2ConnectionError(
                 ErrorCode.COMPRESSION_ERROR, f"a header block that cannot be read: {error}"
             ) from None
         finally:
-            if self._table.added != added or _resizes(block):
-                self._forget()
+            if self._table.insertions != insertions or _resizes(block):
+                self._clear_cache()
 
-    def _forget(self) -> None:
-        self.heads.clear()
-        self._remembered_bytes = 0
+    def _clear_cache(self) -> None:
+        self.cache.clear()
+        self._cache_bytes = 0
 
 
 def _resizes(block: bytes) -> bool:
@@ -236,12 +238,12 @@ def _resizes(block: bytes) -> bool:
 _encoder: Final = Encoder()
 
 
-def encoded(*fields: tuple[str, str]) -> bytes:
+def encode_block(*fields: tuple[str, str]) -> bytes:
     """A block that refers to the static table alone and enters nothing anywhere."""
     return _encoder.encode([NeverIndexedHeaderTuple(name, value) for name, value in fields], huffman=False)
 
 
-headers_block: Final = encoded((":status", "200"), ("content-type", "application/grpc"))
+RESPONSE_HEADERS: Final = encode_block((":status", "200"), ("content-type", "application/grpc"))
 """Before the first message of an answer."""
 
 
@@ -250,22 +252,22 @@ def trailers_block(status: int, text: str) -> bytes:
     """How a call ended, after its headers."""
     fields = [("grpc-status", str(status))]
     if text:
-        fields.append(("grpc-message", _percent_encoded(text)))
-    return encoded(*fields)
+        fields.append(("grpc-message", _percent_encode(text)))
+    return encode_block(*fields)
 
 
 def status_block(http_status: int) -> bytes:
     """An answer that is no gRPC."""
-    return encoded((":status", str(http_status)))
+    return encode_block((":status", str(http_status)))
 
 
 @lru_cache(maxsize=256)
-def refusal_block(status: int, text: str) -> bytes:
+def trailers_only_block(status: int, text: str) -> bytes:
     """Headers and trailers in one, for a call that ends without a message."""
-    return headers_block + trailers_block(status, text)
+    return RESPONSE_HEADERS + trailers_block(status, text)
 
 
-def _percent_encoded(text: str) -> str:
+def _percent_encode(text: str) -> str:
     return "".join(
         chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}" for byte in text.encode("utf-8")
     )

@@ -11,64 +11,64 @@ frame that goes out. A client that only costs runs out of it.
 import math
 from typing import Final
 
-from kvstore.net.http2.frames import ConnectionBroken, ErrorCode
+from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError
 
-__all__ = ["CONNECTION_HELD_BYTES_MAX", "HELD_BYTES_MAX", "PATIENCE_MAX", "Held", "Patience"]
+__all__ = ["BUFFERED_BYTES_MAX", "CONNECTION_BUFFERED_BYTES_MAX", "TOKENS_MAX", "BufferQuota", "FloodLimiter"]
 
-HELD_BYTES_MAX: Final = 640 << 20
+BUFFERED_BYTES_MAX: Final = 640 << 20
 """More than those may have who serve clients: these disconnect somebody first (``kvstore/frontend/admission.py``)."""
 
-CONNECTION_HELD_BYTES_MAX: Final = 128 << 20
+CONNECTION_BUFFERED_BYTES_MAX: Final = 128 << 20
 
 
-class Held:
+class BufferQuota:
     """Counts headers, and messages that are incomplete or not worked off. Small unary calls are not worth counting."""
 
-    __slots__ = ("_of_all", "bytes")
+    __slots__ = ("_parent", "bytes")
 
-    def __init__(self, of_all: "Held | None" = None) -> None:
+    def __init__(self, parent: "BufferQuota | None" = None) -> None:
         """That of a connection knows that of all."""
         self.bytes = 0
-        self._of_all = of_all
+        self._parent = parent
 
-    def change(self, more: int) -> bool:
+    def add(self, delta: int) -> bool:
         """Whether there is room for it. It counts either way, until it is taken back."""
-        self.bytes += more
-        if self._of_all is None:
-            return self.bytes <= HELD_BYTES_MAX
-        return self._of_all.change(more) and self.bytes <= CONNECTION_HELD_BYTES_MAX
+        self.bytes += delta
+        if self._parent is None:
+            return self.bytes <= BUFFERED_BYTES_MAX
+        return self._parent.add(delta) and self.bytes <= CONNECTION_BUFFERED_BYTES_MAX
 
 
-PATIENCE_MAX: Final = 50_000
-_PER_SECOND: Final = 1_000
-_PER_STEP: Final = 6
+TOKENS_MAX: Final = 50_000
+_TOKENS_PER_SECOND: Final = 1_000
+_TOKENS_PER_DATA_FRAME: Final = 6
 
 
-class Patience:
+class FloodLimiter:
     """``now`` and ``steps`` (DATA frames that went out) are told before anything is spent."""
 
-    __slots__ = ("_left", "_seen_now", "_seen_steps", "now", "steps")
+    __slots__ = ("_frames_at_refill", "_refilled_at", "_tokens", "data_frames_sent", "now")
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.steps = 0
-        self._left: float = PATIENCE_MAX
-        self._seen_now: float | None = None
-        self._seen_steps = 0
+        self.data_frames_sent = 0
+        self._tokens: float = TOKENS_MAX
+        self._refilled_at: float | None = None
+        self._frames_at_refill = 0
 
-    def trust(self) -> None:
+    def disable(self) -> None:
         """Whoever is there is known, and means well: it never runs out."""
-        self._left = math.inf
+        self._tokens = math.inf
 
     def spend(self, cost: int) -> None:
         """Raises ConnectionBroken when there is nothing left."""
-        self._left -= cost
-        if self._left >= PATIENCE_MAX / 2:
+        self._tokens -= cost
+        if self._tokens >= TOKENS_MAX / 2:
             return
-        earned: float = (self.steps - self._seen_steps) * _PER_STEP
-        if self._seen_now is not None:
-            earned += (self.now - self._seen_now) * _PER_SECOND
-        self._left = min(PATIENCE_MAX, self._left + earned)
-        self._seen_now, self._seen_steps = self.now, self.steps
-        if self._left < 0:
-            raise ConnectionBroken(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that lead nowhere")
+        refill: float = (self.data_frames_sent - self._frames_at_refill) * _TOKENS_PER_DATA_FRAME
+        if self._refilled_at is not None:
+            refill += (self.now - self._refilled_at) * _TOKENS_PER_SECOND
+        self._tokens = min(TOKENS_MAX, self._tokens + refill)
+        self._refilled_at, self._frames_at_refill = self.now, self.data_frames_sent
+        if self._tokens < 0:
+            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that lead nowhere")

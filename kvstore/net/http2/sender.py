@@ -16,38 +16,38 @@ from kvstore.net.http2.frames import (
     RST_STREAM,
     WINDOW_DEFAULT,
     WINDOW_MAX,
-    ConnectionBroken,
     ErrorCode,
+    Http2ConnectionError,
+    Http2StreamError,
     PeerSettings,
-    StreamBroken,
     frame,
 )
-from kvstore.net.http2.headers import NO_TABLE, headers_block, refusal_block, status_block, trailers_block
+from kvstore.net.http2.headers import NO_TABLE, RESPONSE_HEADERS, status_block, trailers_block, trailers_only_block
 from kvstore.net.http2.stream import PREFIX_BYTES, Stream
 
-__all__ = ["Outbox"]
+__all__ = ["Sender"]
 
 _OK: Final = trailers_block(0, "")
-_HEADERS_HEAD: Final = len(headers_block).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS))
+_HEADERS_HEAD: Final = len(RESPONSE_HEADERS).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS))
 _TRAILERS_HEAD: Final = len(_OK).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS | END_STREAM))
-_BEFORE: Final = Struct(f">5sL{len(headers_block)}sHBHLBL").pack
+_pack_response_start: Final = Struct(f">5sL{len(RESPONSE_HEADERS)}sHBHLBL").pack
 """HEADERS, the head of DATA, the message's prefix."""
-_AFTER: Final = Struct(f">5sL{len(_OK)}s").pack
+_pack_response_end: Final = Struct(f">5sL{len(_OK)}s").pack
 
 
-class Outbox:
-    __slots__ = ("_first", "_parts", "_ready", "peer", "queued_bytes", "steps", "window")
+class Sender:
+    __slots__ = ("_parts", "_ready", "_table_size_update", "data_frames_sent", "peer", "queued_bytes", "window")
 
     def __init__(self) -> None:
         self.peer = PeerSettings()
         self.window = WINDOW_DEFAULT
         self.queued_bytes = 0
         """What the client has asked for, and gives no window to send."""
-        self.steps = 0
+        self.data_frames_sent = 0
         """DATA frames that have left."""
         self._parts: list[bytes | memoryview] = []
         self._ready: dict[int, Stream] = {}
-        self._first = NO_TABLE
+        self._table_size_update = NO_TABLE
 
     def take(self) -> bytes:
         """All that may leave now."""
@@ -58,7 +58,7 @@ class Outbox:
         return b"".join(parts)
 
     @property
-    def has_parts(self) -> bool:
+    def has_output(self) -> bool:
         return bool(self._parts)
 
     def put(self, whole_frame: bytes) -> None:
@@ -66,53 +66,53 @@ class Outbox:
 
     # Answers
 
-    def answer(self, stream_id: int, stream: Stream, message: bytes) -> bool:
+    def try_respond(self, stream_id: int, stream: Stream, message: bytes) -> bool:
         """Headers, the only message and trailers at once, if there is room. Else False, and nothing was done."""
         size = len(message) + PREFIX_BYTES
-        if size > self.window or size > stream.window or size > self.peer.frame_bytes_max or self._first:
+        if size > self.window or size > stream.window or size > self.peer.frame_bytes_max or self._table_size_update:
             return False
         self.window -= size
-        self.steps += 1
+        self.data_frames_sent += 1
         self._parts += (
-            _BEFORE(
-                _HEADERS_HEAD, stream_id, headers_block, size >> 8, size & 255, DATA << 8, stream_id, 0, len(message)
+            _pack_response_start(
+                _HEADERS_HEAD, stream_id, RESPONSE_HEADERS, size >> 8, size & 255, DATA << 8, stream_id, 0, len(message)
             ),
             message,
-            _AFTER(_TRAILERS_HEAD, stream_id, _OK),
+            _pack_response_end(_TRAILERS_HEAD, stream_id, _OK),
         )
         return True
 
     def send(self, stream_id: int, stream: Stream, message: bytes) -> bool:
         """A message; True where it has left."""
-        if not stream.answered:
-            stream.answered = True
-            self._put_headers(stream_id, headers_block, END_HEADERS)
+        if not stream.headers_sent:
+            stream.headers_sent = True
+            self._put_headers(stream_id, RESPONSE_HEADERS, END_HEADERS)
         size = len(message) + PREFIX_BYTES
         prefix = b"\0" + len(message).to_bytes(4, "big")
         if not stream.queue and size <= self.window and size <= stream.window and size <= self.peer.frame_bytes_max:
             self.window -= size
             stream.window -= size
-            self.steps += 1
+            self.data_frames_sent += 1
             self._parts += (size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big") + prefix, message)
             return True
         if stream.queue is None:
             stream.queue = deque()
         stream.queue.append(memoryview(prefix + message))
         self.queued_bytes += size
-        return self._push_from(stream_id, stream)
+        return self._drain_stream(stream_id, stream)
 
     def end(self, stream_id: int, stream: Stream, status: int, text: str) -> bool:
         """How the call ended; True where that has left, and all before it."""
-        if stream.answered:
+        if stream.headers_sent:
             stream.trailers = trailers_block(status, text)
         else:
-            stream.answered = True
-            stream.trailers = refusal_block(status, text)
+            stream.headers_sent = True
+            stream.trailers = trailers_only_block(status, text)
         return self._end_if_drained(stream_id, stream)
 
-    def refuse(self, stream_id: int, stream: Stream, http_status: int) -> None:
+    def send_http_error(self, stream_id: int, stream: Stream, http_status: int) -> None:
         """An answer in HTTP's own words, to what is no gRPC."""
-        stream.answered = True
+        stream.headers_sent = True
         stream.trailers = status_block(http_status)
         self._end_if_drained(stream_id, stream)
 
@@ -125,35 +125,35 @@ class Outbox:
 
     # Windows
 
-    def widen(self, increment: int) -> list[int]:
+    def update_window(self, increment: int) -> list[int]:
         """The calls whose queues became empty by it. Raises ConnectionBroken."""
         if increment == 0:
-            raise ConnectionBroken(ErrorCode.PROTOCOL_ERROR, "a window update of 0 bytes")
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a window update of 0 bytes")
         self.window += increment
         if self.window > WINDOW_MAX:
-            raise ConnectionBroken(ErrorCode.FLOW_CONTROL_ERROR, f"a window of {self.window} bytes")
-        return self._push()
+            raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"a window of {self.window} bytes")
+        return self._drain()
 
-    def widen_stream(self, stream_id: int, stream: Stream, increment: int) -> bool:
+    def update_stream_window(self, stream_id: int, stream: Stream, increment: int) -> bool:
         """Whether its queue became empty by it. Raises StreamBroken.
 
         ``increment`` is negative where the client's settings shrank.
         """
         if increment == 0:
-            raise StreamBroken(ErrorCode.PROTOCOL_ERROR, "a window update of 0 bytes")
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "a window update of 0 bytes")
         stream.window += increment
         if stream.window > WINDOW_MAX:
-            raise StreamBroken(ErrorCode.FLOW_CONTROL_ERROR, f"a window of {stream.window} bytes")
-        return bool(stream.queue) and self._push_from(stream_id, stream)
+            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, f"a window of {stream.window} bytes")
+        return bool(stream.queue) and self._drain_stream(stream_id, stream)
 
-    def _push_from(self, stream_id: int, stream: Stream) -> bool:
+    def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
         """Whether all of it has left. Others are not concerned: those that are ready wait for the connection."""
         if stream.window > 0:
             self._ready[stream_id] = stream
-            self._push()
+            self._drain()
         return not stream.queue
 
-    def _push(self) -> list[int]:
+    def _drain(self) -> list[int]:
         """Round after round, a frame of each call, until the window is used up. The calls with nothing left to send."""
         ready, drained = self._ready, []
         while ready and self.window > 0:
@@ -169,7 +169,7 @@ class Outbox:
             self.window -= size
             stream.window -= size
             self.queued_bytes -= size
-            self.steps += 1
+            self.data_frames_sent += 1
             self._parts += (size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big"), first[:size])
             if not stream.queue:
                 drained.append(stream_id)
@@ -190,5 +190,5 @@ class Outbox:
         return True
 
     def _put_headers(self, stream_id: int, block: bytes, flags: int) -> None:
-        self.put(frame(HEADERS, flags, stream_id, self._first + block))
-        self._first = b""
+        self.put(frame(HEADERS, flags, stream_id, self._table_size_update + block))
+        self._table_size_update = b""

@@ -18,7 +18,7 @@ from kvstore.net.http2.headers import RequestHead
 __all__ = [
     "PREFIX_BYTES",
     "CallReceived",
-    "CallRefused",
+    "CallRejected",
     "CallStarted",
     "Cancelled",
     "Drained",
@@ -37,7 +37,7 @@ _PIECES_MAX: Final = 1024
 _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
 
 
-class CallRefused(Exception):
+class CallRejected(Exception):
     """A call that is well-formed HTTP/2 and can still not be taken: the client gets this status."""
 
     def __init__(self, status: Code, text: str) -> None:
@@ -69,7 +69,7 @@ class MessageReader:
     def feed(self, data: bytes) -> list[bytes]:
         """Messages that are complete now. Raises CallRefused."""
         messages: list[bytes] = []
-        at = 0
+        offset = 0
         if self._pieces:
             piece = data[: self._missing]
             self._pieces.append(piece)
@@ -78,44 +78,44 @@ class MessageReader:
                 if len(self._pieces) >= _PIECES_MAX:
                     self._pieces = [b"".join(self._pieces)]
                 return messages
-            whole, self._pieces = b"".join(self._pieces), []
-            messages.append(self._plain(whole) if self._is_compressed else whole)
-            at = len(piece)
+            message, self._pieces = b"".join(self._pieces), []
+            messages.append(self._decompress(message) if self._is_compressed else message)
+            offset = len(piece)
         elif self._prefix:
             data, self._prefix = self._prefix + data, b""
-        while len(data) - at >= PREFIX_BYTES:
-            begin = at + PREFIX_BYTES
-            is_compressed, size = bool(data[at]), int.from_bytes(data[at + 1 : begin], "big")
+        while len(data) - offset >= PREFIX_BYTES:
+            begin = offset + PREFIX_BYTES
+            is_compressed, size = bool(data[offset]), int.from_bytes(data[offset + 1 : begin], "big")
             if size > self._bytes_max:
-                raise CallRefused(
+                raise CallRejected(
                     Code.RESOURCE_EXHAUSTED,
                     f"grpc: received message larger than max ({size} vs. {self._bytes_max})",
                 )
-            at = begin + size
-            if at > len(data):
+            offset = begin + size
+            if offset > len(data):
                 self._pieces.append(data[begin:])
-                self._is_compressed, self._size, self._missing = is_compressed, size, at - len(data)
+                self._is_compressed, self._size, self._missing = is_compressed, size, offset - len(data)
                 return messages
-            messages.append(self._plain(data[begin:at]) if is_compressed else data[begin:at])
-        self._prefix = data[at:]
+            messages.append(self._decompress(data[begin:offset]) if is_compressed else data[begin:offset])
+        self._prefix = data[offset:]
         return messages
 
-    def _plain(self, message: bytes) -> bytes:
+    def _decompress(self, message: bytes) -> bytes:
         """Never makes more than a message may have, however little it was compressed to."""
         window_bits = _WINDOW_BITS.get(self._encoding)
         if window_bits is None:
-            raise CallRefused(Code.UNIMPLEMENTED, f"grpc: a message compressed by {self._encoding!r}")
-        inflating = zlib.decompressobj(window_bits)
+            raise CallRejected(Code.UNIMPLEMENTED, f"grpc: a message compressed by {self._encoding!r}")
+        decompressor = zlib.decompressobj(window_bits)
         try:
-            plain = inflating.decompress(message, self._bytes_max + 1)
+            plain = decompressor.decompress(message, self._bytes_max + 1)
         except zlib.error as error:
-            raise CallRefused(Code.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
+            raise CallRejected(Code.INTERNAL, f"grpc: failed to decompress the message: {error}") from None
         if len(plain) > self._bytes_max:
-            raise CallRefused(
+            raise CallRejected(
                 Code.RESOURCE_EXHAUSTED, f"grpc: message after decompression larger than max ({self._bytes_max})"
             )
-        if not inflating.eof:
-            raise CallRefused(Code.INTERNAL, "grpc: failed to decompress the message: it is cut off")
+        if not decompressor.eof:
+            raise CallRejected(Code.INTERNAL, "grpc: failed to decompress the message: it is cut off")
         return plain
 
 
@@ -131,15 +131,15 @@ class Stream:
     messages_received = 0
     receive_window = 0
     """What the client may still send; counted from the first reading on."""
-    untaken_bytes = 0
+    unconsumed_bytes = 0
     """Of messages that nobody has worked off yet."""
     head_bytes = 0
     """Of a head that was not remembered from another call."""
-    held_bytes = 0
+    buffered_bytes = 0
     """What this call has in the connection's count."""
 
     # Out
-    answered = False
+    headers_sent = False
     """The headers of the answer have left."""
     queue: deque[memoryview] | None = None
     """What no window had room for yet."""

@@ -27,7 +27,7 @@ from kvstore.paxos.types import NodeId
 from kvstore.sim.checkers.invariants import Ledger
 from kvstore.sim.engine.events import LOCK
 from kvstore.sim.linearizability.model import KeyValue, Model, prefix_end
-from kvstore.state.results import Answer, LeasesExpired
+from kvstore.state.results import CommandResult, LeasesExpired
 
 __all__ = ["LeaseBooks", "LockBooks"]
 
@@ -58,7 +58,7 @@ class LeaseBooks:
 
     # What the log says
 
-    def enter(self, node_id: NodeId, entry: Entry, answer: Answer) -> None:
+    def enter(self, node_id: NodeId, entry: Entry, answer: CommandResult) -> None:
         """The first replica has applied this. ``node_id``: who proposed it."""
         match answer:
             case LeaseGrantResponse():

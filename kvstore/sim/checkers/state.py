@@ -20,8 +20,8 @@ from kvstore.sim.checkers.consensus import ConsensusJudge
 from kvstore.sim.checkers.invariants import Ledger
 from kvstore.sim.checkers.leases import LeaseBooks, Readings
 from kvstore.sim.workloads.actions import answers_of, requests_of
-from kvstore.state.results import Answer, Refusal, Result, SessionOpened, SessionsExpired
-from kvstore.state.sessions import encode_answer, weight
+from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened, SessionsExpired
+from kvstore.state.sessions import encode_result, logical_size
 from kvstore.state.validation import Limits
 
 __all__ = ["SessionBooks", "StateJudge"]
@@ -53,7 +53,7 @@ class SessionBooks:
         self._sessions: dict[int, _Session] = {}
         self._newest = 0
 
-    def enter(self, slot: int, entry: Entry, result: Answer) -> str | None:
+    def enter(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
         """The next decided request, and what came of it; says what is wrong with that, if anything is."""
         if entry.session:
             return self._request(slot, entry, result)
@@ -71,7 +71,7 @@ class SessionBooks:
         known = self._sessions.get(session)
         return known is not None and sequence > known.too_heavy
 
-    def _open(self, slot: int, result: Answer) -> str | None:
+    def _open(self, slot: int, result: CommandResult) -> str | None:
         if len(self._sessions) >= self._limits.sessions_max:
             del self._sessions[min(self._sessions, key=lambda id_: (self._sessions[id_].last_slot, id_))]
         if not isinstance(result, SessionOpened) or result.session <= self._newest:
@@ -80,7 +80,7 @@ class SessionBooks:
         self._sessions[result.session] = _Session(slot)
         return None
 
-    def _expire(self, unused_since: int, result: Answer) -> str | None:
+    def _expire(self, unused_since: int, result: CommandResult) -> str | None:
         before = len(self._sessions)
         self._sessions = {id_: s for id_, s in self._sessions.items() if s.last_slot >= unused_since}
         dropped = before - len(self._sessions)
@@ -88,13 +88,13 @@ class SessionBooks:
             return None
         return f"{dropped} sessions were unused since slot {unused_since}"
 
-    def _request(self, slot: int, entry: Entry, result: Answer) -> str | None:
+    def _request(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
         expected = self._fate(slot, entry, result)
         if expected is _found(result):
             return None
         return f"request {entry.session, entry.sequence} must be {expected.value}: {self._sessions.get(entry.session)}"
 
-    def _fate(self, slot: int, entry: Entry, result: Answer) -> _Fate:
+    def _fate(self, slot: int, entry: Entry, result: CommandResult) -> _Fate:
         session = self._sessions.get(entry.session)
         if session is None:
             return _Fate.EXPIRED
@@ -104,9 +104,9 @@ class SessionBooks:
         if sequence <= session.floor:
             return _Fate.FORGOTTEN
         if sequence not in session.weights:
-            session.weights[sequence] = weight(result)
+            session.weights[sequence] = logical_size(result)
             session.highest = max(session.highest, sequence)
-            session.floor = max(session.floor, session.highest - self._limits.answers_per_session_max)
+            session.floor = max(session.floor, session.highest - self._limits.responses_per_session_max)
             self._shed(session)
         return _Fate.ANSWERED
 
@@ -114,17 +114,17 @@ class SessionBooks:
         """The lowest of the answers that weigh something go first; the newest stays, whatever it weighs."""
         for sequence in sorted(session.weights):
             heavy = sum(w for s, w in session.weights.items() if s > session.floor)
-            if heavy <= self._limits.answer_bytes_per_session_max or sequence == session.highest:
+            if heavy <= self._limits.response_bytes_per_session_max or sequence == session.highest:
                 break
             if sequence > session.floor and session.weights[sequence]:
                 session.floor = session.too_heavy = sequence
         session.weights = {s: w for s, w in session.weights.items() if s > session.floor}
 
 
-def _found(result: Answer) -> _Fate:
-    if isinstance(result, Refusal) and result.session_expired:
+def _found(result: CommandResult) -> _Fate:
+    if isinstance(result, Rejection) and result.session_expired:
         return _Fate.EXPIRED
-    return _Fate.FORGOTTEN if isinstance(result, Refusal) and result.fate_unknown else _Fate.ANSWERED
+    return _Fate.FORGOTTEN if isinstance(result, Rejection) and result.outcome_unknown else _Fate.ANSWERED
 
 
 EncodedAnswer = tuple[str, int, bytes]
@@ -171,7 +171,7 @@ class StateJudge:
         self._internal: dict[int, None] = {}
         self._of_clients: dict[int, None] = {}
         self._first: dict[tuple[int, int], tuple[Slot, int]] = {}
-        self.results: dict[Slot, list[Answer]] = {}
+        self.results: dict[Slot, list[CommandResult]] = {}
         """What each request of each slot yielded, as the first replica that applied it says."""
         self._encoded: dict[Slot, list[EncodedAnswer]] = {}
 
@@ -235,7 +235,7 @@ class StateJudge:
 
     def _judge_answers(self, node_id: NodeId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
         answers = list(answers_of(results))
-        encoded = [encode_answer(answer) for answer in answers]
+        encoded = [encode_result(answer) for answer in answers]
         known = self._encoded.get(slot)
         self._checked["L8"] += 1
         if known is not None:
@@ -274,10 +274,10 @@ class StateJudge:
         """Whether an earlier slot, or an earlier place in this one, has the same request."""
         return self._first.get((entry.session, entry.sequence)) != (slot, index)
 
-    def _judge_session(self, slot: Slot, entry: Entry, result: Answer, answer: EncodedAnswer) -> None:
+    def _judge_session(self, slot: Slot, entry: Entry, result: CommandResult, answer: EncodedAnswer) -> None:
         """The first answer, or none at all where the books allow that."""
         self._checked["L12"] += 1
-        if isinstance(result, Refusal) and (result.session_expired or result.fate_unknown):
+        if isinstance(result, Rejection) and (result.session_expired or result.outcome_unknown):
             return
         identity = (entry.session, entry.sequence)
         first_slot, first = self._answers.setdefault(identity, (slot, answer))

@@ -44,8 +44,8 @@ from kvstore.sim.checkers.state import StateJudge
 from kvstore.sim.engine.events import Call, Reply
 from kvstore.sim.engine.scheduler import Post, ServiceLoop
 from kvstore.sim.linearizability.history import Failed, Unknown
-from kvstore.state.errors import Code, Refused
-from kvstore.state.results import Refusal, SessionOpened
+from kvstore.state.errors import Code, RequestRejected
+from kvstore.state.results import Rejection, SessionOpened
 from kvstore.state.store import Store
 
 __all__ = ["Desk", "Services"]
@@ -171,8 +171,8 @@ class Desk:
     def _answer_range(self, call: Call, request: RangeRequest) -> None:
         try:
             self._answer(call, self._store.range(request))
-        except Refused as refused:
-            self._answer(call, Failed(refused.text))
+        except RequestRejected as refused:
+            self._answer(call, Failed(refused.message))
 
     def _answer(self, call: Call, reply: Reply) -> None:
         ticket = self._waiting.pop(call)
@@ -283,8 +283,8 @@ class _Port:
             raise
         if isinstance(reply, Failed | Unknown):
             raise ApiError(Code.UNAVAILABLE, reply.reason)
-        if isinstance(reply, Refusal):
-            raise ApiError(reply.code, reply.text)
+        if isinstance(reply, Rejection):
+            raise ApiError(reply.code, reply.message)
         return reply
 
 

@@ -98,7 +98,7 @@ class StateFile:
                 (
                     "answers of one session",
                     "SELECT max(number) FROM (SELECT count(*) AS number FROM answers GROUP BY session)",
-                    limits.answers_per_session_max,
+                    limits.responses_per_session_max,
                 ),
                 (
                     "answers of no session",
@@ -227,8 +227,8 @@ class WatchedStore(Store):
         self._file.replace(content)
         self.attach(self._file.connection)
 
-    def end_turn(self) -> None:
-        super().end_turn()
+    def end_iteration(self) -> None:
+        super().end_iteration()
         self._on_turn(self.applied_end, self.state_hash)
 
     def commit(self) -> None:

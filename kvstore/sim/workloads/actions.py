@@ -8,7 +8,7 @@ Between what the checkers understand and what replicas execute: actions and entr
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, assert_never
 
-from kvproto.command_pb2 import CommandBatch, Entry, PutRun
+from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -37,17 +37,17 @@ from kvstore.sim.linearizability.model import (
     Response,
     Write,
 )
-from kvstore.state.results import Answer, LeasesExpired, PutsAnswered, Refusal, Result
+from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, Rejection, Result
 
 __all__ = ["answers_of", "commands_of", "entry_of", "range_request", "range_response", "requests_of", "response_of"]
 
 
 def requests_of(entries: Iterable[Entry]) -> Iterator[Entry]:
     for entry in entries:
-        if not entry.HasField("put_run"):
+        if not entry.HasField("put_batch"):
             yield entry
             continue
-        for place, (key, value) in enumerate(zip(entry.put_run.keys, entry.put_run.values, strict=True)):
+        for place, (key, value) in enumerate(zip(entry.put_batch.keys, entry.put_batch.values, strict=True)):
             yield Entry(
                 session=entry.session,
                 sequence=entry.sequence + place,
@@ -56,10 +56,10 @@ def requests_of(entries: Iterable[Entry]) -> Iterator[Entry]:
             )
 
 
-def answers_of(results: Iterable[Result]) -> Iterator[Answer]:
+def answers_of(results: Iterable[Result]) -> Iterator[CommandResult]:
     for result in results:
-        if isinstance(result, PutsAnswered):
-            yield from result.each()
+        if isinstance(result, PutBatchResult):
+            yield from result.results()
         else:
             yield result
 
@@ -77,7 +77,7 @@ def entry_of(action: Write, *, session: int, sequence: int, looks_back: bool = T
     """The entry that asks for ``action`` and, unless it is a put that does not look back, for what was there before."""
     match action:
         case Put(key, value, lease=0) if session and not looks_back:
-            return Entry(session=session, sequence=sequence, put_run=PutRun(keys=[key], values=[value]))
+            return Entry(session=session, sequence=sequence, put_batch=PutBatch(keys=[key], values=[value]))
         case Put(key, value, lease):
             put = PutRequest(key=key, value=value, lease=lease, prev_kv=looks_back)
             return Entry(session=session, sequence=sequence, put=put)
@@ -116,7 +116,7 @@ def response_of(result: Reply, *, looks_back: bool = True) -> Response | None:
 
 def commands_of(
     value: Value,
-    results: list[Answer],
+    results: list[CommandResult],
     *,
     is_repeated: Callable[[int, Entry], bool],
     is_internal: Callable[[int], bool],
@@ -132,7 +132,7 @@ def commands_of(
     batch = CommandBatch.FromString(value.data)
     commands = []
     for index, (entry, result) in enumerate(zip(requests_of(batch.entries), results, strict=True)):
-        session, sequence, refused = entry.session, entry.sequence, isinstance(result, Refusal)
+        session, sequence, refused = entry.session, entry.sequence, isinstance(result, Rejection)
         if isinstance(result, LeasesExpired):
             commands += [Command(EndLease(lease_id), asked=False) for lease_id in result.lease_ids]
         elif not is_internal(session):

@@ -34,7 +34,7 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
 from kvstore.sim.workloads.actions import entry_of, range_request, range_response, response_of
-from kvstore.state.results import Refusal, SessionOpened
+from kvstore.state.results import Rejection, SessionOpened
 
 __all__ = ["Attempt", "Client", "ClientLink", "Pause", "Script", "SerializableRead", "outcome_of", "probe", "worker"]
 
@@ -42,7 +42,7 @@ PREFIX: Final = b"k/"
 _TRIES_MAX: Final = 6
 _NO_OUTCOME: Final = (
     SessionOpened,
-    Refusal,
+    Rejection,
     LeaseGrantResponse,
     LeaseRevokeResponse,
     LeaseKeepAliveResponse,
@@ -333,8 +333,8 @@ class _Worker:
                 return
             self._go_elsewhere()
             certainly_not = certainly_not and isinstance(reply, Failed)
-            if isinstance(reply, Refusal):
-                self._client.end(operation, Unknown(reply.text))
+            if isinstance(reply, Rejection):
+                self._client.end(operation, Unknown(reply.message))
                 self._session = 0
                 return
             yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)

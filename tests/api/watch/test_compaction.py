@@ -8,7 +8,7 @@ from tests.state.helpers import compact, delete, put
 
 
 def sweep(world: World) -> None:
-    while world.replica.store.sweep(rows_max=100):
+    while world.replica.store.collect_garbage(rows_max=100):
         pass
 
 

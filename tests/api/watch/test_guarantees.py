@@ -171,7 +171,7 @@ def play(seed: int, *, compacts: bool) -> list[Watcher]:
             case 8 if compacts and rng.random() < 0.3 and store.revision > store.compacted_revision + 5:
                 at = rng.randint(store.compacted_revision + 1, store.revision)
                 world.write(*write(rng), Entry(compaction=CompactionRequest(revision=at)))
-                while rng.random() < 0.9 and store.sweep(rows_max=3):
+                while rng.random() < 0.9 and store.collect_garbage(rows_max=3):
                     pass
     for watcher in watchers:
         watcher.client.read_on()

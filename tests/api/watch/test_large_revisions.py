@@ -37,6 +37,6 @@ def test_compaction_does_not_overtake_a_revision_that_is_being_taken_in(monkeypa
     client.watch(b"k", b"l")
     world.write(delete(b"k", b"l"), put(b"x"), compact(world.revision + 2))
     while world.hub.step():
-        world.replica.store.sweep(rows_max=1000)
+        world.replica.store.collect_garbage(rows_max=1000)
     assert len(client.events()) == len(KEYS)
-    assert not world.replica.store.sweep(rows_max=1000)
+    assert not world.replica.store.collect_garbage(rows_max=1000)

@@ -18,7 +18,7 @@ from kvstore.api import ApiError, Context
 from kvstore.api.watch import Watches
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.service import PAUSE_S
-from kvstore.state.errors import Code, StateDamaged
+from kvstore.state.errors import Code, StateCorrupt
 from tests.api.fake_replica import FakeReplica
 from tests.api.watch.hubs import brief
 from tests.state.helpers import put
@@ -234,7 +234,7 @@ def test_a_damaged_state_sends_all_watchers_elsewhere_and_keeps_none_waiting():
         calls[0].create(b"not in any memory", start_revision=2)
 
         for call in calls:
-            with pytest.raises(StateDamaged):
+            with pytest.raises(StateCorrupt):
                 await call.receive()
 
         later = node.call()

@@ -11,7 +11,7 @@ from tests.client.session.runs import add_puts
 def runs_in(driven) -> list[tuple[int, int]]:
     """(first sequence, how many) of each entry; other writes count as 0."""
     batch = driven.engine.take_batch(driven.now)
-    return [(entry.sequence, len(entry.put_run.keys)) for entry in batch.entries]
+    return [(entry.sequence, len(entry.put_batch.keys)) for entry in batch.entries]
 
 
 def test_neighbouring_puts_share_an_entry(driven):
@@ -19,7 +19,7 @@ def test_neighbouring_puts_share_an_entry(driven):
     driven.submit(put("a", "1"), get(), put("b", "2"), delete(), put("c", "3"))
     driven.open()
     batch = driven.engine.take_batch(driven.now)
-    assert [(e.sequence, list(e.put_run.keys), list(e.put_run.values)) for e in batch.entries] == [
+    assert [(e.sequence, list(e.put_batch.keys), list(e.put_batch.values)) for e in batch.entries] == [
         (1, [b"a", b"b"], [b"1", b"2"]),
         (3, [], []),
         (4, [b"c"], [b"3"]),

@@ -2,7 +2,7 @@
 
 from kvproto.status import Code
 
-from kvstore.net.http2 import CallReceived, CallStarted, Connection, Held, MessageReceived
+from kvstore.net.http2 import BufferQuota, CallReceived, CallStarted, Connection, MessageReceived
 from kvstore.net.http2.frames import (
     CONTINUATION,
     DATA,
@@ -32,8 +32,8 @@ SEEDS = (
 
 def abuse(data: bytes) -> None:
     """The first byte says how the others are cut; calls are answered in ways that the data decide too."""
-    held = Held()
-    connection = Connection(message_bytes_max=MESSAGE_BYTES_MAX, held=held)
+    held = BufferQuota()
+    connection = Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=held)
     piece = (data[0] if data else 0) + 1
     sent = PREFACE + frame(SETTINGS, 0, 0) + data[1:]
     output = b""
@@ -42,12 +42,12 @@ def abuse(data: bytes) -> None:
         for event in connection.receive(sent[start : start + piece], start / 1000):
             match event:
                 case CallReceived(stream_id, _, text):
-                    connection.calls.answer(stream_id, text * (piece % 5))
+                    connection.calls.respond(stream_id, text * (piece % 5))
                 case CallStarted(stream_id):
                     assert stream_id not in begun
                     begun.add(stream_id)
                 case MessageReceived(stream_id, text):
-                    connection.calls.taken(stream_id, len(text))
+                    connection.calls.consume(stream_id, len(text))
                     connection.calls.send(stream_id, text * (piece % 7))
                     if piece % 3 == 0:
                         connection.calls.end(stream_id, Code.INTERNAL, "enough")

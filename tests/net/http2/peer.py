@@ -7,7 +7,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, Event, ResponseReceived, StreamEnded, StreamReset, TrailersReceived
 from hpack import Encoder
 
-from kvstore.net.http2 import CallReceived, CallStarted, Connection, HalfClosed, Held, MessageReceived
+from kvstore.net.http2 import BufferQuota, CallReceived, CallStarted, Connection, HalfClosed, MessageReceived
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
 
 __all__ = ["HEADERS", "MESSAGE_BYTES_MAX", "Peer", "block", "greeted", "made", "message", "plain"]
@@ -25,7 +25,7 @@ HEADERS = (
 
 
 def made() -> Connection:
-    return Connection(message_bytes_max=MESSAGE_BYTES_MAX, held=Held())
+    return Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=BufferQuota())
 
 
 def greeted() -> Connection:

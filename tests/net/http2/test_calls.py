@@ -18,8 +18,8 @@ def test_a_unary_call_is_one_event_and_its_answer_is_complete():
     peer.exchange()
     assert peer.events == [CallReceived(first, HEAD, b"a"), CallReceived(second, HEAD, b"b")]
 
-    peer.server.calls.answer(second, b"B")
-    peer.server.calls.answer(first, b"A")
+    peer.server.calls.respond(second, b"B")
+    peer.server.calls.respond(first, b"A")
     peer.exchange()
 
     assert (peer.messages(first), peer.messages(second)) == ([b"A"], [b"B"])
@@ -126,7 +126,7 @@ def test_a_cancelled_call_is_over():
     peer.client.reset_stream(call)
     peer.exchange()
     assert peer.events[-1] == Cancelled(call)
-    peer.server.calls.answer(call, b"late")
+    peer.server.calls.respond(call, b"late")
     assert peer.server.take_output() == b""
 
 
@@ -174,12 +174,12 @@ def test_an_answer_waits_for_the_clients_window_and_others_pass_it():
     long, short = peer.call(b"long"), peer.call(b"short")
     peer.exchange()
     answer = bytes(range(250)) * 1000
-    peer.server.calls.answer(long, answer)
+    peer.server.calls.respond(long, answer)
     peer.exchange(reads=False)
     assert len(peer.data[long]) == 65535
     assert peer.server.queued_bytes == len(answer) + 5 - 65535
 
-    peer.server.calls.answer(short, b"waits for the connection's window")
+    peer.server.calls.respond(short, b"waits for the connection's window")
     peer.client.acknowledge_received_data(65535, long)
     peer.exchange()
     assert peer.ended == [short, long], "they took turns"
@@ -203,7 +203,7 @@ def test_a_window_of_nothing_at_first():
     peer.client.update_settings({4: 0})
     call = peer.call(b"a")
     peer.exchange()
-    peer.server.calls.answer(call, b"A")
+    peer.server.calls.respond(call, b"A")
     peer.exchange()
     assert call not in peer.data
     peer.client.update_settings({4: 3})
@@ -224,7 +224,7 @@ def test_a_client_may_send_on_as_its_messages_are_worked_off():
         peer.exchange()
         for event in peer.events[1 + taken :]:
             taken += 1
-            peer.server.calls.taken(call, len(event.message))
+            peer.server.calls.consume(call, len(event.message))
     assert taken == sent == 100
 
     while peer.client.local_flow_control_window(call) > 10_005:

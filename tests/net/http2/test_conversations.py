@@ -85,7 +85,7 @@ class Conversation(RuleBasedStateMachine):
     @rule(call=answerable, data=MESSAGES)
     def answer_at_once(self, call: int, data: bytes) -> None:
         if not self.calls[call].server_ended and not self.calls[call].answers:
-            self.peer.server.calls.answer(call, data)
+            self.peer.server.calls.respond(call, data)
             self.calls[call].answers.append(data)
             self.calls[call].server_ended = True
 
@@ -154,7 +154,7 @@ class Conversation(RuleBasedStateMachine):
                     assert not call.heard
                 case MessageReceived(number, data):
                     call.heard.append(data)
-                    self.peer.server.calls.taken(number, len(data))
+                    self.peer.server.calls.consume(number, len(data))
                 case HalfClosed():
                     call.heard_end = True
                 case Cancelled():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.net.http2 import Cancelled, Connection, Held
+from kvstore.net.http2 import BufferQuota, Cancelled, Connection
 from kvstore.net.http2.frames import (
     CONTINUATION,
     DATA,
@@ -19,7 +19,7 @@ from kvstore.net.http2.frames import (
     frame,
 )
 from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX
-from kvstore.net.http2.limits import PATIENCE_MAX
+from kvstore.net.http2.limits import TOKENS_MAX
 from tests.net.http2.peer import HEADERS as HEADER_FIELDS
 from tests.net.http2.peer import Peer, block, greeted, message
 from tests.net.http2.test_mistakes import last_frame
@@ -51,7 +51,7 @@ def test_a_flood_ends_the_connection(first, again):
     connection = greeted()
     connection.receive(first, 0.0)
     connection.take_output()
-    for _ in range(PATIENCE_MAX // 1000 + 1):
+    for _ in range(TOKENS_MAX // 1000 + 1):
         if not connection.closed:
             assert connection.receive(again * 1000, 0.0) in ([], [Cancelled(1)])
             output = connection.take_output()
@@ -61,18 +61,18 @@ def test_a_flood_ends_the_connection(first, again):
 def test_who_is_trusted_may_say_little_for_ever():
     """A node sends another one a small message in each round, and is never answered."""
     connection = greeted()
-    connection.trust()
+    connection.disable_flood_limit()
     connection.receive(OPEN, 0.0)
-    for _ in range(2 * PATIENCE_MAX // 1000):
+    for _ in range(2 * TOKENS_MAX // 1000):
         assert len(connection.receive(frame(DATA, 0, 1, message(b"a")) * 1000, 0.0)) >= 1000
-        connection.calls.taken(1, 1000)
+        connection.calls.consume(1, 1000)
     assert not connection.closed
 
 
 def test_calls_that_are_reset_at_once_end_the_connection_soon():
     """Each costs a server a handler and its client nothing: the budget is a tenth of that for pings."""
     connection = greeted()
-    for number in range(PATIENCE_MAX // 10 + 1):
+    for number in range(TOKENS_MAX // 10 + 1):
         call = 2 * number + 1
         whole = frame(HEADERS, END_HEADERS, call, block()) + frame(DATA, END_STREAM, call, message(b"a"))
         events = connection.receive(whole + frame(RST_STREAM, 0, call, bytes(4)), 0.0)
@@ -90,7 +90,7 @@ def test_calls_that_are_reset_at_once_end_the_connection_soon():
 )
 def test_calls_that_the_server_has_to_reset_are_no_cheaper(mistake):
     connection = greeted()
-    for number in range(PATIENCE_MAX // 10 + 1):
+    for number in range(TOKENS_MAX // 10 + 1):
         call = 2 * number + 1
         begun = frame(HEADERS, END_HEADERS, call, block()) + frame(DATA, 0, call, message(b"a"))
         events = connection.receive(begun + mistake(call), 0.0)
@@ -101,7 +101,7 @@ def test_calls_that_the_server_has_to_reset_are_no_cheaper(mistake):
 def test_hundreds_of_headers_cost_more_than_a_few():
     """They take milliseconds to read, and a few hundred bytes to send."""
     connection = greeted()
-    connection.receive(frame(PING, 0, 0, bytes(8)) * (PATIENCE_MAX - 100), 0.0)
+    connection.receive(frame(PING, 0, 0, bytes(8)) * (TOKENS_MAX - 100), 0.0)
     for call in range(1, 100, 2):
         connection.receive(frame(HEADERS, END_HEADERS, call, block()), 0.0)
     assert not connection.closed
@@ -128,26 +128,26 @@ def test_a_small_block_that_unpacks_to_a_large_one_is_not_unpacked():
 
 def test_calls_whose_headers_take_too_much_room_are_refused_and_their_room_comes_back(monkeypatch):
     """They wait for a message that never comes."""
-    monkeypatch.setattr("kvstore.net.http2.limits.CONNECTION_HELD_BYTES_MAX", 100_000)
+    monkeypatch.setattr("kvstore.net.http2.limits.CONNECTION_BUFFERED_BYTES_MAX", 100_000)
     connection = greeted()
     connection.receive(b"".join(frame(HEADERS, END_HEADERS, call, large_block(call)) for call in range(1, 41, 2)), 0.0)
-    assert connection.calls.silent() == [*range(1, 16, 2)]
+    assert connection.calls.unstarted() == [*range(1, 16, 2)]
     assert b"too much" in connection.take_output()
     connection.receive(frame(RST_STREAM, 0, 1, bytes(4)) + frame(HEADERS, END_HEADERS, 41, large_block(41)), 0.0)
-    assert connection.calls.silent() == [*range(3, 16, 2), 41]
+    assert connection.calls.unstarted() == [*range(3, 16, 2), 41]
 
 
 def test_headers_without_an_end_take_room_too(monkeypatch):
     """Each connection may have little of it, but there are many."""
-    monkeypatch.setattr("kvstore.net.http2.limits.HELD_BYTES_MAX", 100_000)
-    held = Held()
-    connections = [Connection(message_bytes_max=1000, held=held) for _ in range(10)]
+    monkeypatch.setattr("kvstore.net.http2.limits.BUFFERED_BYTES_MAX", 100_000)
+    held = BufferQuota()
+    connections = [Connection(message_bytes_max=1000, quota=held) for _ in range(10)]
     for connection in connections:
         connection.receive(PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, 0, 1, large_block(1)), 0.0)
     assert [connection.closed for connection in connections] == [False] * 9 + [True]
     assert calm(connections[-1].take_output())
     connections[0].receive(frame(CONTINUATION, END_HEADERS, 1), 0.0)
-    assert connections[0].calls.silent() == [1]
+    assert connections[0].calls.unstarted() == [1]
     for connection in connections:
         connection.close()
     assert held.bytes == 0
@@ -162,8 +162,8 @@ def test_little_is_remembered_of_headers_that_always_differ(size):
             DATA, END_STREAM, call, message(b"a")
         )
         assert len(connection.receive(whole, 0.0)) == 1
-        connection.calls.answer(call, b"A")
-        assert sum(map(len, connection._headers.heads)) < 64 << 10
+        connection.calls.respond(call, b"A")
+        assert sum(map(len, connection._headers.cache)) < 64 << 10
 
 
 def large_block(number: int, size: int = 11_000) -> bytes:
@@ -173,7 +173,7 @@ def large_block(number: int, size: int = 11_000) -> bytes:
 def test_a_client_that_pings_now_and_then_may_do_so_for_ever():
     connection = greeted()
     ping = frame(PING, 0, 0, bytes(8))
-    for second in range(PATIENCE_MAX + 1000):
+    for second in range(TOKENS_MAX + 1000):
         connection.receive(ping, second / 2)
         assert len(connection.take_output()) == len(ping)
 
@@ -186,6 +186,6 @@ def test_a_client_that_pings_with_every_answer_may_do_so_too():
         for _ in range(5):
             peer.client.ping(bytes(8))
         peer.exchange()
-        peer.server.calls.answer(call, b"A")
+        peer.server.calls.respond(call, b"A")
         peer.exchange()
     assert not peer.server.closed

@@ -1,14 +1,14 @@
 """The session of a node: writes travel in it in order, within its window, and in the next one when it has expired."""
 
 import pytest
-from kvproto.command_pb2 import Entry, ExpireSessions, PutRun
+from kvproto.command_pb2 import Entry, ExpireSessions, PutBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Undone
 from kvstore.replica.writes import Overloaded
 from kvstore.sim.workloads.actions import requests_of
-from kvstore.state.results import PutsAnswered
+from kvstore.state.results import PutBatchResult
 from tests.replica.cluster import Cluster, Member, Wire, put
 from tests.replica.writes.wires import forwards_of, lose_forwards, proposed
 
@@ -134,7 +134,7 @@ def test_the_fate_of_a_write_that_was_sent_twice_into_an_expired_session_is_unkn
 
 
 def run(*keys: str) -> Entry:
-    return Entry(put_run=PutRun(keys=[key.encode() for key in keys], values=[b"v"] * len(keys)))
+    return Entry(put_batch=PutBatch(keys=[key.encode() for key in keys], values=[b"v"] * len(keys)))
 
 
 def test_a_run_of_puts_is_one_write_with_a_sequence_for_each_put() -> None:
@@ -143,9 +143,9 @@ def test_a_run_of_puts_is_one_write_with_a_sequence_for_each_put() -> None:
     tickets = [follower.replica.write(entry) for entry in (run("a", "b", "c"), put("d"), run("e", "f"))]
     cluster.settle()
     first, alone, last = (follower.results[ticket] for ticket in tickets)
-    assert isinstance(first, PutsAnswered)
+    assert isinstance(first, PutBatchResult)
     assert isinstance(alone, PutResponse)
-    assert isinstance(last, PutsAnswered)
+    assert isinstance(last, PutBatchResult)
     assert [*first.revisions, alone.header.revision, *last.revisions] == list(range(5, 11))
 
 
@@ -173,7 +173,7 @@ def test_the_puts_of_runs_count_for_how_much_may_wait() -> None:
     assert follower.replica.forget_write(given_up)
     also_kept = follower.replica.write(run("e", "f", "g", "h"))
     cluster.run_until(lambda: {kept, also_kept} <= set(follower.results))
-    assert isinstance(cluster.write(follower, run("i", "j", "k", "l", "m")), PutsAnswered)
+    assert isinstance(cluster.write(follower, run("i", "j", "k", "l", "m")), PutBatchResult)
     assert follower.value("a") is None
 
 
@@ -183,8 +183,8 @@ def test_a_run_in_a_session_that_has_expired_goes_into_the_next_one() -> None:
     expire_all_sessions(cluster, of=leader)
     cluster.settle()
     done = cluster.write(follower, run("a", "b", "c"))
-    assert isinstance(done, PutsAnswered)
-    assert not done.refusals
+    assert isinstance(done, PutBatchResult)
+    assert not done.rejections
     assert [leader.times_put(key) for key in "abc"] == [1, 1, 1]
 
 

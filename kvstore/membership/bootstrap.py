@@ -25,39 +25,47 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
 
-__all__ = ["BIRTH_ID_BYTES", "Formation", "FormationRefused", "Formed", "Question", "cluster_id_of", "normalize_peers"]
+__all__ = [
+    "STORAGE_ID_BYTES",
+    "BootstrapFailure",
+    "ClusterBootstrap",
+    "ClusterIdentity",
+    "HelloQuery",
+    "derive_cluster_id",
+    "normalize_peers",
+]
 
-BIRTH_ID_BYTES: Final = 16
+STORAGE_ID_BYTES: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Formed:
+class ClusterIdentity:
     """The cluster's identity: 8 bytes, as an unsigned number not zero, and who its first members are."""
 
     cluster_id: bytes
-    births: Mapping[NodeId, bytes]
+    storage_ids: Mapping[NodeId, bytes]
 
 
 @dataclass(frozen=True, slots=True)
-class FormationRefused:
+class BootstrapFailure:
     """This node can never be part of the cluster that it was told of, as things are. ``reason`` says what to do."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class HelloQuery:
     """A request, and which state of our knowledge it carries: needed to judge its answer."""
 
     request: pb.HelloRequest
     generation: int
 
 
-def cluster_id_of(births: Mapping[NodeId, bytes]) -> bytes:
+def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
     """8 bytes that every node derives alike from the same set, never all zero: etcd's clients take 0 for unknown."""
     digest = hashlib.sha256()
-    for node_id in sorted(births):
-        digest.update(node_id.to_bytes(8, "big") + births[node_id])
+    for node_id in sorted(storage_ids):
+        digest.update(node_id.to_bytes(8, "big") + storage_ids[node_id])
     cluster_id = digest.digest()[:8]
     return cluster_id if any(cluster_id) else b"\x00" * 7 + b"\x01"
 
@@ -67,7 +75,7 @@ def normalize_peers(peers: Mapping[NodeId, str]) -> str:
     return ",".join(f"{node_id}={peers[node_id]}" for node_id in sorted(peers))
 
 
-class Formation:
+class ClusterBootstrap:
     """Pure: hears answers, gives questions and answers. ``peers`` has this node too; ``formed`` is what was stored.
 
     ``settings`` are what else all must have been told alike, in words.
@@ -77,23 +85,23 @@ class Formation:
         self,
         *,
         node_id: NodeId,
-        birth_id: bytes,
+        storage_id: bytes,
         peers: Mapping[NodeId, str],
         settings: str = "",
-        formed: Formed | None = None,
+        identity: ClusterIdentity | None = None,
     ) -> None:
-        assert len(birth_id) == BIRTH_ID_BYTES, f"a birth id of {len(birth_id)} bytes"
-        assert node_id in peers or formed is not None, f"node {node_id} is not among the peers {sorted(peers)}"
+        assert len(storage_id) == STORAGE_ID_BYTES, f"a birth id of {len(storage_id)} bytes"
+        assert node_id in peers or identity is not None, f"node {node_id} is not among the peers {sorted(peers)}"
         self.node_id = node_id
         self.peers = dict(sorted(peers.items()))
-        self.outcome: Formed | FormationRefused | None = formed
-        self._birth_id = birth_id
+        self.outcome: ClusterIdentity | BootstrapFailure | None = identity
+        self._storage_id = storage_id
         self._peers_text = normalize_peers(peers) + (f" with {settings}" if settings else "")
-        self._births: dict[NodeId, bytes] = {node_id: birth_id}
+        self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
         self._generation = 0
         self._confirmed: set[NodeId] = set()
-        self._stored = formed
-        self._conclude()
+        self._persisted = identity
+        self._finish_if_confirmed()
 
     @property
     def others(self) -> dict[NodeId, str]:
@@ -106,127 +114,133 @@ class Formation:
             return ()
         return tuple(node_id for node_id in self.others if node_id not in self._confirmed)
 
-    def ask(self) -> Question:
+    def make_query(self) -> HelloQuery:
         request = pb.HelloRequest(
             protocol_version=PROTOCOL_VERSION,
             node_id=self.node_id,
-            birth_id=self._birth_id,
-            known=_births_to_wire(self._births),
+            storage_id=self._storage_id,
+            known=_encode_storage_ids(self._storage_ids),
             peers=self._peers_text,
         )
-        return Question(request, self._generation)
+        return HelloQuery(request, self._generation)
 
-    def hear(self, node_id: NodeId, question: Question, reply: pb.HelloReply) -> None:
+    def on_reply(self, node_id: NodeId, query: HelloQuery, reply: pb.HelloReply) -> None:
         """What the node at ``node_id``'s address answered to ``question``."""
         if self.outcome is not None:
             return
-        if reply.refusal:
-            self._refuse(reply.refusal)
+        if reply.error:
+            self._fail(reply.error)
         elif reply.node_id != node_id:
-            self._refuse(
+            self._fail(
                 f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "
                 f"correct --peers, which is {self._peers_text}"
             )
         elif reply.cluster_id:
-            self._meet_formed(node_id, reply)
+            self._adopt_identity(node_id, reply)
         elif reply.peers != self._peers_text:
-            self._refuse(_peers_differ(self.node_id, self._peers_text, node_id, reply.peers))
-        elif len(reply.birth_id) == BIRTH_ID_BYTES:
-            self._meet_unformed(node_id, question.generation, reply)
+            self._fail(_describe_peers_mismatch(self.node_id, self._peers_text, node_id, reply.peers))
+        elif len(reply.storage_id) == STORAGE_ID_BYTES:
+            self._record_peer(node_id, query.generation, reply)
 
-    def answer(self, request: pb.HelloRequest) -> pb.HelloReply:
+    def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
         """The answer for another node: who we are, what we know, and why it can never belong to us, if so."""
-        births = self._stored.births if self._stored else self._births
+        storage_ids = self._persisted.storage_ids if self._persisted else self._storage_ids
         return pb.HelloReply(
             node_id=self.node_id,
-            birth_id=self._birth_id,
-            known=_births_to_wire(births),
-            cluster_id=self._stored.cluster_id if self._stored else b"",
+            storage_id=self._storage_id,
+            known=_encode_storage_ids(storage_ids),
+            cluster_id=self._persisted.cluster_id if self._persisted else b"",
             peers=self._peers_text,
-            refusal=self._refusal_for(request) or "",
+            error=self._check_request(request) or "",
         )
 
-    def stored(self, formed: Formed) -> None:
+    def on_persisted(self, identity: ClusterIdentity) -> None:
         """The outcome is on the disk: from now on others may rely on it."""
-        assert formed == self.outcome, "only what was decided is stored"
-        self._stored = formed
+        assert identity == self.outcome, "only what was decided is stored"
+        self._persisted = identity
 
-    def _meet_unformed(self, node_id: NodeId, generation: int, reply: pb.HelloReply) -> None:
-        if self._births.get(node_id) != reply.birth_id:
-            twins = [other for other, birth_id in self._births.items() if birth_id == reply.birth_id]
-            if twins:
-                self._refuse(
-                    f"nodes {twins[0]} and {node_id} have one birth id, {reply.birth_id.hex()}: a data directory was "
+    def _record_peer(self, node_id: NodeId, generation: int, reply: pb.HelloReply) -> None:
+        if self._storage_ids.get(node_id) != reply.storage_id:
+            duplicates = [other for other, storage_id in self._storage_ids.items() if storage_id == reply.storage_id]
+            if duplicates:
+                self._fail(
+                    f"nodes {duplicates[0]} and {node_id} have one birth id, {reply.storage_id.hex()}: a directory was "
                     "copied; give one of them an empty one"
                 )
                 return
-            self._births[node_id] = reply.birth_id
+            self._storage_ids[node_id] = reply.storage_id
             self._generation += 1
             self._confirmed.clear()
-        complete = len(self._births) == len(self.peers)
-        if complete and generation == self._generation and _births_from_wire(reply) == self._births:
+        complete = len(self._storage_ids) == len(self.peers)
+        if complete and generation == self._generation and _decode_storage_ids(reply) == self._storage_ids:
             self._confirmed.add(node_id)
-        self._conclude()
+        self._finish_if_confirmed()
 
-    def _meet_formed(self, node_id: NodeId, reply: pb.HelloReply) -> None:
-        births = _births_from_wire(reply)
-        if cluster_id_of(births) != reply.cluster_id:
-            self._refuse(
+    def _adopt_identity(self, node_id: NodeId, reply: pb.HelloReply) -> None:
+        storage_ids = _decode_storage_ids(reply)
+        if derive_cluster_id(storage_ids) != reply.cluster_id:
+            self._fail(
                 f"node {node_id} names cluster {reply.cluster_id.hex()}, "
-                f"but its members make {cluster_id_of(births).hex()}"
+                f"but its members make {derive_cluster_id(storage_ids).hex()}"
             )
-        elif births.get(self.node_id) != self._birth_id:
-            self._refuse(_not_in(self.node_id, self._birth_id, reply.cluster_id, births))
-        elif sorted(births) != sorted(self.peers):
-            self._refuse(_peers_differ(self.node_id, self._peers_text, node_id, reply.peers))
+        elif storage_ids.get(self.node_id) != self._storage_id:
+            self._fail(_describe_non_member(self.node_id, self._storage_id, reply.cluster_id, storage_ids))
+        elif sorted(storage_ids) != sorted(self.peers):
+            self._fail(_describe_peers_mismatch(self.node_id, self._peers_text, node_id, reply.peers))
         else:
-            self.outcome = Formed(reply.cluster_id, births)
+            self.outcome = ClusterIdentity(reply.cluster_id, storage_ids)
 
-    def _conclude(self) -> None:
+    def _finish_if_confirmed(self) -> None:
         if self.outcome is None and len(self._confirmed) == len(self.others):
-            births = {node_id: self._births[node_id] for node_id in sorted(self._births)}
-            self.outcome = Formed(cluster_id_of(births), births)
+            storage_ids = {node_id: self._storage_ids[node_id] for node_id in sorted(self._storage_ids)}
+            self.outcome = ClusterIdentity(derive_cluster_id(storage_ids), storage_ids)
 
-    def _refuse(self, reason: str) -> None:
-        self.outcome = FormationRefused(reason)
+    def _fail(self, reason: str) -> None:
+        self.outcome = BootstrapFailure(reason)
 
-    def _refusal_for(self, request: pb.HelloRequest) -> str | None:
+    def _check_request(self, request: pb.HelloRequest) -> str | None:
         caller = NodeId(request.node_id)
         if request.protocol_version != PROTOCOL_VERSION:
             return (
                 f"node {caller} speaks protocol version {request.protocol_version}, "
                 f"node {self.node_id} {PROTOCOL_VERSION}"
             )
-        if caller == self.node_id and request.birth_id != self._birth_id:
+        if caller == self.node_id and request.storage_id != self._storage_id:
             return f"node {caller} calls node {self.node_id}: two nodes run under one id"
-        if self._stored is not None:
-            if self._stored.births.get(caller) != request.birth_id:
-                return _not_in(caller, request.birth_id, self._stored.cluster_id, self._stored.births)
+        if self._persisted is not None:
+            if self._persisted.storage_ids.get(caller) != request.storage_id:
+                return _describe_non_member(
+                    caller, request.storage_id, self._persisted.cluster_id, self._persisted.storage_ids
+                )
             return None
         if request.peers != self._peers_text:
-            return _peers_differ(caller, request.peers, self.node_id, self._peers_text)
+            return _describe_peers_mismatch(caller, request.peers, self.node_id, self._peers_text)
         return None
 
 
-def _not_in(node_id: NodeId, birth_id: bytes, cluster_id: bytes, births: Mapping[NodeId, bytes]) -> str:
-    if node_id not in births:
-        known = ", ".join(str(member) for member in sorted(births))
-        return f"cluster {cluster_id.hex()} was formed by nodes {known}: node {node_id} is not one of them"
+def _describe_non_member(
+    node_id: NodeId, storage_id: bytes, cluster_id: bytes, storage_ids: Mapping[NodeId, bytes]
+) -> str:
+    if node_id not in storage_ids:
+        members = ", ".join(str(member) for member in sorted(storage_ids))
+        return f"cluster {cluster_id.hex()} was formed by nodes {members}: node {node_id} is not one of them"
     return (
         f"this node's data directory was wiped or replaced: the cluster {cluster_id.hex()} knows node {node_id} by "
-        f"birth id {births[node_id].hex()}, this directory has {birth_id.hex()}; it may have forgotten its promises "
+        f"birth id {storage_ids[node_id].hex()}, this directory has {storage_id.hex()}; it may lack promises "
         "and must not vote (L11). Start it with its former directory, be it an old copy; without one the others go on "
         "alone, or make a new cluster from a backup"
     )
 
 
-def _peers_differ(one: NodeId, one_peers: str, other: NodeId, other_peers: str) -> str:
+def _describe_peers_mismatch(one: NodeId, one_peers: str, other: NodeId, other_peers: str) -> str:
     return f"--peers differ: node {one} was told {one_peers}, node {other} was told {other_peers}; give all the same"
 
 
-def _births_to_wire(births: Mapping[NodeId, bytes]) -> list[pb.Birth]:
-    return [pb.Birth(node_id=node_id, birth_id=births[node_id]) for node_id in sorted(births)]
+def _encode_storage_ids(storage_ids: Mapping[NodeId, bytes]) -> list[pb.MemberIdentity]:
+    return [pb.MemberIdentity(node_id=node_id, storage_id=storage_ids[node_id]) for node_id in sorted(storage_ids)]
 
 
-def _births_from_wire(reply: pb.HelloReply) -> dict[NodeId, bytes]:
-    return {NodeId(birth.node_id): birth.birth_id for birth in sorted(reply.known, key=lambda birth: birth.node_id)}
+def _decode_storage_ids(reply: pb.HelloReply) -> dict[NodeId, bytes]:
+    return {
+        NodeId(member.node_id): member.storage_id for member in sorted(reply.known, key=lambda member: member.node_id)
+    }

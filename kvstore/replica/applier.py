@@ -15,8 +15,8 @@ from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.corruption import Comparison
-from kvstore.replica.writes import Proposals, Writes
+from kvstore.replica.corruption import CorruptionCheck
+from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
 from kvstore.state.store import Store
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
@@ -41,9 +41,9 @@ class Applier:
         self,
         paxos: Paxos,
         store: Store,
-        writes: Writes,
+        writes: WritePipeline,
         proposals: Proposals,
-        comparison: Comparison,
+        corruption_check: CorruptionCheck,
         *,
         config: ReplicaConfig,
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
@@ -53,7 +53,7 @@ class Applier:
         self._writes = writes
         self._proposals = proposals
         self._encode_configurations = encode_configurations
-        self._comparison = comparison
+        self._corruption_check = corruption_check
         self._config = config
         self._backlog: deque[_Queued] = deque()
         self._backlog_bytes = 0
@@ -88,9 +88,9 @@ class Applier:
         for slot_value in decided:
             match slot_value.value:
                 case Payload(data):
-                    own = None if slot_value.proposal_id is None else self._proposals.end(slot_value.proposal_id)
+                    own = None if slot_value.proposal_id is None else self._proposals.pop(slot_value.proposal_id)
                     batch = own.batch if own is not None else decode_batch(data)
-                    others_wait |= own is None or own.foreign
+                    others_wait |= own is None or own.has_forwarded
                     queued = _Queued(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
                     queued = _Queued(slot_value.slot, configuration=configuration)
@@ -138,8 +138,8 @@ class Applier:
         encoded = None if configuration is None else self._store_configuration(slot, configuration)
         results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded)
         if batch is not None:
-            self._writes.settle(batch, results)
-        self._comparison.applied(Slot(slot + 1))
+            self._writes.on_applied(batch, results)
+        self._corruption_check.on_applied(Slot(slot + 1))
 
     def _store_configuration(self, slot: Slot, configuration: Configuration) -> bytes:
         """Store the configurations that are in effect after `slot`, and return the new one's encoding.

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
-from kvstore.replica.maintenance import EVERYTHING, HistoryKept
+from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 from kvstore.state.work import WORK_PER_ITERATION
 
 __all__ = ["APPLY_WORK_MAX", "ReplicaConfig"]
@@ -37,7 +37,7 @@ class ReplicaConfig:
     batch_bytes_max: int = 1 << 20
     log_slots_max: int = LOG_SLOTS_MAX
     log_bytes_max: int = LOG_BYTES_MAX
-    history: HistoryKept = EVERYTHING
+    history: HistoryRetention = RETAIN_ALL
     quota_bytes: int | None = None
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20

@@ -40,79 +40,79 @@ from kvstore.state import Lease
 __all__ = ["LeaseTimers"]
 
 _EXPIRED_MAX = 256
-_LOOKED_AT_MAX = 4096
-_SET_RIGHT_S = 1.0
-_DRIFT_FOR_LONG = 0.001
+_SCANNED_MAX = 4096
+_SLEW_MAX_S = 1.0
+_LONG_TERM_DRIFT = 0.001
 
 
 class LeaseTimers:
     """Of a node that leads, from ``lead`` to ``lost_leadership``; it knows of no lease otherwise."""
 
     def __init__(self, *, clock_drift_max: float) -> None:
-        self._drift_share = clock_drift_max / (1 - clock_drift_max)
+        self._drift_ratio = clock_drift_max / (1 - clock_drift_max)
         """Of a short TTL: how much longer the lease lives."""
         self._ballot: Ballot | None = None
         self._ttls: dict[int, int] = {}
         self._deadlines: dict[int, float] = {}
         """What the owners may count on."""
-        self._queue: list[tuple[float, int]] = []
+        self._heap: list[tuple[float, int]] = []
         """A heap of leases by when they are due. Renewals do not touch it: one that comes up early is queued again."""
-        self._is_fenced = False
+        self._own_batch_decided = False
         """Whether a batch of this ballot is decided, so that nobody who led before can end a lease any more."""
-        self._is_fencing = False
+        self._own_batch_proposed = False
         self._expiring: dict[int, None] = {}
 
     # Leading
 
-    def lead(self, ballot: Ballot, leases: Iterable[Lease], now: float) -> None:
+    def on_elected(self, ballot: Ballot, leases: Iterable[Lease], now: float) -> None:
         """This node leads in a new ballot: every lease begins anew."""
-        self.lost_leadership()
+        self.on_leadership_lost()
         self._ballot = ballot
         self._ttls = dict(leases)
         self._deadlines = {lease_id: now + ttl_s for lease_id, ttl_s in self._ttls.items()}
-        self._line_up()
+        self._rebuild_heap()
 
-    def lost_leadership(self) -> None:
+    def on_leadership_lost(self) -> None:
         self._ballot = None
-        self._ttls, self._deadlines, self._queue, self._expiring = {}, {}, [], {}
-        self._is_fenced = self._is_fencing = False
+        self._ttls, self._deadlines, self._heap, self._expiring = {}, {}, [], {}
+        self._own_batch_decided = self._own_batch_proposed = False
 
-    def applied(self, changes: Iterable[Lease], *, newest: Ballot, now: float) -> None:
+    def on_applied(self, changes: Iterable[Lease], *, newest: Ballot, now: float) -> None:
         """What a turn did to leases, and the highest ballot in which any batch was proposed that is decided here."""
         if self._ballot is None:
             return
         if newest == self._ballot:
-            self._is_fenced, self._is_fencing = True, False
+            self._own_batch_decided, self._own_batch_proposed = True, False
         for lease_id, ttl_s in changes:
             self._expiring.pop(lease_id, None)
             if ttl_s:
                 self._ttls[lease_id] = ttl_s
                 self._deadlines[lease_id] = now + ttl_s
-                heapq.heappush(self._queue, (self._due_at(lease_id), lease_id))
+                heapq.heappush(self._heap, (self._due_at(lease_id), lease_id))
             else:
                 self._ttls.pop(lease_id, None)
                 self._deadlines.pop(lease_id, None)
-        if len(self._queue) > 2 * len(self._deadlines) + _LOOKED_AT_MAX:
-            self._line_up()  # leases that were revoked long before their time leave nothing behind
+        if len(self._heap) > 2 * len(self._deadlines) + _SCANNED_MAX:
+            self._rebuild_heap()  # leases that were revoked long before their time leave nothing behind
 
     # Ending
 
     def take_due(self, now: float, *, applied_end: int) -> ExpireLeases | None:
         """What to propose now, and only now; None: nothing. At most one is on its way at a time."""
-        if self._ballot is None or self._is_fencing or self._expiring:
+        if self._ballot is None or self._own_batch_proposed or self._expiring:
             return None
-        if not self._is_fenced and self._ttls:
-            self._is_fencing = True
+        if not self._own_batch_decided and self._ttls:
+            self._own_batch_proposed = True
             return ExpireLeases(applied_end=applied_end)
-        for _ in range(_LOOKED_AT_MAX):
-            if len(self._expiring) >= _EXPIRED_MAX or not self._queue or self._queue[0][0] > now:
+        for _ in range(_SCANNED_MAX):
+            if len(self._expiring) >= _EXPIRED_MAX or not self._heap or self._heap[0][0] > now:
                 break
-            _, lease_id = heapq.heappop(self._queue)
+            _, lease_id = heapq.heappop(self._heap)
             if lease_id not in self._deadlines:
                 continue  # it is gone
             due_at = self._due_at(lease_id)
             if due_at > now:
-                heapq.heappush(self._queue, (due_at, lease_id))
+                heapq.heappush(self._heap, (due_at, lease_id))
             else:
                 self._expiring[lease_id] = None
         return ExpireLeases(ids=self._expiring, applied_end=applied_end) if self._expiring else None
@@ -120,47 +120,47 @@ class LeaseTimers:
     @property
     def needs_own_batch(self) -> bool:
         """Whether renewals have to wait for a first batch of this leader's ballot."""
-        return not self._is_fenced
+        return not self._own_batch_decided
 
     def next_deadline(self) -> float:
         """From when on ``take_due`` has something to do."""
-        if self._ballot is None or self._is_fencing or self._expiring:
+        if self._ballot is None or self._own_batch_proposed or self._expiring:
             return inf
-        if not self._is_fenced and self._ttls:
+        if not self._own_batch_decided and self._ttls:
             return -inf
-        return self._queue[0][0] if self._queue else inf
+        return self._heap[0][0] if self._heap else inf
 
     # Renewing
 
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._ttls
 
-    def is_settled(self, lease_id: int) -> bool:
+    def is_stable(self, lease_id: int) -> bool:
         """Whether the two questions below can be answered: nothing that is on its way may end the lease."""
-        return lease_id not in self._ttls or (self._is_fenced and lease_id not in self._expiring)
+        return lease_id not in self._ttls or (self._own_batch_decided and lease_id not in self._expiring)
 
     def renew(self, lease_id: int, now: float) -> int | None:
         """Begins its TTL anew and returns it; None: there is no such lease."""
         assert self._ballot is not None
-        assert self.is_settled(lease_id)
+        assert self.is_stable(lease_id)
         ttl_s = self._ttls.get(lease_id)
         if ttl_s is not None:
             self._deadlines[lease_id] = now + ttl_s
         return ttl_s
 
-    def left_s(self, lease_id: int, now: float) -> float | None:
+    def remaining_s(self, lease_id: int, now: float) -> float | None:
         """How long it has if nobody renews it; None: there is no such lease."""
         assert self._ballot is not None
-        assert self.is_settled(lease_id)
+        assert self.is_stable(lease_id)
         deadline = self._deadlines.get(lease_id)
         return None if deadline is None else max(0.0, deadline - now)
 
     def _due_at(self, lease_id: int) -> float:
-        return self._deadlines[lease_id] + self._spare_s(self._ttls[lease_id])
+        return self._deadlines[lease_id] + self._drift_margin_s(self._ttls[lease_id])
 
-    def _spare_s(self, ttl_s: int) -> float:
-        return min(self._drift_share * ttl_s, _SET_RIGHT_S + _DRIFT_FOR_LONG * ttl_s)
+    def _drift_margin_s(self, ttl_s: int) -> float:
+        return min(self._drift_ratio * ttl_s, _SLEW_MAX_S + _LONG_TERM_DRIFT * ttl_s)
 
-    def _line_up(self) -> None:
-        self._queue = [(self._due_at(lease_id), lease_id) for lease_id in self._deadlines]
-        heapq.heapify(self._queue)
+    def _rebuild_heap(self) -> None:
+        self._heap = [(self._due_at(lease_id), lease_id) for lease_id in self._deadlines]
+        heapq.heapify(self._heap)

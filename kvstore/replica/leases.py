@@ -23,283 +23,291 @@ from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.types import Ballot, NodeId
 from kvstore.replica.applier import Applier
 from kvstore.replica.lease_expiry import LeaseTimers
-from kvstore.replica.linearizable_reads import Reads
-from kvstore.replica.messages import LeaseTimes, LeaseTimesReply
-from kvstore.replica.steps import LeasesTold
+from kvstore.replica.linearizable_reads import LinearizableReads
+from kvstore.replica.messages import LeaseTtl, LeaseTtlReply
+from kvstore.replica.steps import LeaseTtlResult
 from kvstore.replica.writes import Overloaded
 from kvstore.state import Store
 
-__all__ = ["LeaseAnswers", "LeaseQuestions", "Leases"]
+__all__ = ["LeaseManager", "LeaseRequests", "LeaseResponder"]
 
 _NO_LEASE = -1
 _RETRIED_MAX = 64
 
 
 @dataclass(slots=True)
-class _Asked:
+class _InFlight:
     """``tickets`` by lease: who waits for an answer that has not come."""
 
     renew: bool
-    tickets: dict[int, list[int]]
-    asked_at: float
+    request_ids: dict[int, list[int]]
+    sent_at: float
 
 
 @dataclass(slots=True)
-class _Question:
+class _ClientRequest:
     """``left_s``: what is known so far, of ``count`` leases."""
 
     count: int
-    left_s: dict[int, int]
+    remaining_s: dict[int, int]
 
 
-class LeaseQuestions:
+class LeaseRequests:
     """On the node that the clients asked. ``pending_max`` bounds for how many leases an answer is awaited."""
 
     def __init__(self, incarnation: int, *, pending_max: int) -> None:
         self._pending_max = pending_max
-        self._next_ticket = 1
+        self._next_request_id = 1
         self._next_request = (incarnation << 32) + 1
-        self._pending: dict[int, _Question] = {}
+        self._pending: dict[int, _ClientRequest] = {}
         """Every question that somebody still waits for, wherever it is."""
         self._pending_count = 0
-        self._waiting: dict[bool, dict[int, list[int]]] = {True: {}, False: {}}
+        self._queued: dict[bool, dict[int, list[int]]] = {True: {}, False: {}}
         """Tickets by lease: of renewals, and of questions that change nothing."""
-        self._asked: dict[int, _Asked] = {}
-        self._retried: dict[int, _Asked] = {}
+        self._in_flight: dict[int, _InFlight] = {}
+        self._retried: dict[int, _InFlight] = {}
         """Recently retried requests. Their replies still count, or a leader slower than the retries never would."""
-        self._told: list[tuple[int, dict[int, int]]] = []
+        self._results: list[tuple[int, dict[int, int]]] = []
 
     def add(self, lease_ids: Sequence[int], *, renew: bool) -> int:
         """``take_told`` will name the ticket, once all is known. Raises Overloaded."""
-        wanted = dict.fromkeys(lease_ids)
-        if self._pending and self._pending_count + len(wanted) > self._pending_max:
+        leases = dict.fromkeys(lease_ids)
+        if self._pending and self._pending_count + len(leases) > self._pending_max:
             raise Overloaded
-        ticket = self._next_ticket
-        self._next_ticket += 1
-        self._pending[ticket] = _Question(len(wanted), {})
-        self._pending_count += len(wanted)
-        waiting = self._waiting[renew]
-        for lease_id in wanted:
-            waiting.setdefault(lease_id, []).append(ticket)
-        return ticket
+        request_id = self._next_request_id
+        self._next_request_id += 1
+        self._pending[request_id] = _ClientRequest(len(leases), {})
+        self._pending_count += len(leases)
+        queued = self._queued[renew]
+        for lease_id in leases:
+            queued.setdefault(lease_id, []).append(request_id)
+        return request_id
 
-    def forget(self, ticket: int) -> None:
+    def cancel(self, request_id: int) -> None:
         """The client gave up: ``take_told`` will not have the ticket."""
-        question = self._pending.pop(ticket, None)
-        if question is not None:
-            self._pending_count -= question.count
+        client_request = self._pending.pop(request_id, None)
+        if client_request is not None:
+            self._pending_count -= client_request.count
 
     @property
-    def any_waiting(self) -> bool:
-        return any(self._waiting.values())
+    def has_queued(self) -> bool:
+        return any(self._queued.values())
 
-    def next_retry(self, patience_s: float) -> float:
+    def next_retry(self, timeout_s: float) -> float:
         """When the oldest message counts as lost that is unanswered for so long."""
-        return next(iter(self._asked.values())).asked_at + patience_s if self._asked else inf
+        return next(iter(self._in_flight.values())).sent_at + timeout_s if self._in_flight else inf
 
-    def ask(self, now: float) -> Iterator[LeaseTimes]:
+    def take_messages(self, now: float) -> Iterator[LeaseTtl]:
         """All questions that wait, as messages for the leader: one for renewals, one for the others."""
-        for renew, waiting in self._waiting.items():
-            wanted = {lease_id: tickets for lease_id, tickets in waiting.items() if self._is_pending(tickets)}
-            self._waiting[renew] = {}
-            if wanted:
+        for renew, queued in self._queued.items():
+            leases = {
+                lease_id: request_ids for lease_id, request_ids in queued.items() if self._is_pending(request_ids)
+            }
+            self._queued[renew] = {}
+            if leases:
                 request = self._next_request
                 self._next_request += 1
-                self._asked[request] = _Asked(renew, wanted, now)
-                yield LeaseTimes(request, renew, tuple(wanted))
+                self._in_flight[request] = _InFlight(renew, leases, now)
+                yield LeaseTtl(request, renew, tuple(leases))
 
-    def answered(self, reply: LeaseTimesReply) -> None:
+    def on_reply(self, reply: LeaseTtlReply) -> None:
         """The leader answered, for some of the leases or for all. A repeated answer changes nothing."""
-        asked = self._asked.get(reply.request) or self._retried.get(reply.request)
-        if asked is None:
+        in_flight = self._in_flight.get(reply.request) or self._retried.get(reply.request)
+        if in_flight is None:
             return
-        if not reply.left_s:
-            if reply.request in self._asked:
-                self._wait_again(reply.request)
+        if not reply.remaining_s:
+            if reply.request in self._in_flight:
+                self._requeue(reply.request)
             return
-        for lease_id, left_s in reply.left_s.items():
-            for ticket in asked.tickets.pop(lease_id, ()):
-                question = self._pending.get(ticket)
-                if question is not None:
-                    question.left_s[lease_id] = left_s
-                    if len(question.left_s) == question.count:
-                        self.forget(ticket)
-                        self._told.append((ticket, question.left_s))
-        if not asked.tickets:
-            self._asked.pop(reply.request, None)
+        for lease_id, remaining_s in reply.remaining_s.items():
+            for request_id in in_flight.request_ids.pop(lease_id, ()):
+                client_request = self._pending.get(request_id)
+                if client_request is not None:
+                    client_request.remaining_s[lease_id] = remaining_s
+                    if len(client_request.remaining_s) == client_request.count:
+                        self.cancel(request_id)
+                        self._results.append((request_id, client_request.remaining_s))
+        if not in_flight.request_ids:
+            self._in_flight.pop(reply.request, None)
 
-    def ask_again(self, now: float = inf, patience_s: float = 0.0) -> None:
+    def retry(self, now: float = inf, timeout_s: float = 0.0) -> None:
         """What stayed unanswered for so long waits again; without a time all of it, since the leader changed."""
-        for request in [request for request, asked in self._asked.items() if asked.asked_at + patience_s <= now]:
-            self._wait_again(request)
+        for request in [
+            request for request, in_flight in self._in_flight.items() if in_flight.sent_at + timeout_s <= now
+        ]:
+            self._requeue(request)
 
-    def take_told(self) -> list[tuple[int, dict[int, int]]]:
+    def take_results(self) -> list[tuple[int, dict[int, int]]]:
         """(ticket, seconds left by lease) since the last call."""
-        told, self._told = self._told, []
-        return told
+        results, self._results = self._results, []
+        return results
 
-    def _wait_again(self, request: int) -> None:
-        asked = self._retried[request] = self._asked.pop(request)
+    def _requeue(self, request: int) -> None:
+        in_flight = self._retried[request] = self._in_flight.pop(request)
         if len(self._retried) > _RETRIED_MAX:
             del self._retried[next(iter(self._retried))]
-        waiting = self._waiting[asked.renew]
-        for lease_id, tickets in asked.tickets.items():
-            waiting.setdefault(lease_id, []).extend(tickets)
+        queued = self._queued[in_flight.renew]
+        for lease_id, request_ids in in_flight.request_ids.items():
+            queued.setdefault(lease_id, []).extend(request_ids)
 
-    def _is_pending(self, tickets: list[int]) -> bool:
-        return any(ticket in self._pending for ticket in tickets)
+    def _is_pending(self, request_ids: list[int]) -> bool:
+        return any(request_id in self._pending for request_id in request_ids)
 
 
 @dataclass(slots=True)
-class _Open:
+class _PeerRequest:
     """``lease_ids``: those that are not answered yet."""
 
-    asker: NodeId
+    requester: NodeId
     request: int
     renew: bool
     lease_ids: tuple[int, ...]
 
 
-class LeaseAnswers:
+class LeaseResponder:
     """On the node that leads: questions whose answers wait, for a read or for something that may end the lease."""
 
-    def __init__(self, timers: LeaseTimers, reads: Reads, applier: Applier) -> None:
+    def __init__(self, timers: LeaseTimers, reads: LinearizableReads, applier: Applier) -> None:
         self._applier = applier
         self._timers = timers
         self._reads = reads
-        self._reading: dict[int, _Open] = {}
+        self._awaiting_read: dict[int, _PeerRequest] = {}
         """By the ticket of the read that must be allowed first."""
-        self._open: list[_Open] = []
+        self._confirmed: list[_PeerRequest] = []
 
-    def take(self, asker: NodeId, question: LeaseTimes) -> None:
+    def add(self, requester: NodeId, message: LeaseTtl) -> None:
         """Begins the read that must come first. Raises Overloaded."""
-        opened = _Open(asker, question.request, question.renew, question.lease_ids)
-        self._reading[self._reads.add()] = opened
+        pending = _PeerRequest(requester, message.request, message.renew, message.lease_ids)
+        self._awaiting_read[self._reads.add()] = pending
 
-    def allowed(self, read: int) -> bool:
+    def claim_read(self, read_id: int) -> bool:
         """This read is allowed. True if it was begun for a question, which can be answered now."""
-        opened = self._reading.pop(read, None)
-        if opened is not None:
-            self._open.append(opened)
-        return opened is not None
+        pending = self._awaiting_read.pop(read_id, None)
+        if pending is not None:
+            self._confirmed.append(pending)
+        return pending is not None
 
-    def answer(self, now: float) -> Iterator[tuple[NodeId, LeaseTimesReply]]:
+    def take_replies(self, now: float) -> Iterator[tuple[NodeId, LeaseTtlReply]]:
         """The answers that can be given now, each with the node that asked."""
-        if self._reading and self._applier.is_behind:
-            for read in self._reads.awaiting_apply(self._applier.decided_end):
-                if (one := self._reading.get(read)) is not None:
+        if self._awaiting_read and self._applier.is_behind:
+            for read_id in self._reads.awaiting_apply(self._applier.decided_end):
+                if (peer_request := self._awaiting_read.get(read_id)) is not None:
                     # A lease that is unknown so far may be granted in the backlog.
-                    yield from self._reply(one, [i for i in one.lease_ids if i in self._timers], now)
-                    if not one.lease_ids:
-                        del self._reading[read]
-                        self._reads.forget(read)
-        if not self._open:
+                    yield from self._reply(peer_request, [i for i in peer_request.lease_ids if i in self._timers], now)
+                    if not peer_request.lease_ids:
+                        del self._awaiting_read[read_id]
+                        self._reads.cancel(read_id)
+        if not self._confirmed:
             return
-        for one in self._open:
-            yield from self._reply(one, one.lease_ids, now)
-        self._open = [one for one in self._open if one.lease_ids]
+        for peer_request in self._confirmed:
+            yield from self._reply(peer_request, peer_request.lease_ids, now)
+        self._confirmed = [peer_request for peer_request in self._confirmed if peer_request.lease_ids]
 
-    def _reply(self, one: _Open, lease_ids: Sequence[int], now: float) -> Iterator[tuple[NodeId, LeaseTimesReply]]:
+    def _reply(
+        self, peer_request: _PeerRequest, lease_ids: Sequence[int], now: float
+    ) -> Iterator[tuple[NodeId, LeaseTtlReply]]:
         """Respond for those of `lease_ids` that no pending command may end."""
-        left_s = {
-            lease_id: self._left_s(lease_id, now, renew=one.renew)
+        remaining_s = {
+            lease_id: self._remaining_s(lease_id, now, renew=peer_request.renew)
             for lease_id in lease_ids
-            if self._timers.is_settled(lease_id) and not self._applier.may_end_lease(lease_id)
+            if self._timers.is_stable(lease_id) and not self._applier.may_end_lease(lease_id)
         }
-        if left_s:
-            one.lease_ids = tuple(lease_id for lease_id in one.lease_ids if lease_id not in left_s)
-            yield one.asker, LeaseTimesReply(one.request, left_s)
+        if remaining_s:
+            peer_request.lease_ids = tuple(
+                lease_id for lease_id in peer_request.lease_ids if lease_id not in remaining_s
+            )
+            yield peer_request.requester, LeaseTtlReply(peer_request.request, remaining_s)
 
-    def refuse(self) -> Iterator[tuple[NodeId, LeaseTimesReply]]:
+    def reject_all(self) -> Iterator[tuple[NodeId, LeaseTtlReply]]:
         """This node leads no more, or in another ballot: nobody gets an answer."""
-        for read in self._reading:
-            self._reads.forget(read)
-        opened = [*self._reading.values(), *self._open]
-        self._reading, self._open = {}, []
-        for one in opened:
-            yield one.asker, LeaseTimesReply(one.request, {})
+        for read_id in self._awaiting_read:
+            self._reads.cancel(read_id)
+        pending = [*self._awaiting_read.values(), *self._confirmed]
+        self._awaiting_read, self._confirmed = {}, []
+        for peer_request in pending:
+            yield peer_request.requester, LeaseTtlReply(peer_request.request, {})
 
-    def _left_s(self, lease_id: int, now: float, *, renew: bool) -> int:
-        left = self._timers.renew(lease_id, now) if renew else self._timers.left_s(lease_id, now)
-        return _NO_LEASE if left is None else int(left)
+    def _remaining_s(self, lease_id: int, now: float, *, renew: bool) -> int:
+        seconds = self._timers.renew(lease_id, now) if renew else self._timers.remaining_s(lease_id, now)
+        return _NO_LEASE if seconds is None else int(seconds)
 
 
-class Leases:
+class LeaseManager:
     """Questions about leases and their answers, and the leader's timers. ``send`` takes a message for another node."""
 
     def __init__(
         self,
         node_id: NodeId,
         store: Store,
-        reads: Reads,
-        questions: LeaseQuestions,
-        send: Callable[[NodeId, LeaseTimes | LeaseTimesReply], None],
+        reads: LinearizableReads,
+        requests: LeaseRequests,
+        send: Callable[[NodeId, LeaseTtl | LeaseTtlReply], None],
         *,
         applier: Applier,
         clock_drift_max: float,
     ) -> None:
-        self._me = node_id
+        self._node_id = node_id
         self._store = store
-        self._questions = questions
+        self._requests = requests
         self._send = send
         self._timers = LeaseTimers(clock_drift_max=clock_drift_max)
         self._applier = applier
-        self._answers = LeaseAnswers(self._timers, reads, applier)
-        self.leads = False
+        self._responder = LeaseResponder(self._timers, reads, applier)
+        self.is_leader = False
         """Whether the timers run: once the turn in which consensus says that this node leads has applied its slots."""
 
     # Questions
 
     def ask(self, lease_ids: Sequence[int], *, renew: bool) -> int:
         """LeasesTold will name the ticket. Raises Overloaded."""
-        return self._questions.add(lease_ids, renew=renew)
+        return self._requests.add(lease_ids, renew=renew)
 
-    def forget(self, ticket: int) -> None:
+    def cancel(self, request_id: int) -> None:
         """The client gave up: LeasesTold will not name the ticket."""
-        self._questions.forget(ticket)
+        self._requests.cancel(request_id)
 
     @property
-    def any_waiting(self) -> bool:
-        return self._questions.any_waiting
+    def has_queued(self) -> bool:
+        return self._requests.has_queued
 
-    def start(self, leader: NodeId, now: float) -> None:
+    def dispatch(self, leader: NodeId, now: float) -> None:
         """All that waits goes to ``leader``, which may be this node."""
-        for question in self._questions.ask(now):
-            if leader == self._me:
-                self.receive(leader, question)
+        for message in self._requests.take_messages(now):
+            if leader == self._node_id:
+                self.receive(leader, message)
             else:
-                self._send(leader, question)
+                self._send(leader, message)
 
-    def receive(self, sender: NodeId, message: LeaseTimes | LeaseTimesReply) -> None:
-        if isinstance(message, LeaseTimesReply):
-            self._questions.answered(message)
+    def receive(self, sender: NodeId, message: LeaseTtl | LeaseTtlReply) -> None:
+        if isinstance(message, LeaseTtlReply):
+            self._requests.on_reply(message)
             return
         try:
-            if self.leads:
-                self._answers.take(sender, message)
+            if self.is_leader:
+                self._responder.add(sender, message)
                 return
         except Overloaded:
             pass  # whoever asked asks again later
-        self._reply(sender, LeaseTimesReply(message.request, {}))
+        self._reply(sender, LeaseTtlReply(message.request, {}))
 
-    def retry(self, now: float, patience_s: float) -> None:
+    def retry(self, now: float, timeout_s: float) -> None:
         """Questions that stayed unanswered for so long wait again."""
-        self._questions.ask_again(now, patience_s)
+        self._requests.retry(now, timeout_s)
 
-    def next_retry(self, patience_s: float) -> float:
-        return self._questions.next_retry(patience_s)
+    def next_retry(self, timeout_s: float) -> float:
+        return self._requests.next_retry(timeout_s)
 
     # Leading
 
-    def leadership_changed(self, change: LeadershipChanged, now: float) -> None:
-        for asker, refusal in self._answers.refuse():
-            self._reply(asker, refusal)
-        self._questions.ask_again()
-        self.leads = change.role is Role.LEADER
-        if self.leads:
-            self._timers.lead(change.ballot, self._store.leases(), now)
+    def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
+        for requester, rejection in self._responder.reject_all():
+            self._reply(requester, rejection)
+        self._requests.retry()
+        self.is_leader = change.role is Role.LEADER
+        if self.is_leader:
+            self._timers.on_elected(change.ballot, self._store.leases(), now)
         else:
-            self._timers.lost_leadership()
+            self._timers.on_leadership_lost()
 
     def take_due(self, now: float) -> ExpireLeases | None:
         """What a leader that has a slot to fill must propose at once; None: nothing."""
@@ -313,24 +321,24 @@ class Leases:
 
     # Out
 
-    def applied(self, now: float) -> None:
+    def on_applied(self, now: float) -> None:
         """A turn has applied something: the timers hear which leases were granted or ended."""
         round_, node_id = max(self._store.highest_ballot, self._applier.newest_ballot)
         newest = Ballot(round_, NodeId(node_id))
-        self._timers.applied(self._store.take_lease_changes(), newest=newest, now=now)
+        self._timers.on_applied(self._store.take_lease_changes(), newest=newest, now=now)
 
-    def may_answer(self, read: int) -> bool:
+    def claim_read(self, read_id: int) -> bool:
         """This read is allowed. False where it was begun by a client, not for a question about leases."""
-        return self._answers.allowed(read)
+        return self._responder.claim_read(read_id)
 
-    def settle(self, now: float) -> list[LeasesTold]:
+    def take_results(self, now: float) -> list[LeaseTtlResult]:
         """Answers what can be answered, here and to others."""
-        for asker, reply in self._answers.answer(now):
-            self._reply(asker, reply)
-        return [LeasesTold(ticket, left_s) for ticket, left_s in self._questions.take_told()]
+        for requester, reply in self._responder.take_replies(now):
+            self._reply(requester, reply)
+        return [LeaseTtlResult(request_id, remaining_s) for request_id, remaining_s in self._requests.take_results()]
 
-    def _reply(self, asker: NodeId, reply: LeaseTimesReply) -> None:
-        if asker == self._me:
-            self._questions.answered(reply)
+    def _reply(self, requester: NodeId, reply: LeaseTtlReply) -> None:
+        if requester == self._node_id:
+            self._requests.on_reply(reply)
         else:
-            self._send(asker, reply)
+            self._send(requester, reply)

@@ -42,49 +42,60 @@ from kvproto.command_pb2 import Entry, ExpireSessions
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest
 
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.replica.log_truncation import Retention
+from kvstore.replica.log_truncation import LogRetention
 from kvstore.state.store import Store
 
-__all__ = ["EVERYTHING", "History", "HistoryKept", "Housekeeping", "Past", "Quota", "Saving", "Upkeep"]
+__all__ = [
+    "RETAIN_ALL",
+    "AutoCompactor",
+    "BatchCommitter",
+    "CounterSampler",
+    "GarbageCollector",
+    "HistoryRetention",
+    "MaintenanceScheduler",
+    "QuotaMonitor",
+]
 
-_NOTES_PER_AGE: Final = 8
+_SAMPLES_PER_AGE: Final = 8
 
 
-class Past:
+class CounterSampler:
     """Remembers where a counter stood. ``age_s``: for how many seconds at least, before ``due`` tells it."""
 
     def __init__(self, *, age_s: float) -> None:
         self._age_s = age_s
-        self._notes: deque[tuple[float, int]] = deque()
+        self._samples: deque[tuple[float, int]] = deque()
         self.next_deadline = inf
         """From when on ``due`` has something to do, on a leader that has asked before."""
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """This node leads no more: what it remembers is dropped."""
-        self._notes.clear()
+        self._samples.clear()
         self.next_deadline = inf
 
-    def due(self, now: float, *, counter: int) -> int | None:
+    def poll(self, now: float, *, counter: int) -> int | None:
         """Where the counter stood ``age_s`` ago, or a little earlier. For leaders only.
 
         None where that was told before, or is not known yet. ``counter`` is where it stands now.
         """
-        if self._notes and now < self.next_deadline:
+        if self._samples and now < self.next_deadline:
             return None
-        then = None
-        if not self._notes or now >= self._notes[-1][0] + self._age_s / _NOTES_PER_AGE:
-            self._notes.append((now, counter))
-        if now >= self._notes[0][0] + self._age_s:
-            _, then = self._notes.popleft()
-        self.next_deadline = min(self._notes[-1][0] + self._age_s / _NOTES_PER_AGE, self._notes[0][0] + self._age_s)
-        return then
+        old_value = None
+        if not self._samples or now >= self._samples[-1][0] + self._age_s / _SAMPLES_PER_AGE:
+            self._samples.append((now, counter))
+        if now >= self._samples[0][0] + self._age_s:
+            _, old_value = self._samples.popleft()
+        self.next_deadline = min(
+            self._samples[-1][0] + self._age_s / _SAMPLES_PER_AGE, self._samples[0][0] + self._age_s
+        )
+        return old_value
 
 
 _REVISIONS_STEP_MIN = 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryKept:
+class HistoryRetention:
     """At least this much: so many seconds, or the newest so many revisions. Neither: all of it."""
 
     seconds: float | None = None
@@ -94,79 +105,79 @@ class HistoryKept:
         assert self.seconds is None or self.revisions is None, "history is kept by time or by number"
 
 
-EVERYTHING = HistoryKept()
+RETAIN_ALL = HistoryRetention()
 
 
-class History:
+class AutoCompactor:
     """Knows when to compact, and at which revision."""
 
-    def __init__(self, kept: HistoryKept) -> None:
-        self._past = None if kept.seconds is None else Past(age_s=kept.seconds)
-        self._revisions = kept.revisions
-        self._proposed = 0
+    def __init__(self, retention: HistoryRetention) -> None:
+        self._sampler = None if retention.seconds is None else CounterSampler(age_s=retention.seconds)
+        self._revisions = retention.revisions
+        self._proposed_revision = 0
 
-    def lost_leadership(self) -> None:
-        self._proposed = 0
-        if self._past is not None:
-            self._past.forget()
+    def on_leadership_lost(self) -> None:
+        self._proposed_revision = 0
+        if self._sampler is not None:
+            self._sampler.reset()
 
-    def due(self, now: float, *, revision: int, compacted_revision: int) -> int | None:
+    def poll(self, now: float, *, revision: int, compacted_revision: int) -> int | None:
         """The revision to compact at now, each only once. For leaders only."""
         step = 1
-        if self._past is not None:
-            target = self._past.due(now, counter=revision)
+        if self._sampler is not None:
+            target = self._sampler.poll(now, counter=revision)
         elif self._revisions is not None:
             target = revision - self._revisions
             step = max(self._revisions // 10, _REVISIONS_STEP_MIN)
         else:
             return None
-        if target is None or target < max(compacted_revision, self._proposed) + step:
+        if target is None or target < max(compacted_revision, self._proposed_revision) + step:
             return None
-        self._proposed = target
+        self._proposed_revision = target
         return target
 
     @property
     def next_deadline(self) -> float:
         """When ``due`` may have something to say, if nothing is written before."""
-        return inf if self._past is None else self._past.next_deadline
+        return inf if self._sampler is None else self._sampler.next_deadline
 
 
-_PAUSE_S = 0.1
-_PATIENCE_S = 2.0
+_QUOTA_CHECK_INTERVAL_S = 0.1
+_ALARM_RETRY_S = 2.0
 """How long an alarm may be on its way."""
 
 
-class Quota:
+class QuotaMonitor:
     """``bytes_max``: of the state's pages in use, without the free ones; None: no quota."""
 
     def __init__(self, store: Store, node_id: NodeId, *, bytes_max: int | None) -> None:
         self._store = store
-        self._me = node_id
+        self._node_id = node_id
         self._bytes_max = bytes_max
         self._applied_end = 0
-        self._next = float("-inf")
+        self._next_check_at = float("-inf")
 
-    def alarm(self, now: float) -> Entry | None:
+    def check(self, now: float) -> Entry | None:
         """What must be written now, if the state is too large and the cluster does not know it yet."""
         store = self._store
-        if self._bytes_max is None or now < self._next or store.applied_end == self._applied_end:
+        if self._bytes_max is None or now < self._next_check_at or store.applied_end == self._applied_end:
             return None
         self._applied_end = store.applied_end
-        self._next = now + _PAUSE_S
+        self._next_check_at = now + _QUOTA_CHECK_INTERVAL_S
         if store.size_in_use_bytes() <= self._bytes_max:
             return None
-        if AlarmMember(memberID=self._me, alarm=NOSPACE) in store.alarms():
+        if AlarmMember(memberID=self._node_id, alarm=NOSPACE) in store.alarms():
             return None
-        self._next = now + _PATIENCE_S
-        return Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._me, alarm=NOSPACE))
+        self._next_check_at = now + _ALARM_RETRY_S
+        return Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node_id, alarm=NOSPACE))
 
 
-_INTERVAL_S: Final = 0.1
-_ROWS_MAX: Final = 2048
-_BYTES_MAX: Final = 4 << 20
+_COMMIT_INTERVAL_S: Final = 0.1
+_COMMIT_ROWS_MAX: Final = 2048
+_COMMIT_BYTES_MAX: Final = 4 << 20
 
 
-class Saving:
+class BatchCommitter:
     """Has the store commit after a tenth of a second, or sooner where much has changed (L13)."""
 
     def __init__(self, store: Store) -> None:
@@ -175,28 +186,28 @@ class Saving:
         """When ``work`` has something to do."""
         self._bytes = 0
 
-    def applied(self, now: float, *, size_bytes: int) -> None:
+    def on_applied(self, now: float, *, size_bytes: int) -> None:
         """A turn of the store has ended; its batches had so many bytes."""
         self._bytes += size_bytes
         if self.next_deadline == inf:
-            self.next_deadline = now + _INTERVAL_S
-        if self._store.uncommitted_rows >= _ROWS_MAX or self._bytes >= _BYTES_MAX:
+            self.next_deadline = now + _COMMIT_INTERVAL_S
+        if self._store.uncommitted_rows >= _COMMIT_ROWS_MAX or self._bytes >= _COMMIT_BYTES_MAX:
             self.next_deadline = now
 
-    def work(self, now: float) -> None:
+    def run_due(self, now: float) -> None:
         """Commits if it is time. Between the store's turns, when everybody has been answered."""
         if now >= self.next_deadline:
             self._store.commit()
             self.next_deadline, self._bytes = inf, 0
 
 
-_ROWS_MAX_UPKEEP = 128
-_ROWS_WRITTEN_MAX = 4096
-_PAGES_MAX = 16
-_PAUSE_S_UPKEEP = 0.01
+_GC_ROWS = 128
+_GC_EXTRA_ROWS_MAX = 4096
+_VACUUM_PAGES_MAX = 16
+_GC_INTERVAL_S = 0.01
 
 
-class Upkeep:
+class GarbageCollector:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._compacted_revision = store.compacted_revision
@@ -204,91 +215,91 @@ class Upkeep:
         self.next_deadline = -inf
         """When ``work`` has something to do; what was under way before a restart goes on at once."""
 
-    def work(self, now: float) -> None:
+    def run_due(self, now: float) -> None:
         """Does a little if it is time. Between the store's turns."""
         store = self._store
         if store.compacted_revision != self._compacted_revision:
             self._compacted_revision, self._rows_end = store.compacted_revision, store.rows_end
             self.next_deadline = (
-                now + _PAUSE_S_UPKEEP
+                now + _GC_INTERVAL_S
             )  # a later turn: those who watch still read what this one has changed
         if now < self.next_deadline:
             return
-        written = min(store.rows_end - self._rows_end, _ROWS_WRITTEN_MAX)
+        new_rows = min(store.rows_end - self._rows_end, _GC_EXTRA_ROWS_MAX)
         self._rows_end = store.rows_end
-        more = store.collect_garbage(rows_max=_ROWS_MAX_UPKEEP + written) or store.vacuum(pages_max=_PAGES_MAX)
-        self.next_deadline = now + _PAUSE_S_UPKEEP if more else inf
+        more = store.collect_garbage(rows_max=_GC_ROWS + new_rows) or store.vacuum(pages_max=_VACUUM_PAGES_MAX)
+        self.next_deadline = now + _GC_INTERVAL_S if more else inf
         if not more:
             store.checkpoint()  # until then, the file is as large as it was
 
 
-class Housekeeping:
+class MaintenanceScheduler:
     """``retention`` says how much of the log is kept, ``history`` how much of the store's past."""
 
     def __init__(
         self,
         store: Store,
-        retention: Retention,
+        retention: LogRetention,
         *,
         node_id: NodeId,
         session_ttl_s: float,
-        history: HistoryKept,
+        history: HistoryRetention,
         quota_bytes: int | None,
     ) -> None:
         self.retention = retention
         self._store = store
-        self._session_use = Past(age_s=session_ttl_s)
-        self._history = History(history)
-        self._upkeep = Upkeep(store)
-        self._quota = Quota(store, node_id, bytes_max=quota_bytes)
-        self._saving = Saving(store)
-        self._cut_to = retention.first_slot
+        self._slot_sampler = CounterSampler(age_s=session_ttl_s)
+        self._compactor = AutoCompactor(history)
+        self._collector = GarbageCollector(store)
+        self._quota = QuotaMonitor(store, node_id, bytes_max=quota_bytes)
+        self._committer = BatchCommitter(store)
+        self._truncation_target = retention.first_slot
 
     # Leading
 
     def take_due(self, now: float) -> Iterator[Entry]:
         """The entries that a leader has to propose now. They may be lost, and they may be applied twice."""
         store = self._store
-        slot = self._session_use.due(now, counter=store.applied_end)
+        slot = self._slot_sampler.poll(now, counter=store.applied_end)
         if slot is not None and store.has_session_unused_since(slot):
             yield Entry(expire_sessions=ExpireSessions(unused_since_slot=slot))
-        revision = self._history.due(now, revision=store.revision, compacted_revision=store.compacted_revision)
+        revision = self._compactor.poll(now, revision=store.revision, compacted_revision=store.compacted_revision)
         if revision is not None:
             yield Entry(compaction=CompactionRequest(revision=revision))
 
-    def lost_leadership(self) -> None:
-        self._session_use.forget()
-        self._history.lost_leadership()
+    def on_leadership_lost(self) -> None:
+        self._slot_sampler.reset()
+        self._compactor.on_leadership_lost()
 
     # At any time
 
-    def applied(self, now: float, *, size_bytes: int) -> None:
+    def on_applied(self, now: float, *, size_bytes: int) -> None:
         """A turn of the store has ended; its batches had so many bytes."""
-        self._saving.applied(now, size_bytes=size_bytes)
-        self.retention.applied(Slot(self._store.applied_end), size_bytes=size_bytes)
+        self._committer.on_applied(now, size_bytes=size_bytes)
+        self.retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
 
-    def cut_due(self) -> Slot | None:
+    def prepare_truncation(self) -> Slot | None:
         """Where the log should begin from now on, if there is news of it: what lies below is in the durable state."""
-        wanted = self.retention.first_slot
-        if wanted == self._cut_to:
+        target = self.retention.first_slot
+        if target == self._truncation_target:
             return None
-        self._cut_to = wanted
-        if wanted > self._store.durable_end:
+        self._truncation_target = target
+        if target > self._store.durable_end:
             self._store.checkpoint()
-        return min(wanted, Slot(self._store.durable_end))
+        return min(target, Slot(self._store.durable_end))
 
-    def work(self, now: float) -> Entry | None:
+    def run_due(self, now: float) -> Entry | None:
         """Does what it is time for, when everybody has been answered. Returns an alarm that must be raised, if any."""
-        self._upkeep.work(now)
-        alarm = self._quota.alarm(now)
-        self._saving.work(now)
+        self._collector.run_due(now)
+        alarm = self._quota.check(now)
+        self._committer.run_due(now)
         return alarm
 
     def next_deadline(self) -> float:
         """When there is something to do, if nothing is applied before."""
         return min(
-            self._session_use.next_deadline,
-            self._history.next_deadline,
-            self._upkeep.next_deadline,
-            self._saving.next_deadline,
+            self._slot_sampler.next_deadline,
+            self._compactor.next_deadline,
+            self._collector.next_deadline,
+            self._committer.next_deadline,
         )

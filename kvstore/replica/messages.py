@@ -15,9 +15,9 @@ from kvstore.paxos.types import Slot
 
 __all__ = [
     "Forward",
-    "ForwardRefused",
-    "LeaseTimes",
-    "LeaseTimesReply",
+    "ForwardRejected",
+    "LeaseTtl",
+    "LeaseTtlReply",
     "ReadIndex",
     "ReadIndexReply",
     "ReplicaMessage",
@@ -37,7 +37,7 @@ class Forward:
 
 
 @dataclass(frozen=True, slots=True)
-class ForwardRefused:
+class ForwardRejected:
     """Nothing of the forward with this number was proposed, and nothing of it will be."""
 
     number: int
@@ -60,7 +60,7 @@ class ReadIndexReply:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseTimes:
+class LeaseTtl:
     """Asks the leader how long each of these leases has left; ``renew``: and to begin their TTLs anew."""
 
     request: int
@@ -69,14 +69,14 @@ class LeaseTimes:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaseTimesReply:
+class LeaseTtlReply:
     """``left_s``: whole seconds by lease; −1: there is no such lease. Of some now, of others perhaps later.
 
     Empty: the sender does not lead, or may not say.
     """
 
     request: int
-    left_s: Mapping[int, int]
+    remaining_s: Mapping[int, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class StateDigest:
     end: Slot
     digest: bytes
     version: int
-    begun_at: Slot
+    start_slot: Slot
 
 
-ReplicaMessage = Forward | ForwardRefused | ReadIndex | ReadIndexReply | LeaseTimes | LeaseTimesReply | StateDigest
+ReplicaMessage = Forward | ForwardRejected | ReadIndex | ReadIndexReply | LeaseTtl | LeaseTtlReply | StateDigest

@@ -25,86 +25,86 @@ from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Enve
 from kvstore.paxos.types import Ballot, NodeId, Payload, Slot, WriteId
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.corruption import Comparison, corrupt
-from kvstore.replica.leases import LeaseQuestions, Leases
-from kvstore.replica.linearizable_reads import Reads
-from kvstore.replica.log_truncation import Retention
-from kvstore.replica.maintenance import Housekeeping
+from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
+from kvstore.replica.leases import LeaseManager, LeaseRequests
+from kvstore.replica.linearizable_reads import LinearizableReads
+from kvstore.replica.log_truncation import LogRetention
+from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import (
     Forward,
-    ForwardRefused,
-    LeaseTimes,
-    LeaseTimesReply,
+    ForwardRejected,
+    LeaseTtl,
+    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.replica.node_session import UnarySession
-from kvstore.replica.router import Departures
+from kvstore.replica.node_session import NodeSession
+from kvstore.replica.router import Router
 from kvstore.replica.steps import (
-    AnswerAll,
     Commit,
-    CutLog,
-    Fenced,
     FetchSnapshot,
+    Iteration,
     LeadershipStep,
     ReadAllowed,
     ReadLog,
+    Respond,
     Send,
-    SessionAnswers,
-    SessionOpenedHere,
+    SessionReady,
+    SessionResults,
+    StateQuarantined,
     Step,
-    Turn,
+    TruncateLog,
 )
-from kvstore.replica.writes import Overloaded, Proposals, Writes
+from kvstore.replica.writes import Overloaded, Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 
-__all__ = ["Fence", "Replica"]
+__all__ = ["Replica", "_Quarantine"]
 
 
-class Fence:
+class _Quarantine:
     """``why`` the state must not be used; None as long as it may."""
 
-    def __init__(self, node_id: NodeId, writes: Writes, proposals: Proposals, departures: Departures) -> None:
+    def __init__(self, node_id: NodeId, writes: WritePipeline, proposals: Proposals, router: Router) -> None:
         self._writes = writes
         self._proposals = proposals
-        self._departures = departures
-        self._alarm = corrupt(node_id)
-        self._is_told = False
-        self._is_known = False
-        self.why: StateCorrupt | None = None
+        self._router = router
+        self._alarm = corrupt_alarm_entry(node_id)
+        self._is_reported = False
+        self._alarm_decided = False
+        self.reason: StateCorrupt | None = None
 
-    def put_up(self, why: StateCorrupt) -> None:
+    def enter(self, reason: StateCorrupt) -> None:
         """From now on the state is not used, because of ``why``. If that is so already, nothing changes."""
-        if self.why is None:
-            self.why = why
+        if self.reason is None:
+            self.reason = reason
             self._writes.propose(self._alarm)
 
     @property
     def is_due(self) -> bool:
         """Whether ``end_turn`` has something to say though nothing comes in."""
-        return not self._is_told
+        return not self._is_reported
 
-    def end_turn(self, turn: Turn, now: float) -> Iterator[Step]:
+    def end_iteration(self, iteration: Iteration, now: float) -> Iterator[Step]:
         """Ends a turn without applying anything or answering anybody. The steps tell the node why."""
-        assert self.why is not None, "the state may be used"
-        decided = turn.take_decided()
-        self._proposals.end_decided(decided)
-        if not self._is_told:
-            self._is_told = True
-            yield Fenced(self.why, is_known=False)
-        if not self._is_known and any(map(self._has_alarm, decided)):
-            self._is_known = True
-            yield Fenced(self.why, is_known=True)
-        leadership = turn.take_leadership()
+        assert self.reason is not None, "the state may be used"
+        decided = iteration.take_decided()
+        self._proposals.discard_decided(decided)
+        if not self._is_reported:
+            self._is_reported = True
+            yield StateQuarantined(self.reason, alarm_decided=False)
+        if not self._alarm_decided and any(map(self._has_alarm, decided)):
+            self._alarm_decided = True
+            yield StateQuarantined(self.reason, alarm_decided=True)
+        leadership = iteration.take_leadership()
         if leadership is not None:
-            self._proposals.send_again()
-            self._departures.leadership_changed(now)
+            self._proposals.requeue_all()
+            self._router.on_leadership_changed(now)
             yield LeadershipStep(leadership)
-        self._proposals.end_lost(turn.lost)
+        self._proposals.discard_lost(iteration.lost_proposals)
 
     def _has_alarm(self, decided: DecidedValue) -> bool:
         if not isinstance(decided.value, Payload):
@@ -132,7 +132,7 @@ class Replica:
     ) -> None:
         self._paxos = paxos
         self.store = store
-        self.writes = Writes(
+        self.writes = WritePipeline(
             config.node_id,
             config.incarnation,
             pending_max=config.pending_max,
@@ -140,41 +140,43 @@ class Replica:
             bytes_max=config.batch_bytes_max,
             resend_s=config.resend_s,
         )
-        self._unary = UnarySession(
-            self.writes, window=store.limits.responses_per_session_max, waiting_max=config.unary_max
+        self._node_session = NodeSession(
+            self.writes, window=store.limits.responses_per_session_max, pending_max=config.unary_max
         )
-        self._reads = Reads(config.incarnation, pending_max=config.pending_max)
-        self._housekeeping = Housekeeping(
+        self._reads = LinearizableReads(config.incarnation, pending_max=config.pending_max)
+        self._maintenance = MaintenanceScheduler(
             store,
-            Retention(
+            LogRetention(
                 slots_max=config.log_slots_max,
                 bytes_max=config.log_bytes_max,
                 first_slot=paxos.status().first_slot,
                 end=Slot(store.applied_end),
-                bytes_kept=log_bytes,
+                log_bytes=log_bytes,
             ),
             node_id=config.node_id,
             session_ttl_s=config.session_ttl_s,
             history=config.history,
             quota_bytes=config.quota_bytes,
         )
-        questions = LeaseQuestions(config.incarnation, pending_max=config.pending_max)
+        questions = LeaseRequests(config.incarnation, pending_max=config.pending_max)
         drift = paxos.clock_drift_max
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_entries_max)
-        self._comparison = Comparison(config.node_id, paxos, store, send=self._send, write=self._write_own)
+        self._corruption_check = CorruptionCheck(
+            config.node_id, paxos, store, send=self._send, write=self._write_internal
+        )
         self._applier = Applier(
             paxos,
             store,
             self.writes,
             self._proposals,
-            self._comparison,
+            self._corruption_check,
             config=config,
             encode_configurations=encode_configurations,
         )
-        self._leases = Leases(
+        self._leases = LeaseManager(
             config.node_id, store, self._reads, questions, self._send, applier=self._applier, clock_drift_max=drift
         )
-        self._departures = Departures(
+        self._router = Router(
             config,
             paxos,
             writes=self.writes,
@@ -182,42 +184,42 @@ class Replica:
             applier=self._applier,
             reads=self._reads,
             leases=self._leases,
-            housekeeping=self._housekeeping,
+            maintenance=self._maintenance,
             send=self._send,
         )
-        self._fence = Fence(config.node_id, self.writes, self._proposals, self._departures)
+        self._quarantine = _Quarantine(config.node_id, self.writes, self._proposals, self._router)
         self._now = -inf
-        self._turn = Turn()
+        self._iteration = Iteration()
 
     # Inputs
 
     def receive(self, sender: NodeId, message: Message | ReplicaMessage, now: float) -> None:
         """A message from another node, in whatever order and however often the network brings it."""
         match message:
-            case Forward() | ForwardRefused() | ReadIndex() | ReadIndexReply():
-                self._departures.receive(sender, message, now)
-            case LeaseTimes():
+            case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply():
+                self._router.receive(sender, message, now)
+            case LeaseTtl():
                 self._leases.receive(sender, message)
             case StateDigest():
                 self._compare(sender, message)
-            case LeaseTimesReply():
+            case LeaseTtlReply():
                 self._leases.receive(sender, message)
-                if not message.left_s:
-                    self._departures.refused(now)
-            case Accept() | Decided() if self._applier.is_full and self._fence.why is None:
+                if not message.remaining_s:
+                    self._router.back_off(now)
+            case Accept() | Decided() if self._applier.is_full and self._quarantine.reason is None:
                 pass  # dropped as if by the network; retransmission or catch-up brings these slots again
             case _:
                 if isinstance(message, SnapshotOffer) and message.first_slot > self._paxos.status().decided_end:
-                    self._turn.offered_by = sender
+                    self._iteration.snapshot_source = sender
                 self._paxos.receive(sender, message, now)
 
-    def is_late(self, message: Message | ReplicaMessage) -> bool:
+    def is_redundant(self, message: Message | ReplicaMessage) -> bool:
         """Whether ``message`` need not be received any more. This may be asked at any time, also within a turn."""
         return isinstance(message, Accepted) and self._paxos.is_late(message)
 
     def write(self, entry: Entry) -> int:
         """A write of a client without a session. Answered or WriteFailed will name the ticket. Raises Overloaded."""
-        return self._unary.add(entry)
+        return self._node_session.add(entry)
 
     def read(self) -> int:
         """A client's linearizable read: ReadAllowed will name the ticket once the local state may serve it (L7).
@@ -226,9 +228,9 @@ class Replica:
         """
         return self._reads.add()
 
-    def forget_read(self, ticket: int) -> None:
+    def cancel_read(self, request_id: int) -> None:
         """The client gave up: the ticket of its ``read`` will not be answered."""
-        self._reads.forget(ticket)
+        self._reads.cancel(request_id)
 
     def keep_alive(self, lease_ids: Sequence[int]) -> int:
         """Renews leases. LeasesTold will name the ticket, once their TTLs have begun anew. Raises Overloaded."""
@@ -238,53 +240,53 @@ class Replica:
         """Asks how long a lease has left. LeasesTold will name the ticket. Raises Overloaded."""
         return self._leases.ask([lease_id], renew=False)
 
-    def forget_leases(self, ticket: int) -> None:
+    def cancel_lease_request(self, request_id: int) -> None:
         """The client gave up: this ticket of ``keep_alive`` or ``time_to_live`` will not be answered."""
-        self._leases.forget(ticket)
+        self._leases.cancel(request_id)
 
-    def forget_write(self, ticket: int) -> bool:
+    def cancel_write(self, request_id: int) -> bool:
         """The client gave up. True where the write was certainly not proposed and never will be."""
-        return self._unary.forget(ticket)
+        return self._node_session.cancel(request_id)
 
-    def persisted(self, write_id: WriteId, now: float) -> None:
+    def on_persisted(self, write_id: WriteId, now: float) -> None:
         """The write of a Commit is on the disk. Unlike other inputs, this may come between two steps of a turn."""
         self._now = now
         self._paxos.on_persisted(write_id, now)
 
     @property
-    def has_decided(self) -> bool:
+    def has_unapplied_slots(self) -> bool:
         """Whether the next turn has slots to apply: until then the store must keep its state (L6)."""
         return self._paxos.status().decided_end > self.store.applied_end
 
-    def installed(self, configurations: tuple[EffectiveConfiguration, ...], now: float) -> None:
+    def on_snapshot_installed(self, configurations: tuple[EffectiveConfiguration, ...], now: float) -> None:
         """Between turns, the store went on to another replica's state, under these configurations."""
         applied_end = Slot(self.store.applied_end)
         self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
-        self._housekeeping.retention.installed(applied_end)
-        self._comparison.opened()
+        self._maintenance.retention.on_snapshot_installed(applied_end)
+        self._corruption_check.reload_alarms()
 
-    def hold_log(self, slot: Slot | None) -> None:
+    def pin_log(self, slot: Slot | None) -> None:
         """Keeps what follows ``slot`` for somebody who gets a snapshot that ends there; None: no longer."""
-        self._housekeeping.retention.hold(slot)
+        self._maintenance.retention.pin(slot)
 
-    def fence(self, why: StateCorrupt) -> None:
+    def quarantine(self, reason: StateCorrupt) -> None:
         """The state is damaged: nothing is applied any more, and nobody answered. A second call changes nothing."""
-        self._fence.put_up(why)
+        self._quarantine.enter(reason)
 
     @property
-    def is_fenced(self) -> bool:
-        return self._fence.why is not None
+    def is_quarantined(self) -> bool:
+        return self._quarantine.reason is not None
 
     def link_up(self, node_id: NodeId) -> None:
         """A connection to ``node_id`` was made. While it lasts, that node is asked if it leads."""
-        self._departures.link_up(node_id)
+        self._router.link_up(node_id)
 
     def link_lost(self, node_id: NodeId, now: float) -> None:
         """The connection to ``node_id`` broke."""
-        self._departures.link_lost(node_id)
+        self._router.link_lost(node_id)
         self._paxos.on_link_lost(node_id, now)
 
-    def hand_over(self, now: float, *, to: NodeId | None = None) -> NodeId | None:
+    def transfer_leadership(self, now: float, *, to: NodeId | None = None) -> NodeId | None:
         """Asks ``to``, or else the likeliest successor, to lead; None where this node does not lead or nobody could."""
         successor = self._paxos.best_successor()
         if successor is not None:
@@ -294,81 +296,85 @@ class Replica:
 
     # The turn
 
-    def turn(self, now: float) -> Iterator[Step]:
+    def run_iteration(self, now: float) -> Iterator[Step]:
         """One turn. The steps must be performed in their order; inputs wait until the turn has ended."""
-        turn = self._turn
+        iteration = self._iteration
         self._paxos.tick(now)
         try:
-            if self._fence.why is None:
-                self._unary.submit()
-                self._departures.start(now)
+            if self._quarantine.reason is None:
+                self._node_session.submit()
+                self._router.dispatch(now)
             else:
-                self._departures.send_off(now)
+                self._router.flush_writes(now)
             write = self._drain()
-            while turn.messages or write is not None:
-                if turn.messages:
-                    messages, turn.messages = turn.messages, []
+            while iteration.messages or write is not None:
+                if iteration.messages:
+                    messages, iteration.messages = iteration.messages, []
                     yield Send(messages)
                 if write is not None:
                     yield Commit(write)
                     write = self._drain()
             now = max(now, self._now)  # the disk may have taken its time
-            if turn.log_reads:
-                log_reads, turn.log_reads = turn.log_reads, []
+            if iteration.log_reads:
+                log_reads, iteration.log_reads = iteration.log_reads, []
                 for log_read in log_reads:
                     yield ReadLog(log_read)
-            yield from self._use_state(now) if self._fence.why is None else self._fence.end_turn(turn, now)
+            yield from (
+                self._apply_and_respond(now)
+                if self._quarantine.reason is None
+                else self._quarantine.end_iteration(iteration, now)
+            )
         except StateCorrupt as error:
-            self.fence(error)
+            self.quarantine(error)
 
-    def _use_state(self, now: float) -> Iterator[Step]:
+    def _apply_and_respond(self, now: float) -> Iterator[Step]:
         """The part of a turn in which slots are applied and clients answered. Raises StateDamaged."""
-        turn = self._turn
-        if turn.offered_by is not None:
-            source, turn.offered_by = turn.offered_by, None
+        iteration = self._iteration
+        if iteration.snapshot_source is not None:
+            source, iteration.snapshot_source = iteration.snapshot_source, None
             yield FetchSnapshot(source)
-        decided = turn.take_decided()
-        applies = bool(decided) or self._applier.is_behind
-        if applies:
+        decided = iteration.take_decided()
+        has_slots = bool(decided) or self._applier.is_behind
+        if has_slots:
             self._apply(decided, now)
-        leadership = turn.take_leadership()
+        leadership = iteration.take_leadership()
         if leadership is not None:
-            self._proposals.send_again()
-            self._leases.leadership_changed(leadership, now)
-        if turn.lost:
-            self._proposals.end_lost(turn.lost)
-        self._gather_answers(now)
-        if turn.answers:
-            answers, turn.answers = turn.answers, []
-            yield AnswerAll(answers)
+            self._proposals.requeue_all()
+            self._leases.on_leadership_changed(leadership, now)
+        if iteration.lost_proposals:
+            self._proposals.discard_lost(iteration.lost_proposals)
+        self._collect_responses(now)
+        if iteration.responses:
+            responses, iteration.responses = iteration.responses, []
+            yield Respond(responses)
         if leadership is not None:
-            self._departures.leadership_changed(now)
-            self._housekeeping.lost_leadership()
+            self._router.on_leadership_changed(now)
+            self._maintenance.on_leadership_lost()
             yield LeadershipStep(leadership)
         if self.store.is_applying:
             return  # commits, checkpoints and sweeps happen between slots
-        first_slot = self._housekeeping.cut_due()
+        first_slot = self._maintenance.prepare_truncation()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
-            yield CutLog(first_slot)
+            yield TruncateLog(first_slot)
             self._paxos.on_log_truncated(first_slot=first_slot)
-        if applies or now >= self._housekeeping.next_deadline():
-            alarm = self._housekeeping.work(now)
+        if has_slots or now >= self._maintenance.next_deadline():
+            alarm = self._maintenance.run_due(now)
             if alarm is not None:
-                self._write_own(alarm)
-        if now >= self._comparison.ask_at:
-            self._comparison.ask(now)
+                self._write_internal(alarm)
+        if now >= self._corruption_check.recheck_at:
+            self._corruption_check.recheck(now)
 
     def next_deadline(self) -> float:
         """When to run the next turn at the latest, if nothing comes in before; −inf: at once."""
-        if self._fence.why is not None:
-            return -inf if self._fence.is_due else min(self._paxos.next_deadline(), self.writes.next_resend())
-        if self._turn.messages or self._unary.is_due or self._applier.is_behind:
+        if self._quarantine.reason is not None:
+            return -inf if self._quarantine.is_due else min(self._paxos.next_deadline(), self.writes.next_resend())
+        if self._iteration.messages or self._node_session.is_due or self._applier.is_behind:
             return -inf
         return min(
-            self._departures.next_deadline(),
+            self._router.next_deadline(),
             self._paxos.next_deadline(),
-            self._housekeeping.next_deadline(),
-            self._comparison.ask_at,
+            self._maintenance.next_deadline(),
+            self._corruption_check.recheck_at,
         )
 
     @property
@@ -390,48 +396,48 @@ class Replica:
     def _drain(self) -> Write | None:
         """Adds to the turn what the core wants done; returns what is to be committed."""
         effects = self._paxos.take_effects()
-        turn = self._turn
-        turn.messages += effects.messages
-        turn.log_reads += effects.log_reads
-        turn.decided += effects.decided
-        turn.lost += effects.proposals_lost
-        turn.leadership = effects.leadership_change or turn.leadership
-        self._departures.settle_reads(effects)
+        iteration = self._iteration
+        iteration.messages += effects.messages
+        iteration.log_reads += effects.log_reads
+        iteration.decided += effects.decided
+        iteration.lost_proposals += effects.proposals_lost
+        iteration.leadership = effects.leadership_change or iteration.leadership
+        self._router.resolve_reads(effects)
         return effects.write
 
     def _compare(self, sender: NodeId, digest: StateDigest) -> None:
-        if self._fence.why is None:
+        if self._quarantine.reason is None:
             try:
-                self._comparison.hear(sender, digest)
+                self._corruption_check.receive(sender, digest)
             except StateCorrupt as error:
-                self.fence(error)
+                self.quarantine(error)
 
-    def _gather_answers(self, now: float) -> None:
-        answers = self._turn.answers
+    def _collect_responses(self, now: float) -> None:
+        responses = self._iteration.responses
         allowed = self._reads.take_allowed(Slot(self.store.applied_end))
-        answers += [ReadAllowed(ticket) for ticket in allowed if not self._leases.may_answer(ticket)]
-        answers += self._leases.settle(now)
-        for number, session in self.writes.take_opened():
-            if not self._unary.opened(number, session):
-                answers.append(SessionOpenedHere(number, session))
-        for session, answered in self.writes.take_answers():
-            if self._unary.is_own(session):
-                answers += self._unary.answered(session, answered)
+        responses += [ReadAllowed(request_id) for request_id in allowed if not self._leases.claim_read(request_id)]
+        responses += self._leases.take_results(now)
+        for number, session in self.writes.take_new_sessions():
+            if not self._node_session.claim_session(number, session):
+                responses.append(SessionReady(number, session))
+        for session, results in self.writes.take_results():
+            if self._node_session.owns(session):
+                responses += self._node_session.to_responses(session, results)
             else:
-                answers.append(SessionAnswers(session, answered))
+                responses.append(SessionResults(session, results))
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
         others_wait = self._applier.enqueue(decided)
         size_bytes = self._applier.apply()
-        self._housekeeping.applied(now, size_bytes=size_bytes)
-        self._leases.applied(now)
+        self._maintenance.on_applied(now, size_bytes=size_bytes)
+        self._leases.on_applied(now)
         if others_wait:
             self._paxos.announce_decided(now)
 
-    def _write_own(self, entry: Entry) -> None:
+    def _write_internal(self, entry: Entry) -> None:
         """What this replica itself has to say to the cluster. Not now, where it is overloaded: it will come again."""
         with suppress(Overloaded):
-            self._unary.add(entry)
+            self._node_session.add(entry)
 
     def _send(self, to: NodeId, message: Message | ReplicaMessage) -> None:
-        self._turn.messages.append(Envelope(to, message))
+        self._iteration.messages.append(Envelope(to, message))

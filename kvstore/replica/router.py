@@ -14,16 +14,16 @@ from kvstore.paxos.effects import Effects
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.leases import Leases
-from kvstore.replica.linearizable_reads import Reads, RemoteReader
-from kvstore.replica.maintenance import Housekeeping
-from kvstore.replica.messages import Forward, ForwardRefused, ReadIndex, ReadIndexReply
-from kvstore.replica.writes import Forwarded, Proposals, Writes
+from kvstore.replica.leases import LeaseManager
+from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
+from kvstore.replica.maintenance import MaintenanceScheduler
+from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply
+from kvstore.replica.writes import Proposals, ReceivedForward, WritePipeline
 
-__all__ = ["Departures"]
+__all__ = ["Router"]
 
 
-class Departures:
+class Router:
     """Sends off writes, reads and questions about leases. ``send`` takes a message for another node."""
 
     def __init__(
@@ -31,13 +31,13 @@ class Departures:
         config: ReplicaConfig,
         paxos: Paxos,
         *,
-        writes: Writes,
+        writes: WritePipeline,
         proposals: Proposals,
         applier: Applier,
-        reads: Reads,
-        leases: Leases,
-        housekeeping: Housekeeping,
-        send: Callable[[NodeId, Forward | ForwardRefused | ReadIndex | ReadIndexReply], None],
+        reads: LinearizableReads,
+        leases: LeaseManager,
+        maintenance: MaintenanceScheduler,
+        send: Callable[[NodeId, Forward | ForwardRejected | ReadIndex | ReadIndexReply], None],
     ) -> None:
         self._config = config
         self._paxos = paxos
@@ -46,38 +46,38 @@ class Departures:
         self._applier = applier
         self._reads = reads
         self._leases = leases
-        self._housekeeping = housekeeping
+        self._maintenance = maintenance
         self._send = send
         self._reachable: dict[NodeId, None] = {}
-        self._paused_until = -inf
+        self._backoff_until = -inf
         """Until when whoever leads is not asked; −inf: it may be."""
 
     # Inputs
 
     def receive(
-        self, sender: NodeId, message: Forward | ForwardRefused | ReadIndex | ReadIndexReply, now: float
+        self, sender: NodeId, message: Forward | ForwardRejected | ReadIndex | ReadIndexReply, now: float
     ) -> None:
         match message:
             case Forward():
-                if not self._writes.receive(Forwarded.of(sender, message.number, message.batch)):
-                    self._send(sender, ForwardRefused(message.number))
-            case ForwardRefused():
-                self._writes.refused(message.number)
-                self.refused(now)
+                if not self._writes.receive(ReceivedForward.of(sender, message.number, message.batch)):
+                    self._send(sender, ForwardRejected(message.number))
+            case ForwardRejected():
+                self._writes.requeue_forward(message.number)
+                self.back_off(now)
             case ReadIndex():
                 self._reads.add_remote(RemoteReader(sender, message.request))
             case ReadIndexReply():
-                self._reads.answered(message.request, confirmed=message.confirmed, index=message.index)
+                self._reads.on_reply(message.request, confirmed=message.confirmed, index=message.index)
                 if not message.confirmed:
-                    self.refused(now)
+                    self.back_off(now)
 
-    def refused(self, now: float) -> None:
+    def back_off(self, now: float) -> None:
         """The node that was asked does not lead, or has too much to do: nobody is asked for ``retry_s``."""
-        self._paused_until = now + self._config.retry_s
+        self._backoff_until = now + self._config.retry_s
 
-    def leadership_changed(self, now: float) -> None:
+    def on_leadership_changed(self, now: float) -> None:
         """The pause after a refusal ends: what waits goes to the new leader with the next turn."""
-        self._paused_until = now
+        self._backoff_until = now
 
     def link_up(self, node_id: NodeId) -> None:
         """``node_id`` can be reached from now on."""
@@ -91,80 +91,80 @@ class Departures:
 
     # On the way
 
-    def start(self, now: float) -> None:
+    def dispatch(self, now: float) -> None:
         """Sends off all that may leave now.
 
         Questions about leases come before the reads, since a leader begins a read to answer them.
         """
-        self._end_pause(now)
-        self._reads.expire(now, self._patience_s)
-        self._leases.retry(now, self._patience_s)
+        self._expire_backoff(now)
+        self._reads.retry(now, self._retry_timeout_s)
+        self._leases.retry(now, self._retry_timeout_s)
         if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
             self._writes.resend_overdue(now)
-        if self._leases.any_waiting:
-            leader = self._config.node_id if self._paxos.is_leader and self._leases.leads else self._open_leader()
+        if self._leases.has_queued:
+            leader = self._config.node_id if self._paxos.is_leader and self._leases.leads else self._available_leader()
             if leader is not None:
-                self._leases.start(leader, now)
-        if self._reads.any_waiting:
-            self._start_reads(now)
+                self._leases.dispatch(leader, now)
+        if self._reads.has_queued:
+            self._dispatch_reads(now)
         if not self._paxos.leadership_changed:  # else the next turn does: first, what is decided gets its answers
-            self._start_writes(now)
+            self._dispatch_writes(now)
 
-    def send_off(self, now: float) -> None:
+    def flush_writes(self, now: float) -> None:
         """All writes that wait leave as soon as they can. Nobody will be answered here any more."""
-        self._end_pause(now)
+        self._expire_backoff(now)
         self._writes.resend_overdue(now)
         if self._paxos.is_leader:
             while self._paxos.window_free and (proposal := self._writes.take_batch()) is not None:
                 self._proposals.propose(proposal, now)
-        elif (leader := self._open_leader()) is not None:
+        elif (leader := self._available_leader()) is not None:
             self._forward(leader, now)
 
-    def settle_reads(self, effects: Effects) -> None:
+    def resolve_reads(self, effects: Effects) -> None:
         """The core says of some reads that this node leads, or does not: followers that asked are told."""
         for ready in effects.reads_ready:
-            for reader in self._reads.confirmed(ready.read_id, ready.index):
+            for reader in self._reads.on_confirmed(ready.read_id, ready.index):
                 self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=True, index=ready.index))
         for failed in effects.reads_failed:
-            for reader in self._reads.failed(failed.read_id):
+            for reader in self._reads.on_failed(failed.read_id):
                 self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=False, index=Slot(0)))
 
     def next_deadline(self) -> float:
         """When ``start`` has something to do, if nothing comes in before; −inf: now."""
         if self._proposals.next_is_due:
             return -inf
-        lost_at = min(self._reads.next_retry(self._patience_s), self._leases.next_retry(self._patience_s))
-        deadline = min(lost_at, self._writes.next_resend())
+        retry_at = min(self._reads.next_retry(self._retry_timeout_s), self._leases.next_retry(self._retry_timeout_s))
+        deadline = min(retry_at, self._writes.next_resend())
         lease_due = self._leases.next_due()
         if lease_due < deadline and self._paxos.window_free:
             deadline = lease_due
-        if self._paused_until > -inf:
-            anything_waits = self._writes.waiting_count or self._reads.any_waiting or self._leases.any_waiting
-            return min(deadline, self._paused_until) if anything_waits else deadline
-        return -inf if self._forward_is_due and self._open_leader() is not None else deadline
+        if self._backoff_until > -inf:
+            has_queued = self._writes.queued_count or self._reads.has_queued or self._leases.has_queued
+            return min(deadline, self._backoff_until) if has_queued else deadline
+        return -inf if self._forward_is_due and self._available_leader() is not None else deadline
 
-    def _start_reads(self, now: float) -> None:
+    def _dispatch_reads(self, now: float) -> None:
         if self._paxos.is_leader:
-            self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())
+            self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())
             return
         for reader in self._reads.take_remote():
             self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=False, index=Slot(0)))
-        if self._reads.any_local_waiting and (leader := self._open_leader()) is not None:
-            self._send(leader, ReadIndex(self._reads.ask(now)))
+        if self._reads.has_queued_local and (leader := self._available_leader()) is not None:
+            self._send(leader, ReadIndex(self._reads.start_request(now)))
 
-    def _start_writes(self, now: float) -> None:
+    def _dispatch_writes(self, now: float) -> None:
         if self._paxos.is_leader:
-            for entry in self._housekeeping.take_due(now):
+            for entry in self._maintenance.take_due(now):
                 self._writes.propose(entry)
             lease_due = self._leases.next_due() <= now and self._paxos.window_free
             if lease_due and (expired := self._leases.take_due(now)) is not None:
-                self._proposals.propose(self._writes.batch_of(Entry(expire_leases=expired)), now)
+                self._proposals.propose(self._writes.make_proposal(Entry(expire_leases=expired)), now)
             if not self._applier.is_behind:  # backpressure: decide no faster than slots are applied
-                self._proposals.propose_waiting(now)
+                self._proposals.propose_queued(now)
             return
         for forwarded in self._writes.take_received():
-            self._send(forwarded.sender, ForwardRefused(forwarded.number))
-        if self._forward_is_due and (leader := self._open_leader()) is not None:
+            self._send(forwarded.sender, ForwardRejected(forwarded.number))
+        if self._forward_is_due and (leader := self._available_leader()) is not None:
             self._forward(leader, now)
 
     def _forward(self, leader: NodeId, now: float) -> None:
@@ -174,20 +174,20 @@ class Departures:
     @property
     def _forward_is_due(self) -> bool:
         """A follower forwards by the rule by which a leader proposes (``proposals``)."""
-        waiting = self._writes.waiting_count
-        return waiting > 0 and waiting >= min(self._writes.sent_count, self._config.batch_entries_max)
+        queued = self._writes.queued_count
+        return queued > 0 and queued >= min(self._writes.sent_count, self._config.batch_entries_max)
 
-    def _end_pause(self, now: float) -> None:
-        if now >= self._paused_until:
-            self._paused_until = -inf
+    def _expire_backoff(self, now: float) -> None:
+        if now >= self._backoff_until:
+            self._backoff_until = -inf
 
-    def _open_leader(self) -> NodeId | None:
+    def _available_leader(self) -> NodeId | None:
         """The leader, if it is another node and may be asked now."""
         leader = self._paxos.leader
-        return leader if leader in self._reachable and self._paused_until == -inf else None
+        return leader if leader in self._reachable and self._backoff_until == -inf else None
 
     @property
-    def _patience_s(self) -> float:
+    def _retry_timeout_s(self) -> float:
         """After how long a question to the leader counts as lost: on its way is also the leader's own to a quorum.
 
         As measured now, not when it was asked: what was slow may have become fast, and then nobody waits on.

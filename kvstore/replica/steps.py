@@ -18,24 +18,24 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
 
 __all__ = [
-    "Answer",
-    "AnswerAll",
-    "Answered",
+    "ClientResponse",
     "Commit",
-    "CutLog",
-    "Fenced",
     "FetchSnapshot",
+    "Iteration",
     "LeadershipStep",
-    "LeasesTold",
+    "LeaseTtlResult",
     "ReadAllowed",
     "ReadLog",
+    "Respond",
     "Send",
-    "SessionAnswers",
-    "SessionOpenedHere",
+    "SessionReady",
+    "SessionResults",
+    "StateQuarantined",
     "Step",
-    "Turn",
-    "Undone",
+    "TruncateLog",
+    "WriteApplied",
     "WriteFailed",
+    "WriteOutcome",
 ]
 
 
@@ -61,7 +61,7 @@ class ReadLog:
 
 
 @dataclass(frozen=True, slots=True)
-class CutLog:
+class TruncateLog:
     """Let the log begin at ``first_slot``: a durable state contains every slot below (L10)."""
 
     first_slot: Slot
@@ -78,17 +78,17 @@ class FetchSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class Fenced:
+class StateQuarantined:
     """The state must not be used any more: answer no client from it, and end the process, which makes it anew.
 
     It comes a second time once the others know: the alarm CORRUPT is decided. That may take long without a quorum.
     """
 
-    why: StateCorrupt
-    is_known: bool
+    reason: StateCorrupt
+    alarm_decided: bool
 
 
-class Undone(enum.Enum):
+class WriteOutcome(enum.Enum):
     """Why a write was not answered with a result."""
 
     NOT_PROPOSED = "not proposed"
@@ -98,10 +98,10 @@ class Undone(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Answered:
+class WriteApplied:
     """The entry was applied on this node, with this reply or this refusal."""
 
-    ticket: int
+    request_id: int
     result: Result
 
 
@@ -109,27 +109,27 @@ class Answered:
 class WriteFailed:
     """The write got no result, and will not get one here."""
 
-    ticket: int
-    why: Undone
+    request_id: int
+    outcome: WriteOutcome
 
 
 @dataclass(frozen=True, slots=True)
 class ReadAllowed:
     """From now on the local state is recent enough to answer this read (L7)."""
 
-    ticket: int
+    request_id: int
 
 
 @dataclass(frozen=True, slots=True)
-class LeasesTold:
+class LeaseTtlResult:
     """How many whole seconds each lease has left, by the leader's clock; −1: there is no such lease."""
 
-    ticket: int
-    left_s: Mapping[int, int]
+    request_id: int
+    remaining_s: Mapping[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class SessionOpenedHere:
+class SessionReady:
     """The session that was asked for under ``number`` is ``session``."""
 
     number: int
@@ -137,21 +137,21 @@ class SessionOpenedHere:
 
 
 @dataclass(frozen=True, slots=True)
-class SessionAnswers:
+class SessionResults:
     """Requests of an attached session that were applied on this node: (sequence, result)."""
 
     session: int
-    answers: Sequence[tuple[int, Result]]
+    results: Sequence[tuple[int, Result]]
 
 
-Answer = Answered | WriteFailed | ReadAllowed | LeasesTold | SessionOpenedHere | SessionAnswers
+ClientResponse = WriteApplied | WriteFailed | ReadAllowed | LeaseTtlResult | SessionReady | SessionResults
 
 
 @dataclass(frozen=True, slots=True)
-class AnswerAll:
+class Respond:
     """Tell the clients of this node, in this order."""
 
-    answers: Sequence[Answer]
+    responses: Sequence[ClientResponse]
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,18 +161,18 @@ class LeadershipStep:
     change: LeadershipChanged
 
 
-Step = Send | Commit | ReadLog | AnswerAll | LeadershipStep | CutLog | FetchSnapshot | Fenced
+Step = Send | Commit | ReadLog | Respond | LeadershipStep | TruncateLog | FetchSnapshot | StateQuarantined
 
 
 @dataclass(slots=True)
-class Turn:
+class Iteration:
     messages: list[Envelope[Message | ReplicaMessage]] = field(default_factory=list)
     log_reads: list[LogRead] = field(default_factory=list)
     decided: list[DecidedValue] = field(default_factory=list)
-    lost: list[ProposalId] = field(default_factory=list)
+    lost_proposals: list[ProposalId] = field(default_factory=list)
     leadership: LeadershipChanged | None = None
-    answers: list[Answer] = field(default_factory=list)
-    offered_by: NodeId | None = None
+    responses: list[ClientResponse] = field(default_factory=list)
+    snapshot_source: NodeId | None = None
     """Who has a snapshot for this replica, which needs one."""
 
     def take_decided(self) -> list[DecidedValue]:

@@ -13,7 +13,7 @@ from kvstore.api.watch import PROGRESS_INTERVAL_S
 from kvstore.net import is_wildcard
 from kvstore.paxos.types import NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
-from kvstore.replica.maintenance import EVERYTHING, HistoryKept
+from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 
 __all__ = ["Address", "ConfigError", "ServerConfig", "load_toml", "parse_peers", "parse_retention"]
 
@@ -73,7 +73,7 @@ def parse_peers(text: str) -> dict[NodeId, Address]:
     return dict(sorted(peers.items()))
 
 
-def parse_retention(mode: str, retention: str) -> HistoryKept:
+def parse_retention(mode: str, retention: str) -> HistoryRetention:
     """etcd's two settings: a duration as Go writes it (``1h30m``; a bare number means hours), or a number of revisions.
 
     0 keeps everything.
@@ -81,10 +81,10 @@ def parse_retention(mode: str, retention: str) -> HistoryKept:
     if mode == "revision":
         if not retention.isdigit():
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
-        return HistoryKept(revisions=int(retention) or None)
+        return HistoryRetention(revisions=int(retention) or None)
     if retention.isdigit():
-        return HistoryKept(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
-    return HistoryKept(seconds=parse_duration(retention, flag="--auto-compaction-retention") or None)
+        return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
+    return HistoryRetention(seconds=parse_duration(retention, flag="--auto-compaction-retention") or None)
 
 
 def parse_duration(text: str, *, flag: str) -> float:
@@ -129,7 +129,7 @@ class ServerConfig:
     """0: reads are confirmed by a quorum."""
     log_retention_slots: int = LOG_SLOTS_MAX
     log_retention_mib: int = LOG_BYTES_MAX >> 20
-    auto_compaction: HistoryKept = EVERYTHING
+    auto_compaction: HistoryRetention = RETAIN_ALL
     """What clients can read of the past."""
     quota_bytes: int | None = None
     """How large the state may become."""

@@ -49,23 +49,23 @@ from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
-    Answer,
-    AnswerAll,
-    Answered,
+    ClientResponse,
     Commit,
-    CutLog,
-    Fenced,
     FetchSnapshot,
     LeadershipStep,
-    LeasesTold,
+    LeaseTtlResult,
     ReadAllowed,
     ReadLog,
+    Respond,
     Send,
-    SessionAnswers,
-    SessionOpenedHere,
+    SessionReady,
+    SessionResults,
+    StateQuarantined,
     Step,
-    Undone,
+    TruncateLog,
+    WriteApplied,
     WriteFailed,
+    WriteOutcome,
 )
 from kvstore.replica.writes import Overloaded
 from kvstore.snapshot.create import BackupStream, Snapshotter
@@ -233,7 +233,7 @@ class Node:
             self.dropped_messages += len(messages)  # as a network may; turns are behind
             return
         for message in messages:
-            if not self._replica.is_late(message):  # a vote that the quorum did not need: no reason for a turn
+            if not self._replica.is_redundant(message):  # a vote that the quorum did not need: no reason for a turn
                 self._post(lambda now, m=message: self._replica.receive(sender, m, now))  # type: ignore[misc]
 
     def link_up(self, node_id: NodeId) -> None:
@@ -274,12 +274,12 @@ class Node:
         try:
             return await self._writes.wait(request_id)
         except asyncio.CancelledError:
-            if self._replica.forget_write(request_id):
-                raise self._write_error(Undone.NOT_PROPOSED) from None
+            if self._replica.cancel_write(request_id):
+                raise self._write_error(WriteOutcome.NOT_PROPOSED) from None
             raise
 
-    def _write_error(self, reason: Undone) -> ApiError:
-        if reason is Undone.UNKNOWN:
+    def _write_error(self, reason: WriteOutcome) -> ApiError:
+        if reason is WriteOutcome.UNKNOWN:
             return PossiblyLost()
         return NoLeader() if self._replica.status().leader is None else NotProposed()
 
@@ -302,7 +302,7 @@ class Node:
 
     def forget(self, session: int, sequence: int) -> bool:
         """Gives a submitted request up. True where it certainly was not proposed here, and never will be."""
-        return self._replica.writes.forget(session, sequence)
+        return self._replica.writes.cancel(session, sequence)
 
     def watch_leadership(self, changed: Callable[[], None]) -> Callable[[], None]:
         return self._on_leadership.add(changed)
@@ -331,7 +331,7 @@ class Node:
         try:
             await self._reads.wait(request_id)
         finally:
-            self._replica.forget_read(request_id)
+            self._replica.cancel_read(request_id)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         return await self._request_lease_ttls(lambda: self._replica.keep_alive(lease_ids))
@@ -348,7 +348,7 @@ class Node:
         try:
             return await self._leases.wait(request_id)
         finally:
-            self._replica.forget_leases(request_id)
+            self._replica.cancel_lease_request(request_id)
 
     def _count_requests(self, requests: int) -> None:
         self._request_count += requests
@@ -438,7 +438,7 @@ class Node:
             self._reads.fail_all(Quarantined)
             self._leases.fail_all(Quarantined)
             self._quarantined.set()
-            self._post(lambda _now: self._replica.fence(error))
+            self._post(lambda _now: self._replica.quarantine(error))
 
     async def wait_quarantined(self) -> StateCorrupt:
         """Wait until the node is quarantined, and return the reason."""
@@ -468,9 +468,9 @@ class Node:
             now = self._clock()
             while self._inbox:
                 self._inbox.popleft()(now)
-            for step in self._replica.turn(now):
+            for step in self._replica.run_iteration(now):
                 await self._perform(step)
-            if not self._replica.is_fenced:
+            if not self._replica.is_quarantined:
                 self._notify_applied()
             if not self._may_vote:
                 self._check_acceptor_recovery()
@@ -485,7 +485,7 @@ class Node:
 
         def ask(now: float) -> None:
             if not asked.done():  # whoever asked may have given up
-                asked.set_result(self._replica.hand_over(now, to=to))
+                asked.set_result(self._replica.transfer_leadership(now, to=to))
 
         self._post(ask)
         successor = await asked
@@ -514,9 +514,9 @@ class Node:
         outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         def action(now: float) -> None:
-            done = self.corruption is None and not self._replica.has_decided and install()
+            done = self.corruption is None and not self._replica.has_unapplied_slots and install()
             if done:
-                self._replica.installed(load_configurations(self._replica.store), now)
+                self._replica.on_snapshot_installed(load_configurations(self._replica.store), now)
             if not outcome.done():
                 outcome.set_result(done)
 
@@ -537,7 +537,7 @@ class Node:
 
     async def _wait_for_work(self) -> None:
         """Does not let others run where there is work already: whoever brought it did."""
-        if self.store.is_applying and not self._replica.is_fenced:
+        if self.store.is_applying and not self._replica.is_quarantined:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
         if self._has_work.is_set():
@@ -595,12 +595,12 @@ class Node:
                 failpoint("commit.before")
                 self._append(write)
                 failpoint("commit.after")
-                self._replica.persisted(write.write_id, self._clock())
+                self._replica.on_persisted(write.write_id, self._clock())
                 failpoint("apply.before")
             case ReadLog(read):
                 entries = self._log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
                 self._send([self._replica.log_page(read, entries)])
-            case AnswerAll(replies):
+            case Respond(replies):
                 self._notify_applied()
                 for reply in replies:
                     self._deliver(reply)
@@ -608,16 +608,16 @@ class Node:
                 await asyncio.sleep(0)
             case LeadershipStep(change):
                 self._handle_leadership_change(change)
-            case CutLog(first_slot):
+            case TruncateLog(first_slot):
                 failpoint("cut.before")
                 self._log.truncate(first_slot=first_slot)
                 failpoint("cut.after")
             case FetchSnapshot(source):
                 if self._snapshot_offer is not None and not self._snapshot_offer.done():
                     self._snapshot_offer.set_result(source)
-            case Fenced():
-                self.quarantine(step.why)
-                if step.is_known:
+            case StateQuarantined():
+                self.quarantine(step.reason)
+                if step.alarm_decided:
                     self._alarm_decided.set()
             case _:
                 assert_never(step)
@@ -637,19 +637,19 @@ class Node:
             self._peers.send(envelope.to, envelope.message)
         failpoint("send.after")
 
-    def _deliver(self, reply: Answer) -> None:
+    def _deliver(self, reply: ClientResponse) -> None:
         match reply:
-            case Answered(request_id, result):
+            case WriteApplied(request_id, result):
                 self._writes.resolve(request_id, result)
             case WriteFailed(request_id, reason):
                 self._writes.fail(request_id, self._write_error(reason))
             case ReadAllowed(request_id):
                 self._reads.resolve(request_id, None)
-            case LeasesTold(request_id, remaining_s):
+            case LeaseTtlResult(request_id, remaining_s):
                 self._leases.resolve(request_id, remaining_s)
-            case SessionOpenedHere(number, session):
+            case SessionReady(number, session):
                 self._session_opens.resolve(number, session)
-            case SessionAnswers(session, replies):
+            case SessionResults(session, replies):
                 sink = self._sinks.get(session)
                 if sink is not None:
                     sink(replies)

@@ -28,7 +28,7 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvstore.api import ApiError, all_methods
 from kvstore.bootstrap import SnapshotNeeded, mark_log_rolled_back, open_log, open_store, recover_replica
 from kvstore.frontend import Front
-from kvstore.membership.bootstrap import Formation, FormationRefused, Formed
+from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
@@ -50,10 +50,10 @@ from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.interface import ClusterInfo as StoredFormation
-from kvstore.transport.handshake import Handshake, Lane, PeerMemory
-from kvstore.transport.hello import form
+from kvstore.transport.handshake import Channel, Handshake, PeerHistory
+from kvstore.transport.hello import bootstrap_cluster
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
-from kvstore.transport.transport import Mesh, Permits, permits_all
+from kvstore.transport.transport import MessageFilter, PeerTransport, allow_all
 
 __all__ = ["EXIT_FAILED", "ClusterMismatch", "Server", "_abort_process", "_restart_process", "publish_member", "serve"]
 
@@ -132,7 +132,7 @@ class Server:
     ``permits`` cuts it off from peers (see ``Mesh``).
     """
 
-    def __init__(self, config: ServerConfig, *, link_filter: Permits = permits_all) -> None:
+    def __init__(self, config: ServerConfig, *, link_filter: MessageFilter = allow_all) -> None:
         self._config = config
         self._link_filter = link_filter
         self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  jitter, no secret
@@ -161,14 +161,14 @@ class Server:
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 
-        bootstrap = Formation(
+        bootstrap = ClusterBootstrap(
             node_id=config.node_id,
-            birth_id=log.identity.storage_id,
+            storage_id=log.identity.storage_id,
             peers=peers,
             settings=_describe_shared_settings(config, origin=read_origin(connection)),
-            formed=None
+            identity=None
             if log.cluster_info is None
-            else Formed(log.cluster_info.cluster_id, log.cluster_info.storage_ids),
+            else ClusterIdentity(log.cluster_info.cluster_id, log.cluster_info.storage_ids),
         )
         transport = self._create_transport(log, bootstrap)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
@@ -211,7 +211,7 @@ class Server:
         if not self._is_verified:
             await self._verify(log, node)
         self._node_task = self._spawn(node.run(), name="node")
-        transport.join(cluster_id=cluster.cluster_id, births=cluster.storage_ids, addresses=peers)
+        transport.join(cluster_id=cluster.cluster_id, storage_ids=cluster.storage_ids, addresses=peers)
         if not self._is_verified:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
         frontend.resume()
@@ -276,41 +276,41 @@ class Server:
         assert self._snapshots is not None, "peers are accepted only once the node runs"
         return self._snapshots.acquire(snapshot_id)
 
-    def _make_handshake(self, log: SqliteAcceptorLog, peer: NodeId, channel: Lane) -> Handshake:
+    def _make_handshake(self, log: SqliteAcceptorLog, peer: NodeId, channel: Channel) -> Handshake:
         identity = log.identity
         assert identity.cluster_id is not None, "nobody dials before the cluster has formed"
         return Handshake(
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,
-            birth_id=identity.storage_id,
+            storage_id=identity.storage_id,
             incarnation=identity.incarnation,
             configuration_epoch=0 if self._node is None else self._node.replica.status().configuration_epoch,
             log_sequence=log.sequence,
             to_node_id=peer,
-            lane=channel,
+            channel=channel,
         )
 
-    def _create_transport(self, log: SqliteAcceptorLog, bootstrap: Formation) -> Mesh:
-        memory = PeerMemory(
-            stored_sequence=log.peer_sequence,
+    def _create_transport(self, log: SqliteAcceptorLog, bootstrap: ClusterBootstrap) -> PeerTransport:
+        memory = PeerHistory(
+            load_sequence=log.peer_sequence,
             store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
-        return Mesh(
+        return PeerTransport(
             node_id=self._config.node_id,
             incarnation=log.identity.incarnation,
             listen=str(self._config.listen_peer),
             rng=self._rng,
-            memory=memory,
-            introduce=partial(self._make_handshake, log),
-            answer_hello=bootstrap.answer,
+            history=memory,
+            make_handshake=partial(self._make_handshake, log),
+            handle_hello=bootstrap.handle_hello,
             on_messages=lambda sender, messages: self._required_node().receive(sender, messages),
             on_up=lambda peer: self._required_node().link_up(peer),
             on_lost=lambda peer: self._required_node().link_lost(peer),
-            on_forgotten=self._on_log_rollback,
-            on_outdated=self._on_stale_incarnation,
+            on_log_rollback=self._on_log_rollback,
+            on_stale_incarnation=self._on_stale_incarnation,
             on_wrong_cluster=lambda reason: self._fail(ClusterMismatch(reason)),
-            supply_snapshot=self._supply_snapshot,
-            permits=self._link_filter,
+            open_snapshot=self._supply_snapshot,
+            message_filter=self._link_filter,
             spawn=self._spawn,
         )
 
@@ -318,12 +318,14 @@ class Server:
         self, log: SqliteAcceptorLog, peers: dict[NodeId, str], source: NodeId, into: SnapshotDestination
     ) -> None:
         """Before there are links. Raises SnapshotBroken."""
-        await fetch_snapshot(peers[source], self._make_handshake(log, source, Lane.BULK), into)
+        await fetch_snapshot(peers[source], self._make_handshake(log, source, Channel.BULK), into)
 
-    async def _bootstrap_cluster(self, bootstrap: Formation, log: SqliteAcceptorLog, store: Store) -> StoredFormation:
+    async def _bootstrap_cluster(
+        self, bootstrap: ClusterBootstrap, log: SqliteAcceptorLog, store: Store
+    ) -> StoredFormation:
         if log.cluster_info is None:
-            outcome = await form(bootstrap, rng=self._rng)
-            if isinstance(outcome, FormationRefused):
+            outcome = await bootstrap_cluster(bootstrap, rng=self._rng)
+            if isinstance(outcome, BootstrapFailure):
                 raise ClusterMismatch(outcome.reason)
             # A restore removes the members. A node that only lost its log keeps its identity and rejoins its cluster.
             if store.members() and not log.recover(from_slot=Slot(store.applied_end)).is_amnesiac:
@@ -333,13 +335,15 @@ class Server:
                 )
             log.store_cluster_info(
                 cluster_id=outcome.cluster_id,
-                storage_ids=outcome.births,
+                storage_ids=outcome.storage_ids,
                 peers=bootstrap.peers,
                 alpha=_ALPHA,
                 lease_ms=self._config.lease_ms,
             )
-            bootstrap.stored(outcome)
-            logger.info("formed cluster %s of nodes %s", outcome.cluster_id.hex(), ", ".join(map(str, outcome.births)))
+            bootstrap.on_persisted(outcome)
+            logger.info(
+                "formed cluster %s of nodes %s", outcome.cluster_id.hex(), ", ".join(map(str, outcome.storage_ids))
+            )
         assert log.cluster_info is not None
         return log.cluster_info
 

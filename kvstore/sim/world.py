@@ -14,7 +14,7 @@ from typing import Final
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
 from kvstore.replica.config import APPLY_WORK_MAX, ReplicaConfig
-from kvstore.replica.maintenance import HistoryKept
+from kvstore.replica.maintenance import HistoryRetention
 from kvstore.sim.checkers.consensus import ConsensusJudge
 from kvstore.sim.checkers.invariants import Broken, LawBroken, Ledger
 from kvstore.sim.checkers.leases import LockBooks
@@ -416,7 +416,7 @@ def _settings(config: WorldConfig) -> ProcessSettings:
             apply_work_max=config.apply_work_max,
             backlog_bytes_max=config.backlog_bytes_max,
             log_slots_max=config.log_slots_max,
-            history=HistoryKept(seconds=config.history_s),
+            history=HistoryRetention(seconds=config.history_s),
         ),
         limits=config.limits,
         inline_commits=config.inline_commits,

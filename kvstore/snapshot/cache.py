@@ -78,7 +78,7 @@ class SnapshotCache:
         snapshot, self._snapshot = self._snapshot, None
         if snapshot is not None:
             snapshot.close()
-            self._node.replica.hold_log(None)
+            self._node.replica.pin_log(None)
 
     async def close(self) -> None:
         """Abort transfers and the copy in progress."""
@@ -91,9 +91,9 @@ class SnapshotCache:
 
     async def _create(self) -> CachedSnapshot:
         end = Slot(self._node.store.committed_end)
-        self._node.replica.hold_log(end)
+        self._node.replica.pin_log(end)
         with ExitStack() as on_failure:
-            on_failure.callback(self._node.replica.hold_log, None)
+            on_failure.callback(self._node.replica.pin_log, None)
             file = on_failure.enter_context(await self._node.copy_state())
             digest = await asyncio.to_thread(_digest, file)
             on_failure.pop_all()

@@ -57,7 +57,7 @@ class BackupStream:
         self._file.seek(0)
         while chunk := self._file.read(_CHUNK_BYTES):  # written a moment ago: in the page cache
             yield chunk
-            await throttle.passed(len(chunk))
+            await throttle.consume(len(chunk))
 
 
 class Snapshotter:

@@ -21,7 +21,7 @@ from kvstore.state.errors import StateUnusable
 from kvstore.state.schema import mark_installed
 from kvstore.storage.directory import state_swap_lock
 from kvstore.storage.errors import StorageError
-from kvstore.transport.snapshots import SnapshotBroken, SnapshotDestination, SnapshotHeader
+from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader, SnapshotTransferError
 
 __all__ = ["Fetch", "SnapshotFetcher"]
 
@@ -100,7 +100,7 @@ class SnapshotFetcher:
             await self._fetch(source, _Destination(self._incoming))
             failpoint("snapshot.fetched")
             applied_end = await asyncio.to_thread(self._prepare)
-        except SnapshotBroken as error:
+        except SnapshotTransferError as error:
             logger.warning("the snapshot of node %s broke off at byte %d: %s", source, self._incoming.offset, error)
             return  # the next offer goes on with it
         except (StorageError, StateUnusable, OSError, sqlite3.Error) as error:

@@ -33,9 +33,9 @@ from kvstore.paxos.messages import (
 )
 from kvstore.replica.messages import (
     Forward,
-    ForwardRefused,
-    LeaseTimes,
-    LeaseTimesReply,
+    ForwardRejected,
+    LeaseTtl,
+    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
     ReplicaMessage,
@@ -44,16 +44,16 @@ from kvstore.replica.messages import (
 from kvstore.transport.wire import (
     MalformedMessage,
     accepted_in,
-    ballot_in,
-    ballot_or_none_yet,
     decided_in,
-    finite,
-    put_ballot,
-    put_entry,
-    put_value,
-    slot_in,
-    value_in,
-    value_slot_in,
+    decode_ballot,
+    decode_ballot_or_zero,
+    decode_seconds,
+    decode_slot,
+    decode_value,
+    decode_value_slot,
+    encode_ballot,
+    encode_entry,
+    encode_value,
 )
 
 __all__ = ["PeerMessage", "decode", "decode_messages", "encode"]
@@ -94,57 +94,57 @@ def _from_wire(message: pb.PeerMessage) -> PeerMessage:
 
 
 def _put_accept(out: pb.Accept, message: Accept) -> None:
-    put_ballot(out.ballot, message.ballot)
+    encode_ballot(out.ballot, message.ballot)
     out.slot = message.slot
-    put_value(out.value, message.value)
+    encode_value(out.value, message.value)
     out.decided_end = message.decided_end
 
 
 def _accept(wire: pb.Accept) -> Accept:
-    return Accept(ballot_in(wire), value_slot_in(wire), value_in(wire), slot_in(wire, "decided_end"))
+    return Accept(decode_ballot(wire), decode_value_slot(wire), decode_value(wire), decode_slot(wire, "decided_end"))
 
 
 def _put_accepted(out: pb.Accepted, message: Accepted) -> None:
-    put_ballot(out.ballot, message.ballot)
+    encode_ballot(out.ballot, message.ballot)
     out.start = message.start
     out.end = message.end
 
 
 def _accepted(wire: pb.Accepted) -> Accepted:
-    start, end = slot_in(wire, "start"), slot_in(wire, "end")
+    start, end = decode_slot(wire, "start"), decode_slot(wire, "end")
     if start >= end:
         raise MalformedMessage(f"a run of accepted slots that is empty: [{start}, {end})")
-    return Accepted(ballot_in(wire), start, end)
+    return Accepted(decode_ballot(wire), start, end)
 
 
 def _put_nack(out: pb.Nack, message: Nack) -> None:
-    put_ballot(out.promised, message.promised)
+    encode_ballot(out.promised, message.promised)
 
 
 def _nack(wire: pb.Nack) -> Nack:
-    return Nack(ballot_in(wire, "promised"))
+    return Nack(decode_ballot(wire, "promised"))
 
 
 def _put_heartbeat(out: pb.Heartbeat, message: Heartbeat) -> None:
-    put_ballot(out.ballot, message.ballot)
+    encode_ballot(out.ballot, message.ballot)
     out.decided_end = message.decided_end
     out.read_round = message.read_round
     out.sent_at = message.sent_at
-    out.answer_s = message.quorum_rto_s
+    out.quorum_rto_s = message.quorum_rto_s
 
 
 def _heartbeat(wire: pb.Heartbeat) -> Heartbeat:
     return Heartbeat(
-        ballot_in(wire),
-        slot_in(wire, "decided_end"),
+        decode_ballot(wire),
+        decode_slot(wire, "decided_end"),
         wire.read_round,
-        finite(wire, "sent_at"),
-        finite(wire, "answer_s"),
+        decode_seconds(wire, "sent_at"),
+        decode_seconds(wire, "quorum_rto_s"),
     )
 
 
 def _put_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> None:
-    put_ballot(out.ballot, message.ballot)
+    encode_ballot(out.ballot, message.ballot)
     out.read_round = message.read_round
     out.sent_at = message.sent_at
     out.decided_end = message.decided_end
@@ -153,54 +153,54 @@ def _put_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> Non
 
 def _heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
     return HeartbeatReply(
-        ballot_in(wire),
+        decode_ballot(wire),
         wire.read_round,
-        finite(wire, "sent_at"),
-        slot_in(wire, "decided_end"),
-        finite(wire, "lease_s"),
+        decode_seconds(wire, "sent_at"),
+        decode_slot(wire, "decided_end"),
+        decode_seconds(wire, "lease_s"),
     )
 
 
 # Elections
 
 
-def _put_suspect(out: pb.Suspect, message: PreVote) -> None:
-    out.suspicion = message.pre_vote_id
+def _put_pre_vote(out: pb.PreVote, message: PreVote) -> None:
+    out.pre_vote_id = message.pre_vote_id
 
 
-def _suspect(wire: pb.Suspect) -> PreVote:
-    return PreVote(wire.suspicion)
+def _pre_vote(wire: pb.PreVote) -> PreVote:
+    return PreVote(wire.pre_vote_id)
 
 
-def _put_suspect_reply(out: pb.SuspectReply, message: PreVoteReply) -> None:
-    out.suspicion = message.pre_vote_id
-    out.hears_leader = message.has_live_leader
-    put_ballot(out.promised, message.promised)
+def _put_pre_vote_reply(out: pb.PreVoteReply, message: PreVoteReply) -> None:
+    out.pre_vote_id = message.pre_vote_id
+    out.has_live_leader = message.has_live_leader
+    encode_ballot(out.promised, message.promised)
     out.decided_end = message.decided_end
 
 
-def _suspect_reply(wire: pb.SuspectReply) -> PreVoteReply:
-    promised = ballot_or_none_yet(wire, "promised")
-    return PreVoteReply(wire.suspicion, wire.hears_leader, promised, slot_in(wire, "decided_end"))
+def _pre_vote_reply(wire: pb.PreVoteReply) -> PreVoteReply:
+    promised = decode_ballot_or_zero(wire, "promised")
+    return PreVoteReply(wire.pre_vote_id, wire.has_live_leader, promised, decode_slot(wire, "decided_end"))
 
 
 def _put_prepare(out: pb.Prepare, message: Prepare) -> None:
-    put_ballot(out.ballot, message.ballot)
+    encode_ballot(out.ballot, message.ballot)
     out.from_slot = message.from_slot
     if message.transferred_from is not None:
-        put_ballot(out.released, message.transferred_from)
+        encode_ballot(out.transferred_from, message.transferred_from)
 
 
 def _prepare(wire: pb.Prepare) -> Prepare:
-    released = ballot_in(wire, "released") if wire.HasField("released") else None
-    return Prepare(ballot_in(wire), slot_in(wire, "from_slot"), released)
+    transferred_from = decode_ballot(wire, "transferred_from") if wire.HasField("transferred_from") else None
+    return Prepare(decode_ballot(wire), decode_slot(wire, "from_slot"), transferred_from)
 
 
 def _put_promise(out: pb.Promise, message: Promise) -> None:
-    put_ballot(out.ballot, message.ballot)
+    encode_ballot(out.ballot, message.ballot)
     out.from_slot = message.from_slot
     for entry in message.accepted:
-        put_entry(out.accepted.add(), entry)
+        encode_entry(out.accepted.add(), entry)
     out.last_page = message.next_slot is None
     out.next_slot = message.next_slot or 0
     out.decided_end = message.decided_end
@@ -208,8 +208,8 @@ def _put_promise(out: pb.Promise, message: Promise) -> None:
 
 
 def _promise(wire: pb.Promise) -> Promise:
-    from_slot = slot_in(wire, "from_slot")
-    next_slot = None if wire.last_page else slot_in(wire, "next_slot")
+    from_slot = decode_slot(wire, "from_slot")
+    next_slot = None if wire.last_page else decode_slot(wire, "next_slot")
     if next_slot is None and wire.next_slot:
         raise MalformedMessage(f"a last page of a promise that goes on at slot {wire.next_slot}")
     if next_slot is not None and next_slot <= from_slot:
@@ -221,21 +221,21 @@ def _promise(wire: pb.Promise) -> Promise:
             raise MalformedMessage(f"slot {entry.slot} is out of order in the page [{from_slot}, {next_slot})")
         expected = entry.slot + 1
     return Promise(
-        ballot=ballot_in(wire),
+        ballot=decode_ballot(wire),
         from_slot=from_slot,
         accepted=entries,
         next_slot=next_slot,
-        decided_end=slot_in(wire, "decided_end"),
-        first_slot=slot_in(wire, "first_slot"),
+        decided_end=decode_slot(wire, "decided_end"),
+        first_slot=decode_slot(wire, "first_slot"),
     )
 
 
 def _put_transfer(out: pb.Transfer, message: Transfer) -> None:
-    put_ballot(out.ballot, message.ballot)
+    encode_ballot(out.ballot, message.ballot)
 
 
 def _transfer(wire: pb.Transfer) -> Transfer:
-    return Transfer(ballot_in(wire))
+    return Transfer(decode_ballot(wire))
 
 
 # Who is behind
@@ -246,18 +246,18 @@ def _put_catch_up(out: pb.CatchUp, message: CatchUp) -> None:
 
 
 def _catch_up(wire: pb.CatchUp) -> CatchUp:
-    return CatchUp(slot_in(wire, "from_slot"))
+    return CatchUp(decode_slot(wire, "from_slot"))
 
 
 def _put_decided(out: pb.Decided, message: Decided) -> None:
     for entry in message.entries:
-        put_entry(out.values.add(), entry)
+        encode_entry(out.values.add(), entry)
     out.decided_end = message.decided_end
 
 
 def _decided(wire: pb.Decided) -> Decided:
     entries = decided_in(wire.values)
-    decided_end = slot_in(wire, "decided_end")
+    decided_end = decode_slot(wire, "decided_end")
     for before, entry in itertools.pairwise(entries):
         if entry.slot != before.slot + 1:
             raise MalformedMessage(f"a gap between the decided slots {before.slot} and {entry.slot}")
@@ -272,7 +272,7 @@ def _put_snapshot_offer(out: pb.SnapshotOffer, message: SnapshotOffer) -> None:
 
 
 def _snapshot_offer(wire: pb.SnapshotOffer) -> SnapshotOffer:
-    return SnapshotOffer(slot_in(wire, "first_slot"), slot_in(wire, "decided_end"))
+    return SnapshotOffer(decode_slot(wire, "first_slot"), decode_slot(wire, "decided_end"))
 
 
 # Between replicas
@@ -287,12 +287,12 @@ def _forward(wire: pb.Forward) -> Forward:
     return Forward(wire.number, wire.batch)
 
 
-def _put_forward_refused(out: pb.ForwardRefused, message: ForwardRefused) -> None:
+def _put_forward_rejected(out: pb.ForwardRejected, message: ForwardRejected) -> None:
     out.number = message.number
 
 
-def _forward_refused(wire: pb.ForwardRefused) -> ForwardRefused:
-    return ForwardRefused(wire.number)
+def _forward_rejected(wire: pb.ForwardRejected) -> ForwardRejected:
+    return ForwardRejected(wire.number)
 
 
 def _put_read_index(out: pb.ReadIndex, message: ReadIndex) -> None:
@@ -310,40 +310,40 @@ def _put_read_index_reply(out: pb.ReadIndexReply, message: ReadIndexReply) -> No
 
 
 def _read_index_reply(wire: pb.ReadIndexReply) -> ReadIndexReply:
-    return ReadIndexReply(wire.request, wire.confirmed, slot_in(wire, "index"))
+    return ReadIndexReply(wire.request, wire.confirmed, decode_slot(wire, "index"))
 
 
-def _put_lease_times(out: pb.LeaseTimes, message: LeaseTimes) -> None:
+def _put_lease_ttl(out: pb.LeaseTtl, message: LeaseTtl) -> None:
     out.request = message.request
     out.renew = message.renew
     out.lease_ids.extend(message.lease_ids)
 
 
-def _lease_times(wire: pb.LeaseTimes) -> LeaseTimes:
-    return LeaseTimes(wire.request, wire.renew, tuple(wire.lease_ids))
+def _lease_ttl(wire: pb.LeaseTtl) -> LeaseTtl:
+    return LeaseTtl(wire.request, wire.renew, tuple(wire.lease_ids))
 
 
-def _put_lease_times_reply(out: pb.LeaseTimesReply, message: LeaseTimesReply) -> None:
+def _put_lease_ttl_reply(out: pb.LeaseTtlReply, message: LeaseTtlReply) -> None:
     out.request = message.request
-    out.lease_ids.extend(message.left_s)
-    out.left_s.extend(message.left_s.values())
+    out.lease_ids.extend(message.remaining_s)
+    out.remaining_s.extend(message.remaining_s.values())
 
 
-def _lease_times_reply(wire: pb.LeaseTimesReply) -> LeaseTimesReply:
-    if len(wire.lease_ids) != len(wire.left_s):
-        raise MalformedMessage(f"{len(wire.left_s)} times for {len(wire.lease_ids)} leases")
-    return LeaseTimesReply(wire.request, dict(zip(wire.lease_ids, wire.left_s, strict=True)))
+def _lease_ttl_reply(wire: pb.LeaseTtlReply) -> LeaseTtlReply:
+    if len(wire.lease_ids) != len(wire.remaining_s):
+        raise MalformedMessage(f"{len(wire.remaining_s)} times for {len(wire.lease_ids)} leases")
+    return LeaseTtlReply(wire.request, dict(zip(wire.lease_ids, wire.remaining_s, strict=True)))
 
 
 def _put_state_digest(out: pb.StateDigest, message: StateDigest) -> None:
     out.end = message.end
     out.digest = message.digest
     out.version = message.version
-    out.begun_at = message.begun_at
+    out.start_slot = message.start_slot
 
 
 def _state_digest(wire: pb.StateDigest) -> StateDigest:
-    return StateDigest(slot_in(wire, "end"), wire.digest, wire.version, slot_in(wire, "begun_at"))
+    return StateDigest(decode_slot(wire, "end"), wire.digest, wire.version, decode_slot(wire, "start_slot"))
 
 
 _KINDS: Final[tuple[tuple[type[PeerMessage], str, Callable[[Any, Any], None], Callable[[Any], PeerMessage]], ...]] = (
@@ -352,8 +352,8 @@ _KINDS: Final[tuple[tuple[type[PeerMessage], str, Callable[[Any, Any], None], Ca
     (Nack, "nack", _put_nack, _nack),
     (Heartbeat, "heartbeat", _put_heartbeat, _heartbeat),
     (HeartbeatReply, "heartbeat_reply", _put_heartbeat_reply, _heartbeat_reply),
-    (PreVote, "suspect", _put_suspect, _suspect),
-    (PreVoteReply, "suspect_reply", _put_suspect_reply, _suspect_reply),
+    (PreVote, "pre_vote", _put_pre_vote, _pre_vote),
+    (PreVoteReply, "pre_vote_reply", _put_pre_vote_reply, _pre_vote_reply),
     (Prepare, "prepare", _put_prepare, _prepare),
     (Promise, "promise", _put_promise, _promise),
     (Transfer, "transfer", _put_transfer, _transfer),
@@ -361,11 +361,11 @@ _KINDS: Final[tuple[tuple[type[PeerMessage], str, Callable[[Any, Any], None], Ca
     (Decided, "decided", _put_decided, _decided),
     (SnapshotOffer, "snapshot_offer", _put_snapshot_offer, _snapshot_offer),
     (Forward, "forward", _put_forward, _forward),
-    (ForwardRefused, "forward_refused", _put_forward_refused, _forward_refused),
+    (ForwardRejected, "forward_rejected", _put_forward_rejected, _forward_rejected),
     (ReadIndex, "read_index", _put_read_index, _read_index),
     (ReadIndexReply, "read_index_reply", _put_read_index_reply, _read_index_reply),
-    (LeaseTimes, "lease_times", _put_lease_times, _lease_times),
-    (LeaseTimesReply, "lease_times_reply", _put_lease_times_reply, _lease_times_reply),
+    (LeaseTtl, "lease_ttl", _put_lease_ttl, _lease_ttl),
+    (LeaseTtlReply, "lease_ttl_reply", _put_lease_ttl_reply, _lease_ttl_reply),
     (StateDigest, "state_digest", _put_state_digest, _state_digest),
 )
 _TO_WIRE: Final = {message: (field, put) for message, field, put, _ in _KINDS}

@@ -20,21 +20,21 @@ from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
 
 __all__ = [
     "PROTOCOL_VERSION",
-    "Expectation",
+    "Channel",
     "Handshake",
-    "Lane",
-    "PeerMemory",
-    "Refusal",
+    "HandshakeContext",
+    "HandshakeRejection",
+    "PeerHistory",
     "handshake_from_wire",
     "handshake_to_wire",
-    "refusal",
+    "verify_handshake",
 ]
 
 PROTOCOL_VERSION: Final = 3
 
 
-class Lane(enum.Enum):
-    """A lane is a connection of its own: bulk never delays what keeps a leader alive."""
+class Channel(enum.Enum):
+    """A channel is a connection of its own: bulk never delays what keeps a leader alive."""
 
     PROTOCOL = "protocol"
     BULK = "bulk"
@@ -46,17 +46,17 @@ class Handshake:
 
     cluster_id: bytes
     node_id: NodeId
-    birth_id: bytes
+    storage_id: bytes
     incarnation: int
     configuration_epoch: int
     log_sequence: int
     to_node_id: NodeId
-    lane: Lane
+    channel: Channel
     protocol_version: int = PROTOCOL_VERSION
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Expectation:
+class HandshakeContext:
     """What the answering node knows, of itself and of the caller.
 
     ``members`` are those of its configuration, ``births`` those that the cluster formed with or learned since.
@@ -66,13 +66,13 @@ class Expectation:
     node_id: NodeId
     cluster_id: bytes
     members: tuple[NodeId, ...]
-    births: Mapping[NodeId, bytes]
+    storage_ids: Mapping[NodeId, bytes]
     incarnation_seen: int
     log_sequence_seen: int
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class HandshakeRejection:
     """``log_sequence_seen``: where the caller's log went back, how far it was; otherwise 0. ``incarnation_seen``: where
     a later one of the caller was here already, which; otherwise 0."""
 
@@ -83,16 +83,16 @@ class Refusal:
     """The refusing node's cluster id if it differs from the caller's; otherwise empty."""
 
 
-class PeerMemory:
+class PeerHistory:
     """What this node remembers of each peer: the highest incarnation and log sequence that it has shown (L11).
 
     ``stored_sequence`` and ``store_sequence`` reach the disk; incarnations are remembered while the process runs.
     """
 
     def __init__(
-        self, *, stored_sequence: Callable[[NodeId], int], store_sequence: Callable[[NodeId, int], None]
+        self, *, load_sequence: Callable[[NodeId], int], store_sequence: Callable[[NodeId, int], None]
     ) -> None:
-        self._stored_sequence = stored_sequence
+        self._load_sequence = load_sequence
         self._store_sequence = store_sequence
         self._incarnations: dict[NodeId, int] = {}
 
@@ -100,54 +100,56 @@ class PeerMemory:
         return self._incarnations.get(node_id, 0)
 
     def log_sequence(self, node_id: NodeId) -> int:
-        return self._stored_sequence(node_id)
+        return self._load_sequence(node_id)
 
-    def remember(self, handshake: Handshake) -> None:
+    def record(self, handshake: Handshake) -> None:
         node_id = handshake.node_id
         self._incarnations[node_id] = max(self.incarnation(node_id), handshake.incarnation)
         self._store_sequence(node_id, handshake.log_sequence)
 
 
-def refusal(handshake: Handshake, expected: Expectation) -> Refusal | None:
+def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:
     """Why the answering node does not listen to this caller, None where it does."""
-    reason = _mistaken(handshake, expected)
+    reason = _check_identity(handshake, context)
     if reason is not None:
-        return Refusal(reason, cluster_id=b"" if handshake.cluster_id == expected.cluster_id else expected.cluster_id)
-    if handshake.incarnation < expected.incarnation_seen:
-        return Refusal(
-            f"node {handshake.node_id} comes with incarnation {handshake.incarnation}, but incarnation "
-            f"{expected.incarnation_seen} of it was here already",
-            incarnation_seen=expected.incarnation_seen,
+        return HandshakeRejection(
+            reason, cluster_id=b"" if handshake.cluster_id == context.cluster_id else context.cluster_id
         )
-    if handshake.log_sequence < expected.log_sequence_seen:
-        return Refusal(
+    if handshake.incarnation < context.incarnation_seen:
+        return HandshakeRejection(
+            f"node {handshake.node_id} comes with incarnation {handshake.incarnation}, but incarnation "
+            f"{context.incarnation_seen} of it was here already",
+            incarnation_seen=context.incarnation_seen,
+        )
+    if handshake.log_sequence < context.log_sequence_seen:
+        return HandshakeRejection(
             f"node {handshake.node_id} cannot prove its log: its log went back: "
-            f"it had {expected.log_sequence_seen}, now says {handshake.log_sequence} (L11)",
-            log_sequence_seen=expected.log_sequence_seen,
+            f"it had {context.log_sequence_seen}, now says {handshake.log_sequence} (L11)",
+            log_sequence_seen=context.log_sequence_seen,
         )
     return None
 
 
-def _mistaken(handshake: Handshake, expected: Expectation) -> str | None:
-    caller = handshake.node_id
+def _check_identity(handshake: Handshake, context: HandshakeContext) -> str | None:
+    peer = handshake.node_id
     if handshake.protocol_version != PROTOCOL_VERSION:
-        return f"node {caller} speaks protocol version {handshake.protocol_version}, this node {PROTOCOL_VERSION}"
-    if handshake.cluster_id != expected.cluster_id:
+        return f"node {peer} speaks protocol version {handshake.protocol_version}, this node {PROTOCOL_VERSION}"
+    if handshake.cluster_id != context.cluster_id:
         return (
-            f"node {caller} belongs to cluster {handshake.cluster_id.hex() or 'none'}, "
-            f"this node to cluster {expected.cluster_id.hex()}"
+            f"node {peer} belongs to cluster {handshake.cluster_id.hex() or 'none'}, "
+            f"this node to cluster {context.cluster_id.hex()}"
         )
-    if handshake.to_node_id != expected.node_id:
-        return f"node {caller} wants node {handshake.to_node_id}, but reached node {expected.node_id}"
-    if caller == expected.node_id:
-        return f"node {caller} calls node {expected.node_id}: two nodes run under one id"
-    if caller not in expected.members or caller not in expected.births:
-        known = ", ".join(str(member) for member in expected.members)
-        return f"node {caller} is not a member: the configuration has nodes {known}"
-    birth_id = expected.births[caller]
-    if handshake.birth_id != birth_id:
+    if handshake.to_node_id != context.node_id:
+        return f"node {peer} wants node {handshake.to_node_id}, but reached node {context.node_id}"
+    if peer == context.node_id:
+        return f"node {peer} calls node {context.node_id}: two nodes run under one id"
+    if peer not in context.members or peer not in context.storage_ids:
+        members = ", ".join(str(member) for member in context.members)
+        return f"node {peer} is not a member: the configuration has nodes {members}"
+    storage_id = context.storage_ids[peer]
+    if handshake.storage_id != storage_id:
         return (
-            f"node {caller} has birth id {handshake.birth_id.hex()}, but the cluster knows it by {birth_id.hex()}: "
+            f"node {peer} has birth id {handshake.storage_id.hex()}, but the cluster knows it by {storage_id.hex()}: "
             "its data directory was wiped or replaced (L11)"
         )
     return None
@@ -158,12 +160,12 @@ def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
         protocol_version=handshake.protocol_version,
         cluster_id=handshake.cluster_id,
         node_id=handshake.node_id,
-        birth_id=handshake.birth_id,
+        storage_id=handshake.storage_id,
         incarnation=handshake.incarnation,
         configuration_epoch=handshake.configuration_epoch,
         log_sequence=handshake.log_sequence,
         to_node_id=handshake.to_node_id,
-        lane=_LANE_TO_WIRE[handshake.lane],
+        channel=_CHANNEL_TO_WIRE[handshake.channel],
     )
 
 
@@ -172,9 +174,9 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
     if not frame.HasField("handshake"):
         raise MalformedMessage("a stream begins with a handshake, this one does not")
     wire = frame.handshake
-    lane = _LANE_FROM_WIRE.get(wire.lane)
-    if lane is None:
-        raise MalformedMessage(f"node {wire.node_id} asks for lane {wire.lane}, which does not exist")
+    channel = _CHANNEL_FROM_WIRE.get(wire.channel)
+    if channel is None:
+        raise MalformedMessage(f"node {wire.node_id} asks for channel {wire.channel}, which does not exist")
     if wire.node_id == 0:
         raise MalformedMessage("a handshake from node 0, which is nobody")
     for name in ("incarnation", "configuration_epoch", "log_sequence"):
@@ -184,14 +186,14 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
         protocol_version=wire.protocol_version,
         cluster_id=wire.cluster_id,
         node_id=NodeId(wire.node_id),
-        birth_id=wire.birth_id,
+        storage_id=wire.storage_id,
         incarnation=wire.incarnation,
         configuration_epoch=wire.configuration_epoch,
         log_sequence=wire.log_sequence,
         to_node_id=NodeId(wire.to_node_id),
-        lane=lane,
+        channel=channel,
     )
 
 
-_LANE_TO_WIRE = {Lane.PROTOCOL: pb.LANE_PROTOCOL, Lane.BULK: pb.LANE_BULK}
-_LANE_FROM_WIRE: dict[int, Lane] = {wire: lane for lane, wire in _LANE_TO_WIRE.items()}
+_CHANNEL_TO_WIRE = {Channel.PROTOCOL: pb.CHANNEL_PROTOCOL, Channel.BULK: pb.CHANNEL_BULK}
+_CHANNEL_FROM_WIRE: dict[int, Channel] = {wire: channel for channel, wire in _CHANNEL_TO_WIRE.items()}

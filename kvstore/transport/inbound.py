@@ -25,33 +25,33 @@ from kvstore.net.http2 import (
 )
 from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
 
-__all__ = ["Call", "Caller", "OpenCall", "Reply"]
+__all__ = ["CallHandler", "InboundConnection", "OpenCall", "ReplyStream"]
 
 _REASON_CHARACTERS_MAX: Final = 1000  # a status travels in a header, which is small
 _ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
 
 
-class Call(Protocol):
+class CallHandler(Protocol):
     """What is done with a call. Any of these may end it by its ``Reply``."""
 
-    def take(self, message: bytes) -> None:
+    def on_message(self, message: bytes) -> None:
         """Raises CallRefused, which ends it."""
 
-    def half_close(self) -> None:
+    def on_half_close(self) -> None:
         """The caller has said all that it will say."""
 
-    def ended(self) -> None:
+    def on_end(self) -> None:
         """By either side, or with its connection. Nothing comes after this."""
 
 
-class Reply(StreamWriter):
+class ReplyStream(StreamWriter):
     """The way back to the caller."""
 
-    def __init__(self, caller: "Caller", stream_id: int) -> None:
-        super().__init__(stream_id, caller.calls, caller.flush_soon)
-        self.caller = caller
+    def __init__(self, connection: "InboundConnection", stream_id: int) -> None:
+        super().__init__(stream_id, connection.calls, connection.flush_soon)
+        self.connection = connection
 
-    def put(self, message: bytes) -> None:
+    def send_nowait(self, message: bytes) -> None:
         """For small ones, which may wait here: ``send`` is for many or large ones."""
         self._calls.send(self._stream_id, message)
         self._flush_soon()
@@ -61,39 +61,39 @@ class Reply(StreamWriter):
 
         Bytes count rather than messages, so that a large message on a slow link shows progress too.
         """
-        self.caller.acknowledge_on(self._stream_id)
+        self.connection.acknowledge_on(self._stream_id)
 
     def end(self, status: Code = Code.OK, text: str = "") -> None:
-        self.caller.end(self._stream_id, status, text)
+        self.connection.end(self._stream_id, status, text)
 
 
-OpenCall = Callable[[str, Reply], Call | None]
+OpenCall = Callable[[str, ReplyStream], CallHandler | None]
 """What answers a call of this path; None where nothing does."""
 
 
-class Caller(Http2Socket[Reply]):
+class InboundConnection(Http2Socket[ReplyStream]):
     """``gone`` is called when it has ended."""
 
     def __init__(
         self,
         open_call: OpenCall,
         *,
-        held: BufferQuota,
-        introduction_timeout_s: float,
-        gone: Callable[["Caller"], None],
+        buffers: BufferQuota,
+        handshake_timeout_s: float,
+        on_closed: Callable[["InboundConnection"], None],
     ) -> None:
-        super().__init__(Connection(message_bytes_max=FRAME_BYTES_MAX, quota=held), lambda: gone(self))
+        super().__init__(Connection(message_bytes_max=FRAME_BYTES_MAX, quota=buffers), lambda: on_closed(self))
         self.calls = self._calls
         self.flush_soon = self._flush_soon
         self._open_call = open_call
-        self._introduction_timeout_s = introduction_timeout_s
-        self._open: dict[int, Call] = {}
+        self._handshake_timeout_s = handshake_timeout_s
+        self._handlers: dict[int, CallHandler] = {}
         self._ack_stream_id = 0
         self._next_ack_at = inf
-        self._looked_at = 0
+        self._last_checked_stream_id = 0
         """The newest call of that moment."""
         self._silent: set[int] = set()
-        self._looking: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     def __str__(self) -> str:
         """Its address."""
@@ -103,9 +103,9 @@ class Caller(Http2Socket[Reply]):
 
     def idle_since(self) -> float | None:
         """Return None while a call is open whose handshake was accepted: only that protects against eviction."""
-        return None if self._open else 0.0
+        return None if self._handlers else 0.0
 
-    def trust(self) -> None:
+    def disable_flood_protection(self) -> None:
         """It is a node of this cluster: however small its frames are, they lead somewhere."""
         self._connection.disable_flood_limit()
 
@@ -117,33 +117,33 @@ class Caller(Http2Socket[Reply]):
     def end(self, stream_id: int, status: Code, text: str) -> None:
         self._calls.end(stream_id, status, text[:_REASON_CHARACTERS_MAX])
         self._flush_soon()
-        self._forget(stream_id)
+        self._remove_call(stream_id)
 
     # The socket
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._looking = self._loop.call_later(self._introduction_timeout_s, self._look)
+        self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)
 
     def data_received(self, data: bytes) -> None:
         now = self._loop.time()
-        if now >= self._next_ack_at and self._ack_stream_id in self._open:
+        if now >= self._next_ack_at and self._ack_stream_id in self._handlers:
             self._next_ack_at = now + _ACK_INTERVAL_S
             self._calls.send(self._ack_stream_id, b"")
         for event in self._connection.receive(data, now):
             match event:
                 case MessageReceived(stream_id, message):
-                    self._take(stream_id, message)
+                    self._deliver(stream_id, message)
                 case CallStarted(stream_id, head):
-                    self._begin(stream_id, head.path)
+                    self._start_call(stream_id, head.path)
                 case CallReceived(stream_id, head, message):
-                    self._begin(stream_id, head.path)
-                    self._take(stream_id, message)
+                    self._start_call(stream_id, head.path)
+                    self._deliver(stream_id, message)
                     self._half_close(stream_id)
                 case HalfClosed(stream_id):
                     self._half_close(stream_id)
                 case Cancelled(stream_id):
-                    self._forget(stream_id)
+                    self._remove_call(stream_id)
                 case Drained(stream_id):
                     if (reply := self._streams.get(stream_id)) is not None:  # what came before may have ended it
                         reply.resume()
@@ -153,51 +153,51 @@ class Caller(Http2Socket[Reply]):
             self._flush_soon()
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._looking is not None:
-            self._looking.cancel()
-        for stream_id in list(self._open):
-            self._forget(stream_id)
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        for stream_id in list(self._handlers):
+            self._remove_call(stream_id)
         super().connection_lost(error)
 
     # Calls
 
-    def _begin(self, stream_id: int, path: str) -> None:
-        reply = Reply(self, stream_id)
-        call = self._open_call(path, reply)
-        if call is None:
+    def _start_call(self, stream_id: int, path: str) -> None:
+        reply = ReplyStream(self, stream_id)
+        handler = self._open_call(path, reply)
+        if handler is None:
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {path}")
         else:
-            self._open[stream_id], self._streams[stream_id] = call, reply
+            self._handlers[stream_id], self._streams[stream_id] = handler, reply
 
-    def _take(self, stream_id: int, message: bytes) -> None:
-        call = self._open.get(stream_id)
-        if call is None:
+    def _deliver(self, stream_id: int, message: bytes) -> None:
+        handler = self._handlers.get(stream_id)
+        if handler is None:
             return
         self._calls.consume(stream_id, len(message))
         try:
-            call.take(message)
-        except CallRejected as refused:
-            self.end(stream_id, refused.status, refused.text)
+            handler.on_message(message)
+        except CallRejected as rejection:
+            self.end(stream_id, rejection.status, rejection.text)
 
     def _half_close(self, stream_id: int) -> None:
-        call = self._open.get(stream_id)
-        if call is not None:
-            call.half_close()
+        handler = self._handlers.get(stream_id)
+        if handler is not None:
+            handler.on_half_close()
 
-    def _forget(self, stream_id: int) -> None:
-        call = self._open.pop(stream_id, None)
-        if call is not None:
+    def _remove_call(self, stream_id: int) -> None:
+        handler = self._handlers.pop(stream_id, None)
+        if handler is not None:
             del self._streams[stream_id]
-            call.ended()
+            handler.on_end()
 
-    def _look(self) -> None:
+    def _check_idle(self) -> None:
         """Ends a connection that is not used, and calls in which nothing was said, both since the last look."""
-        if not self._calls.open and self._calls.last_id == self._looked_at:
+        if not self._calls.open and self._calls.last_id == self._last_checked_stream_id:
             self.close()
             return
-        self._looked_at = self._calls.last_id
+        self._last_checked_stream_id = self._calls.last_id
         silent = set(self._calls.unstarted())
         for stream_id in sorted(silent & self._silent):
             self.end(stream_id, Code.DEADLINE_EXCEEDED, "no handshake came")
         self._silent = silent
-        self._looking = self._loop.call_later(self._introduction_timeout_s, self._look)
+        self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)

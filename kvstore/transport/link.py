@@ -1,10 +1,10 @@
-"""What waits for one peer on one lane, bounded in messages and in bytes (L13).
+"""What waits for one peer on one channel, bounded in messages and in bytes (L13).
 
-Consensus tolerates loss, so a full queue drops and counts. On the protocol lane the newest message is worth most: a
-heartbeat or an Accept from a minute ago helps nobody, so the oldest goes. On the bulk lane the oldest has waited
+Consensus tolerates loss, so a full queue drops and counts. On the protocol channel the newest message is worth most: a
+heartbeat or an Accept from a minute ago helps nobody, so the oldest goes. On the bulk channel the oldest has waited
 longest and others build on it (a catch-up page, a forward), so the newest is not taken in.
 
-One lane to one peer: dials, introduces itself, then sends whatever waits, one frame per wake-up.
+One channel to one peer: dials, introduces itself, then sends whatever waits, one frame per wake-up.
 
 ``send`` never blocks: it queues and wakes the one task that owns the connection, so all that goes to a peer in a turn
 of the loop is one frame, and all that comes while a frame is being written is the next one. What was queued for a peer
@@ -34,9 +34,9 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.net import Spawn
 from kvstore.paxos.types import NodeId
-from kvstore.transport.handshake import Handshake, Lane, Refusal, handshake_to_wire
+from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_to_wire
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
-from kvstore.transport.wire import CHANNEL_OPTIONS, EOF, FRAME_BYTES_MAX, LINK_METHOD, encode_frame
+from kvstore.transport.wire import EOF, FRAME_BYTES_MAX, GRPC_OPTIONS, LINK_METHOD, encode_frame
 
 __all__ = ["BACKOFF_MAX_S", "BACKOFF_MIN_S", "LinkStats", "OutboundQueue", "PeerLink", "backoff_s"]
 
@@ -44,9 +44,9 @@ __all__ = ["BACKOFF_MAX_S", "BACKOFF_MIN_S", "LinkStats", "OutboundQueue", "Peer
 class OutboundQueue:
     """``bytes_max`` bounds what waits behind the first message: one message always fits an empty queue."""
 
-    def __init__(self, lane: Lane, *, messages_max: int, bytes_max: int) -> None:
+    def __init__(self, channel: Channel, *, messages_max: int, bytes_max: int) -> None:
         assert messages_max >= 1, messages_max
-        self._lane = lane
+        self._channel = channel
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self._encoded: deque[bytes] = deque()
@@ -62,7 +62,7 @@ class OutboundQueue:
         return self._size_bytes
 
     def push(self, encoded: bytes) -> None:
-        if self._lane is Lane.BULK and self._is_full_for(encoded):
+        if self._channel is Channel.BULK and self._is_full_for(encoded):
             self.dropped += 1
             return
         while self._is_full_for(encoded):
@@ -93,7 +93,7 @@ BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
 _DIAL_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # what is sent while more comes: small enough that a heartbeat waits little
-_REFRESH_S: Final = 1.0
+_HANDSHAKE_REFRESH_S: Final = 1.0
 _OVERHEAD_BYTES: Final = 1 << 10  # of a frame around one message: tag, length, a handshake
 
 
@@ -124,38 +124,38 @@ class PeerLink:
         *,
         peer: NodeId,
         address: str,
-        lane: Lane,
-        introduce: Callable[[], Handshake],
+        channel: Channel,
+        make_handshake: Callable[[], Handshake],
         queue: OutboundQueue,
         rng: Random,
         on_up: Callable[[NodeId], None],
         on_lost: Callable[[NodeId], None],
-        on_refused: Callable[[NodeId, Refusal], None],
+        on_rejected: Callable[[NodeId, HandshakeRejection], None],
     ) -> None:
         self.peer = peer
         self.address = address
-        self._lane = lane
-        self._introduce = introduce
+        self._channel = channel
+        self._make_handshake = make_handshake
         self._queue = queue
         self._rng = rng
         self._on_up = on_up
         self._on_lost = on_lost
-        self._on_refused = on_refused
+        self._on_rejected = on_rejected
         self._idle: asyncio.Future[None] | None = None
         """Nothing is to be sent; done once there is. It is waited for and made in each round: an Event costs more."""
         self._watchdog = Watchdog(address, send_keepalive=self._send_keepalive)
         self._keepalive_due = False
-        self._nudged = asyncio.Event()
+        self._redial = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
         self._up = False
-        self._refused_for: Refusal | None = None
-        self._trouble: str | None = None
+        self._last_rejection: HandshakeRejection | None = None
+        self._last_failure: str | None = None
         self._oversized = self._frames_sent = self._messages_sent = self._dials = 0
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
         assert self._task is None, "a link starts once"
-        self._task = spawn(self._run(), name=f"{self._lane.value} link to {self.peer}")
+        self._task = spawn(self._run(), name=f"{self._channel.value} link to {self.peer}")
 
     def send(self, encoded: bytes) -> None:
         """Queues one message that ``codec.encode`` made; never blocks, may drop."""
@@ -166,12 +166,12 @@ class PeerLink:
         self._queue.push(encoded)
         self._wake()
 
-    def nudge(self) -> None:
+    def redial_now(self) -> None:
         """The peer has just called: it is there, so dial now rather than after the rest of the wait.
 
         Heeded once in ``BACKOFF_MAX_S``.
         """
-        self._nudged.set()
+        self._redial.set()
 
     @property
     def up(self) -> bool:
@@ -202,38 +202,38 @@ class PeerLink:
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         attempt = 0
-        hastened_at = -math.inf
+        redialed_at = -math.inf
         while not self._closing:
-            self._nudged.clear()
+            self._redial.clear()
             dialed_at = loop.time()
-            trouble = await self._connect()
+            failure = await self._connect()
             if self._closing:
                 return
-            if trouble != self._trouble:
-                logger.info("%s link to node %s at %s: %s", self._lane.value, self.peer, self.address, trouble)
-            self._trouble = trouble
+            if failure != self._last_failure:
+                logger.info("%s link to node %s at %s: %s", self._channel.value, self.peer, self.address, failure)
+            self._last_failure = failure
             # A connection that broke at once does not count as recovery.
             attempt = 0 if loop.time() - dialed_at > BACKOFF_MAX_S else attempt
             wait_s = backoff_s(attempt, self._rng)
-            if loop.time() - hastened_at < BACKOFF_MAX_S:
+            if loop.time() - redialed_at < BACKOFF_MAX_S:
                 # Two nodes that accept each other and then cut each other off must not nudge each other for ever.
                 await asyncio.sleep(wait_s)
             else:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(wait_s):
-                        await self._nudged.wait()
-                        hastened_at = loop.time()
+                        await self._redial.wait()
+                        redialed_at = loop.time()
             attempt += 1
 
     async def _connect(self) -> str:
         """One connection from its dial to its end; returns why it ended."""
         self._dials += 1
-        channel = grpc.aio.insecure_channel(self.address, options=CHANNEL_OPTIONS)
+        grpc_channel = grpc.aio.insecure_channel(self.address, options=GRPC_OPTIONS)
         try:
-            call: Any = channel.stream_stream(LINK_METHOD, None, None)(None, wait_for_ready=False)
+            call: Any = grpc_channel.stream_stream(LINK_METHOD, None, None)(None, wait_for_ready=False)
             try:
                 async with self._watchdog.watching():
-                    return await self._converse(call)
+                    return await self._run_stream(call)
             finally:
                 call.cancel()
         except ConnectionStalled as error:
@@ -250,58 +250,60 @@ class PeerLink:
             return "grpc cancelled the stream"
         except Exception:
             # A fault of ours; a link that gives up would be a worse one.
-            logger.exception("%s link to node %s failed", self._lane.value, self.peer)
+            logger.exception("%s link to node %s failed", self._channel.value, self.peer)
             return "it failed"
         finally:
-            await channel.close(None)
+            await grpc_channel.close(None)
 
-    async def _converse(self, call: Any) -> str:
-        introduced = self._introduce()
+    async def _run_stream(self, call: Any) -> str:
+        last_handshake = self._make_handshake()
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                await call.write(encode_frame((), handshake=handshake_to_wire(introduced)))
+                await call.write(encode_frame((), handshake=handshake_to_wire(last_handshake)))
                 raw = await call.read()
         except TimeoutError:
             return f"no answer within {_DIAL_TIMEOUT_S:g} s"
         if raw is EOF:
-            return f"closed without an answer: {await _why(call)}"
+            return f"closed without an answer: {await _describe_status(call)}"
         try:
             reply = pb.HandshakeReply.FromString(raw)
         except DecodeError:
             return f"what listens there is no node: it answered with {len(raw)} bytes that are no reply"
         if not reply.accepted:
-            return self._refused(
-                Refusal(reply.reason, reply.log_sequence_seen, reply.incarnation_seen, reply.cluster_id)
+            return self._handle_rejection(
+                HandshakeRejection(reply.reason, reply.log_sequence_seen, reply.incarnation_seen, reply.cluster_id)
             )
         if reply.node_id != self.peer:
-            return self._refused(Refusal(f"{self.address} should be node {self.peer}, but is node {reply.node_id}"))
-        return await self._serve(call, introduced)
+            return self._handle_rejection(
+                HandshakeRejection(f"{self.address} should be node {self.peer}, but is node {reply.node_id}")
+            )
+        return await self._serve(call, last_handshake)
 
-    def _refused(self, refused: Refusal) -> str:
-        if refused != self._refused_for:
-            self._refused_for = refused
-            self._on_refused(self.peer, refused)
-        return f"refused: {refused.reason}"
+    def _handle_rejection(self, rejection: HandshakeRejection) -> str:
+        if rejection != self._last_rejection:
+            self._last_rejection = rejection
+            self._on_rejected(self.peer, rejection)
+        return f"refused: {rejection.reason}"
 
-    async def _serve(self, call: Any, introduced: Handshake) -> str:
+    async def _serve(self, call: Any, last_handshake: Handshake) -> str:
         """Sends until the stream ends, or until all is sent and this link is closing."""
-        self._refused_for = self._trouble = None
+        self._last_rejection = self._last_failure = None
         self._up = True
         self._watchdog.progress()
-        logger.info("%s link to node %s at %s is up", self._lane.value, self.peer, self.address)
+        logger.info("%s link to node %s at %s is up", self._channel.value, self.peer, self.address)
         self._on_up(self.peer)
-        end = asyncio.get_running_loop().create_task(_until_closed(call, self._watchdog))
-        end.add_done_callback(lambda _: self._wake())
+        reader = asyncio.get_running_loop().create_task(_read_acks(call, self._watchdog))
+        reader.add_done_callback(lambda _: self._wake())
         try:
-            await self._pump(call, introduced, end)
-            if not end.done():
+            await self._send_loop(call, last_handshake, reader)
+            if not reader.done():
                 await call.done_writing()
-            return await end  # when it comes after done_writing, the peer has read everything
+            return await reader  # when it comes after done_writing, the peer has read everything
         finally:
             self._up = False
-            if not end.done():
-                end.cancel()
-            await asyncio.gather(end, return_exceptions=True)
+            if not reader.done():
+                reader.cancel()
+            await asyncio.gather(reader, return_exceptions=True)
             if not self._closing:
                 self._on_lost(self.peer)
 
@@ -313,10 +315,10 @@ class PeerLink:
         if self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
 
-    async def _pump(self, call: Any, introduced: Handshake, end: "asyncio.Task[str]") -> None:
+    async def _send_loop(self, call: Any, last_handshake: Handshake, reader: "asyncio.Task[str]") -> None:
         loop = asyncio.get_running_loop()
-        refreshed_at, due = loop.time(), introduced
-        while not end.done():
+        refreshed_at, next_handshake = loop.time(), last_handshake
+        while not reader.done():
             batch = self._queue.take(bytes_max=_FRAME_BATCH_BYTES)
             if not batch:
                 if self._closing:
@@ -329,29 +331,29 @@ class PeerLink:
                 await self._idle
                 continue
             handshake = None
-            if self._lane is Lane.PROTOCOL and loop.time() - refreshed_at >= _REFRESH_S:
+            if self._channel is Channel.PROTOCOL and loop.time() - refreshed_at >= _HANDSHAKE_REFRESH_S:
                 # The peer comes to remember how long our log is, and would notice if it went back (L11). It is told
                 # what was so a refresh ago: the bulk lane's handshake may be on its way, and must not come in behind.
-                if due.log_sequence > introduced.log_sequence:
-                    introduced, handshake = due, handshake_to_wire(due)
-                refreshed_at, due = loop.time(), self._introduce()
+                if next_handshake.log_sequence > last_handshake.log_sequence:
+                    last_handshake, handshake = next_handshake, handshake_to_wire(next_handshake)
+                refreshed_at, next_handshake = loop.time(), self._make_handshake()
             await call.write(encode_frame(batch, handshake=handshake))
             self._frames_sent += 1
             self._messages_sent += len(batch)
 
 
-async def _until_closed(call: Any, watchdog: Watchdog) -> str:
+async def _read_acks(call: Any, watchdog: Watchdog) -> str:
     """Pass the peer's acknowledgements to ``watchdog`` until the stream ends, and return why it ended."""
     try:
         while (raw := await call.read()) is not EOF:
             if raw:
                 return "the peer answered twice"
             watchdog.progress()
-        return f"closed: {await _why(call)}"
+        return f"closed: {await _describe_status(call)}"
     except grpc.aio.AioRpcError as error:
         return f"{error.code().name}: {error.details()}"
 
 
-async def _why(call: Any) -> str:
+async def _describe_status(call: Any) -> str:
     code = await call.code()
     return f"{code.name} {await call.details() or ''}".rstrip()

@@ -11,13 +11,13 @@ from typing import Final
 
 from kvstore.paxos.messages import CatchUp, Decided, SnapshotOffer
 from kvstore.paxos.types import NodeId
-from kvstore.replica.messages import Forward, ForwardRefused
-from kvstore.transport.handshake import Lane
+from kvstore.replica.messages import Forward, ForwardRejected
+from kvstore.transport.handshake import Channel
 
 __all__ = ["BULK_MESSAGES", "Direction", "LinkState"]
 
-BULK_MESSAGES: Final = (Forward, ForwardRefused, CatchUp, Decided, SnapshotOffer)
-"""Message types sent on the bulk lane. All others use the protocol lane."""
+BULK_MESSAGES: Final = (Forward, ForwardRejected, CatchUp, Decided, SnapshotOffer)
+"""Message types sent on the bulk channel. All others use the protocol channel."""
 
 
 class Direction(enum.Enum):
@@ -27,8 +27,8 @@ class Direction(enum.Enum):
     OUTBOUND = "outbound"
 
 
-_HEARTBEATS: Final = (Direction.INBOUND, Lane.PROTOCOL)
-_REQUIRED: Final = frozenset({_HEARTBEATS, (Direction.OUTBOUND, Lane.PROTOCOL), (Direction.OUTBOUND, Lane.BULK)})
+_HEARTBEATS: Final = (Direction.INBOUND, Channel.PROTOCOL)
+_REQUIRED: Final = frozenset({_HEARTBEATS, (Direction.OUTBOUND, Channel.PROTOCOL), (Direction.OUTBOUND, Channel.BULK)})
 
 
 class LinkState:
@@ -44,19 +44,19 @@ class LinkState:
     def __init__(self, *, on_up: Callable[[NodeId], None], on_lost: Callable[[NodeId], None]) -> None:
         self._on_up = on_up
         self._on_lost = on_lost
-        self._missing: defaultdict[NodeId, set[tuple[Direction, Lane]]] = defaultdict(lambda: set(_REQUIRED))
+        self._missing: defaultdict[NodeId, set[tuple[Direction, Channel]]] = defaultdict(lambda: set(_REQUIRED))
 
-    def opened(self, peer: NodeId, direction: Direction, lane: Lane) -> None:
+    def opened(self, peer: NodeId, direction: Direction, channel: Channel) -> None:
         """Record an accepted handshake. Does nothing if the connection already counts as open."""
         missing = self._missing[peer]
-        if (direction, lane) in missing:
-            missing.remove((direction, lane))
+        if (direction, channel) in missing:
+            missing.remove((direction, channel))
             if not missing:
                 self._on_up(peer)
 
-    def closed(self, peer: NodeId, direction: Direction, lane: Lane) -> None:
+    def closed(self, peer: NodeId, direction: Direction, channel: Channel) -> None:
         """Record the end of a connection. Does nothing if it already counts as closed."""
-        missing, connection = self._missing[peer], (direction, lane)
+        missing, connection = self._missing[peer], (direction, channel)
         if connection in _REQUIRED - missing:
             missing.add(connection)
             # A dead leader's last heartbeat can arrive after the first report and cancel the early election.

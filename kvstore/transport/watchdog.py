@@ -13,8 +13,8 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.transport.handshake import PROTOCOL_VERSION
-from kvstore.transport.hello import HELLO_TIMEOUT_S, say_hello
-from kvstore.transport.wire import KEEPALIVE_S, SILENCE_S
+from kvstore.transport.hello import HELLO_TIMEOUT_S, call_hello
+from kvstore.transport.wire import IDLE_TIMEOUT_S, KEEPALIVE_S
 
 __all__ = ["ConnectionStalled", "Watchdog"]
 
@@ -85,12 +85,12 @@ class Watchdog:
             if self._probe_answered:
                 return "the connection is silent although the peer answers on a new one"
             self._silent_s += KEEPALIVE_S
-            if self._silent_s >= SILENCE_S:
-                return f"no response for {SILENCE_S} s"
+            if self._silent_s >= IDLE_TIMEOUT_S:
+                return f"no response for {IDLE_TIMEOUT_S} s"
             self._send_keepalive()
             if self._silent_s >= _PROBE_AFTER_S:
                 self._progressed, started_at = False, loop.time()
-                reply = await say_hello(self._address, pb.HelloRequest(protocol_version=PROTOCOL_VERSION))
+                reply = await call_hello(self._address, pb.HelloRequest(protocol_version=PROTOCOL_VERSION))
                 if not self._progressed:
                     self._probe_answered = reply is not None
                     self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)

@@ -23,30 +23,30 @@ from kvstore.paxos.messages import AcceptedEntry, DecidedEntry
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 
 __all__ = [
-    "CHANNEL_OPTIONS",
     "EOF",
     "FRAME_BYTES_MAX",
+    "GRPC_OPTIONS",
     "HELLO_METHOD",
+    "IDLE_TIMEOUT_S",
     "KEEPALIVE_S",
     "LINK_METHOD",
     "NUMBER_MAX",
     "SERVICE",
-    "SILENCE_S",
     "SNAPSHOT_METHOD",
     "MalformedMessage",
     "accepted_in",
-    "ballot_in",
-    "ballot_or_none_yet",
     "decided_in",
+    "decode_ballot",
+    "decode_ballot_or_zero",
+    "decode_seconds",
+    "decode_slot",
+    "decode_value",
+    "decode_value_slot",
+    "encode_ballot",
+    "encode_entry",
     "encode_frame",
-    "finite",
+    "encode_value",
     "parse_frame",
-    "put_ballot",
-    "put_entry",
-    "put_value",
-    "slot_in",
-    "value_in",
-    "value_slot_in",
 ]
 
 SERVICE: Final = "kvstore.paxos.v1.Peer"
@@ -60,16 +60,16 @@ EOF: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack i
 FRAME_BYTES_MAX: Final = 64 << 20
 """No frame is larger, and so no message either."""
 
-SILENCE_S: Final = 8
+IDLE_TIMEOUT_S: Final = 8
 """A connection is closed after this much silence even if nothing shows that a new one would work."""
 
 KEEPALIVE_S: Final = 0.2
 """Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""
 
-CHANNEL_OPTIONS: Final = (
+GRPC_OPTIONS: Final = (
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.max_send_message_length", FRAME_BYTES_MAX),
-    # A connection per channel: without this, two lanes to one address share one and bulk delays heartbeats.
+    # A connection per channel: without this, two channels to one address share one and bulk delays heartbeats.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
@@ -87,20 +87,20 @@ class MalformedMessage(Exception):
 # To the wire
 
 
-def put_ballot(out: pb.Ballot, ballot: Ballot) -> None:
+def encode_ballot(out: pb.Ballot, ballot: Ballot) -> None:
     out.round, out.node_id = ballot
 
 
-def put_entry(out: pb.AcceptedValue | pb.DecidedValue, entry: AcceptedEntry | DecidedEntry) -> None:
+def encode_entry(out: pb.AcceptedValue | pb.DecidedValue, entry: AcceptedEntry | DecidedEntry) -> None:
     out.slot = entry.slot
-    put_ballot(out.ballot, entry.ballot)
-    put_value(out.value, entry.value)
+    encode_ballot(out.ballot, entry.ballot)
+    encode_value(out.value, entry.value)
 
 
-def put_value(out: pb.Value, value: Value) -> None:
+def encode_value(out: pb.Value, value: Value) -> None:
     match value:
         case Payload(data):
-            out.application = data
+            out.payload = data
         case Noop():
             out.noop.SetInParent()
         case Configuration():
@@ -118,7 +118,7 @@ def put_value(out: pb.Value, value: Value) -> None:
 # From the wire
 
 
-def slot_in(wire: Any, name: str) -> Slot:
+def decode_slot(wire: Any, name: str) -> Slot:
     """The watermark that is field ``name`` of ``wire``."""
     number = getattr(wire, name)
     if number > NUMBER_MAX:
@@ -126,7 +126,7 @@ def slot_in(wire: Any, name: str) -> Slot:
     return Slot(number)
 
 
-def value_slot_in(wire: Any) -> Slot:
+def decode_value_slot(wire: Any) -> Slot:
     """The slot of a value: the watermark behind it must be a number too."""
     number = wire.slot
     if number >= NUMBER_MAX:
@@ -134,7 +134,7 @@ def value_slot_in(wire: Any) -> Slot:
     return Slot(number)
 
 
-def finite(wire: Any, name: str) -> float:
+def decode_seconds(wire: Any, name: str) -> float:
     """The seconds that are field ``name`` of ``wire``."""
     seconds: float = getattr(wire, name)
     if not math.isfinite(seconds):
@@ -142,17 +142,17 @@ def finite(wire: Any, name: str) -> float:
     return seconds
 
 
-def ballot_in(wire: Any, name: str = "ballot") -> Ballot:
+def decode_ballot(wire: Any, name: str = "ballot") -> Ballot:
     """One in which somebody proposes."""
     ballot = getattr(wire, name)
     ballot_round, node_id = ballot.round, ballot.node_id
     if 0 < ballot_round <= NUMBER_MAX and node_id:
         return Ballot(ballot_round, node_id)
-    none = ballot_or_none_yet(wire, name)
-    raise MalformedMessage(f"{wire.DESCRIPTOR.name} at ballot {none}, in which nobody proposes")
+    zero = decode_ballot_or_zero(wire, name)
+    raise MalformedMessage(f"{wire.DESCRIPTOR.name} at ballot {zero}, in which nobody proposes")
 
 
-def ballot_or_none_yet(wire: Any, name: str) -> Ballot:
+def decode_ballot_or_zero(wire: Any, name: str) -> Ballot:
     """Of a node that may never have promised."""
     if not wire.HasField(name):
         raise MalformedMessage(f"{wire.DESCRIPTOR.name} without {name}")
@@ -165,28 +165,28 @@ def ballot_or_none_yet(wire: Any, name: str) -> Ballot:
 
 
 def accepted_in(wires: Sequence[pb.AcceptedValue]) -> tuple[AcceptedEntry, ...]:
-    return tuple(AcceptedEntry(value_slot_in(wire), ballot_in(wire), value_in(wire)) for wire in wires)
+    return tuple(AcceptedEntry(decode_value_slot(wire), decode_ballot(wire), decode_value(wire)) for wire in wires)
 
 
 def decided_in(wires: Sequence[pb.DecidedValue]) -> tuple[DecidedEntry, ...]:
-    return tuple(DecidedEntry(value_slot_in(wire), ballot_in(wire), value_in(wire)) for wire in wires)
+    return tuple(DecidedEntry(decode_value_slot(wire), decode_ballot(wire), decode_value(wire)) for wire in wires)
 
 
-def value_in(wire: Any) -> Value:
+def decode_value(wire: Any) -> Value:
     """The field ``value`` of ``wire``: an Accept, an AcceptedValue or a DecidedValue."""
     value: pb.Value = wire.value
     match value.WhichOneof("kind"):
-        case "application":
-            return Payload(value.application)
+        case "payload":
+            return Payload(value.payload)
         case "noop":
             return Noop()
         case "configuration":
-            return _configuration(value.configuration)
+            return _decode_configuration(value.configuration)
         case _:
             raise MalformedMessage(f"{wire.DESCRIPTOR.name} in slot {wire.slot} without a value")
 
 
-def _configuration(wire: pb.Configuration) -> Configuration:
+def _decode_configuration(wire: pb.Configuration) -> Configuration:
     voters, learners = tuple(wire.voters), tuple(wire.learners)
     if not voters or list(voters) != sorted(set(voters)):
         raise MalformedMessage(f"voters must be some, sorted and distinct: {voters}")

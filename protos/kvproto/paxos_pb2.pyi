@@ -7,14 +7,14 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
-class Lane(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+class Channel(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    LANE_UNSPECIFIED: _ClassVar[Lane]
-    LANE_PROTOCOL: _ClassVar[Lane]
-    LANE_BULK: _ClassVar[Lane]
-LANE_UNSPECIFIED: Lane
-LANE_PROTOCOL: Lane
-LANE_BULK: Lane
+    CHANNEL_UNSPECIFIED: _ClassVar[Channel]
+    CHANNEL_PROTOCOL: _ClassVar[Channel]
+    CHANNEL_BULK: _ClassVar[Channel]
+CHANNEL_UNSPECIFIED: Channel
+CHANNEL_PROTOCOL: Channel
+CHANNEL_BULK: Channel
 
 class Ballot(_message.Message):
     __slots__ = ("round", "node_id")
@@ -50,14 +50,14 @@ class Configuration(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., lease_ms: _Optional[int] = ...) -> None: ...
 
 class Value(_message.Message):
-    __slots__ = ("noop", "application", "configuration")
+    __slots__ = ("noop", "payload", "configuration")
     NOOP_FIELD_NUMBER: _ClassVar[int]
-    APPLICATION_FIELD_NUMBER: _ClassVar[int]
+    PAYLOAD_FIELD_NUMBER: _ClassVar[int]
     CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
     noop: Noop
-    application: bytes
+    payload: bytes
     configuration: Configuration
-    def __init__(self, noop: _Optional[_Union[Noop, _Mapping]] = ..., application: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ...) -> None: ...
+    def __init__(self, noop: _Optional[_Union[Noop, _Mapping]] = ..., payload: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ...) -> None: ...
 
 class AcceptedValue(_message.Message):
     __slots__ = ("slot", "ballot", "value")
@@ -69,33 +69,33 @@ class AcceptedValue(_message.Message):
     value: Value
     def __init__(self, slot: _Optional[int] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ..., value: _Optional[_Union[Value, _Mapping]] = ...) -> None: ...
 
-class Suspect(_message.Message):
-    __slots__ = ("suspicion",)
-    SUSPICION_FIELD_NUMBER: _ClassVar[int]
-    suspicion: int
-    def __init__(self, suspicion: _Optional[int] = ...) -> None: ...
+class PreVote(_message.Message):
+    __slots__ = ("pre_vote_id",)
+    PRE_VOTE_ID_FIELD_NUMBER: _ClassVar[int]
+    pre_vote_id: int
+    def __init__(self, pre_vote_id: _Optional[int] = ...) -> None: ...
 
-class SuspectReply(_message.Message):
-    __slots__ = ("suspicion", "hears_leader", "promised", "decided_end")
-    SUSPICION_FIELD_NUMBER: _ClassVar[int]
-    HEARS_LEADER_FIELD_NUMBER: _ClassVar[int]
+class PreVoteReply(_message.Message):
+    __slots__ = ("pre_vote_id", "has_live_leader", "promised", "decided_end")
+    PRE_VOTE_ID_FIELD_NUMBER: _ClassVar[int]
+    HAS_LIVE_LEADER_FIELD_NUMBER: _ClassVar[int]
     PROMISED_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
-    suspicion: int
-    hears_leader: bool
+    pre_vote_id: int
+    has_live_leader: bool
     promised: Ballot
     decided_end: int
-    def __init__(self, suspicion: _Optional[int] = ..., hears_leader: bool = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ...) -> None: ...
+    def __init__(self, pre_vote_id: _Optional[int] = ..., has_live_leader: bool = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ...) -> None: ...
 
 class Prepare(_message.Message):
-    __slots__ = ("ballot", "from_slot", "released")
+    __slots__ = ("ballot", "from_slot", "transferred_from")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     FROM_SLOT_FIELD_NUMBER: _ClassVar[int]
-    RELEASED_FIELD_NUMBER: _ClassVar[int]
+    TRANSFERRED_FROM_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     from_slot: int
-    released: Ballot
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., from_slot: _Optional[int] = ..., released: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
+    transferred_from: Ballot
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., from_slot: _Optional[int] = ..., transferred_from: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Promise(_message.Message):
     __slots__ = ("ballot", "from_slot", "accepted", "last_page", "next_slot", "decided_end", "first_slot")
@@ -144,18 +144,18 @@ class Nack(_message.Message):
     def __init__(self, promised: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("ballot", "decided_end", "read_round", "sent_at", "answer_s")
+    __slots__ = ("ballot", "decided_end", "read_round", "sent_at", "quorum_rto_s")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     READ_ROUND_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
-    ANSWER_S_FIELD_NUMBER: _ClassVar[int]
+    QUORUM_RTO_S_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     decided_end: int
     read_round: int
     sent_at: float
-    answer_s: float
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., read_round: _Optional[int] = ..., sent_at: _Optional[float] = ..., answer_s: _Optional[float] = ...) -> None: ...
+    quorum_rto_s: float
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., read_round: _Optional[int] = ..., sent_at: _Optional[float] = ..., quorum_rto_s: _Optional[float] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
     __slots__ = ("ballot", "read_round", "sent_at", "decided_end", "lease_s")
@@ -217,7 +217,7 @@ class Forward(_message.Message):
     batch: _command_pb2.CommandBatch
     def __init__(self, number: _Optional[int] = ..., batch: _Optional[_Union[_command_pb2.CommandBatch, _Mapping]] = ...) -> None: ...
 
-class ForwardRefused(_message.Message):
+class ForwardRejected(_message.Message):
     __slots__ = ("number",)
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     number: int
@@ -239,7 +239,7 @@ class ReadIndexReply(_message.Message):
     index: int
     def __init__(self, request: _Optional[int] = ..., confirmed: bool = ..., index: _Optional[int] = ...) -> None: ...
 
-class LeaseTimes(_message.Message):
+class LeaseTtl(_message.Message):
     __slots__ = ("request", "renew", "lease_ids")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     RENEW_FIELD_NUMBER: _ClassVar[int]
@@ -249,32 +249,32 @@ class LeaseTimes(_message.Message):
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, request: _Optional[int] = ..., renew: bool = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class LeaseTimesReply(_message.Message):
-    __slots__ = ("request", "lease_ids", "left_s")
+class LeaseTtlReply(_message.Message):
+    __slots__ = ("request", "lease_ids", "remaining_s")
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
-    LEFT_S_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_S_FIELD_NUMBER: _ClassVar[int]
     request: int
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    left_s: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, request: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., left_s: _Optional[_Iterable[int]] = ...) -> None: ...
+    remaining_s: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, request: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., remaining_s: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateDigest(_message.Message):
-    __slots__ = ("end", "digest", "version", "begun_at")
+    __slots__ = ("end", "digest", "version", "start_slot")
     END_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    BEGUN_AT_FIELD_NUMBER: _ClassVar[int]
+    START_SLOT_FIELD_NUMBER: _ClassVar[int]
     end: int
     digest: bytes
     version: int
-    begun_at: int
-    def __init__(self, end: _Optional[int] = ..., digest: _Optional[bytes] = ..., version: _Optional[int] = ..., begun_at: _Optional[int] = ...) -> None: ...
+    start_slot: int
+    def __init__(self, end: _Optional[int] = ..., digest: _Optional[bytes] = ..., version: _Optional[int] = ..., start_slot: _Optional[int] = ...) -> None: ...
 
 class PeerMessage(_message.Message):
-    __slots__ = ("suspect", "suspect_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_refused", "read_index", "read_index_reply", "lease_times", "lease_times_reply", "state_digest")
-    SUSPECT_FIELD_NUMBER: _ClassVar[int]
-    SUSPECT_REPLY_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "lease_ttl", "lease_ttl_reply", "state_digest")
+    PRE_VOTE_FIELD_NUMBER: _ClassVar[int]
+    PRE_VOTE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
     PROMISE_FIELD_NUMBER: _ClassVar[int]
     ACCEPT_FIELD_NUMBER: _ClassVar[int]
@@ -287,14 +287,14 @@ class PeerMessage(_message.Message):
     SNAPSHOT_OFFER_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
     FORWARD_FIELD_NUMBER: _ClassVar[int]
-    FORWARD_REFUSED_FIELD_NUMBER: _ClassVar[int]
+    FORWARD_REJECTED_FIELD_NUMBER: _ClassVar[int]
     READ_INDEX_FIELD_NUMBER: _ClassVar[int]
     READ_INDEX_REPLY_FIELD_NUMBER: _ClassVar[int]
-    LEASE_TIMES_FIELD_NUMBER: _ClassVar[int]
-    LEASE_TIMES_REPLY_FIELD_NUMBER: _ClassVar[int]
+    LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
+    LEASE_TTL_REPLY_FIELD_NUMBER: _ClassVar[int]
     STATE_DIGEST_FIELD_NUMBER: _ClassVar[int]
-    suspect: Suspect
-    suspect_reply: SuspectReply
+    pre_vote: PreVote
+    pre_vote_reply: PreVoteReply
     prepare: Prepare
     promise: Promise
     accept: Accept
@@ -307,35 +307,35 @@ class PeerMessage(_message.Message):
     snapshot_offer: SnapshotOffer
     transfer: Transfer
     forward: Forward
-    forward_refused: ForwardRefused
+    forward_rejected: ForwardRejected
     read_index: ReadIndex
     read_index_reply: ReadIndexReply
-    lease_times: LeaseTimes
-    lease_times_reply: LeaseTimesReply
+    lease_ttl: LeaseTtl
+    lease_ttl_reply: LeaseTtlReply
     state_digest: StateDigest
-    def __init__(self, suspect: _Optional[_Union[Suspect, _Mapping]] = ..., suspect_reply: _Optional[_Union[SuspectReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_refused: _Optional[_Union[ForwardRefused, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., lease_times: _Optional[_Union[LeaseTimes, _Mapping]] = ..., lease_times_reply: _Optional[_Union[LeaseTimesReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ...) -> None: ...
+    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., lease_ttl: _Optional[_Union[LeaseTtl, _Mapping]] = ..., lease_ttl_reply: _Optional[_Union[LeaseTtlReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "birth_id", "incarnation", "configuration_epoch", "log_sequence", "to_node_id", "lane")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "storage_id", "incarnation", "configuration_epoch", "log_sequence", "to_node_id", "channel")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    BIRTH_ID_FIELD_NUMBER: _ClassVar[int]
+    STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     CONFIGURATION_EPOCH_FIELD_NUMBER: _ClassVar[int]
     LOG_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TO_NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    LANE_FIELD_NUMBER: _ClassVar[int]
+    CHANNEL_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: bytes
     node_id: int
-    birth_id: bytes
+    storage_id: bytes
     incarnation: int
     configuration_epoch: int
     log_sequence: int
     to_node_id: int
-    lane: Lane
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., node_id: _Optional[int] = ..., birth_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., configuration_epoch: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_node_id: _Optional[int] = ..., lane: _Optional[_Union[Lane, str]] = ...) -> None: ...
+    channel: Channel
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., configuration_epoch: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_node_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
     __slots__ = ("accepted", "reason", "node_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id")
@@ -389,40 +389,40 @@ class SnapshotChunk(_message.Message):
     crc32: int
     def __init__(self, snapshot_id: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., digest: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32: _Optional[int] = ...) -> None: ...
 
-class Birth(_message.Message):
-    __slots__ = ("node_id", "birth_id")
+class MemberIdentity(_message.Message):
+    __slots__ = ("node_id", "storage_id")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    BIRTH_ID_FIELD_NUMBER: _ClassVar[int]
+    STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     node_id: int
-    birth_id: bytes
-    def __init__(self, node_id: _Optional[int] = ..., birth_id: _Optional[bytes] = ...) -> None: ...
+    storage_id: bytes
+    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ...) -> None: ...
 
 class HelloRequest(_message.Message):
-    __slots__ = ("protocol_version", "node_id", "birth_id", "known", "peers")
+    __slots__ = ("protocol_version", "node_id", "storage_id", "known", "peers")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    BIRTH_ID_FIELD_NUMBER: _ClassVar[int]
+    STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     node_id: int
-    birth_id: bytes
-    known: _containers.RepeatedCompositeFieldContainer[Birth]
+    storage_id: bytes
+    known: _containers.RepeatedCompositeFieldContainer[MemberIdentity]
     peers: str
-    def __init__(self, protocol_version: _Optional[int] = ..., node_id: _Optional[int] = ..., birth_id: _Optional[bytes] = ..., known: _Optional[_Iterable[_Union[Birth, _Mapping]]] = ..., peers: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known: _Optional[_Iterable[_Union[MemberIdentity, _Mapping]]] = ..., peers: _Optional[str] = ...) -> None: ...
 
 class HelloReply(_message.Message):
-    __slots__ = ("node_id", "birth_id", "known", "cluster_id", "peers", "refusal")
+    __slots__ = ("node_id", "storage_id", "known", "cluster_id", "peers", "error")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    BIRTH_ID_FIELD_NUMBER: _ClassVar[int]
+    STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     node_id: int
-    birth_id: bytes
-    known: _containers.RepeatedCompositeFieldContainer[Birth]
+    storage_id: bytes
+    known: _containers.RepeatedCompositeFieldContainer[MemberIdentity]
     cluster_id: bytes
     peers: str
-    refusal: str
-    def __init__(self, node_id: _Optional[int] = ..., birth_id: _Optional[bytes] = ..., known: _Optional[_Iterable[_Union[Birth, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., peers: _Optional[str] = ..., refusal: _Optional[str] = ...) -> None: ...
+    error: str
+    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known: _Optional[_Iterable[_Union[MemberIdentity, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., peers: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...

@@ -201,10 +201,10 @@ def handshake(**fields: Any) -> pb.Handshake:
         "protocol_version": PROTOCOL_VERSION,
         "cluster_id": b"another!",
         "node_id": 2,
-        "birth_id": b"b" * 16,
+        "storage_id": b"b" * 16,
         "incarnation": 1,
     }
-    return pb.Handshake(**{**told, "to_node_id": 1, "lane": pb.LANE_PROTOCOL, **fields})
+    return pb.Handshake(**{**told, "to_node_id": 1, "channel": pb.CHANNEL_PROTOCOL, **fields})
 
 
 def link(channel: grpc.Channel, *frames: bytes) -> list[pb.HandshakeReply]:
@@ -239,10 +239,10 @@ def test_handshakes_of_this_cluster_that_are_wrong(peer_channel: tuple[int, grpc
     other = node_id % 3 + 1
     hello = channel.unary_unary("/kvstore.paxos.v1.Peer/Hello", None, pb.HelloReply.FromString)
     known = hello(pb.HelloRequest(protocol_version=PROTOCOL_VERSION, node_id=other).SerializeToString(), timeout=30)
-    births = {birth.node_id: birth.birth_id for birth in known.known}
+    births = {birth.node_id: birth.storage_id for birth in known.known}
 
     def reason(**fields: Any) -> str:
-        told = {"cluster_id": known.cluster_id, "node_id": other, "birth_id": births[other], "to_node_id": node_id}
+        told = {"cluster_id": known.cluster_id, "node_id": other, "storage_id": births[other], "to_node_id": node_id}
         (reply,) = link(channel, pb.Frame(handshake=handshake(**{**told, **fields})).SerializeToString())
         assert not reply.accepted
         return reply.reason
@@ -251,7 +251,7 @@ def test_handshakes_of_this_cluster_that_are_wrong(peer_channel: tuple[int, grpc
     assert reason(to_node_id=9) == f"node {other} wants node 9, but reached node {node_id}"
     assert reason(node_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
     assert reason(node_id=node_id) == f"node {node_id} calls node {node_id}: two nodes run under one id"
-    wiped = reason(birth_id=b"\x01" * 16)
+    wiped = reason(storage_id=b"\x01" * 16)
     assert births[other].hex() in wiped
     assert (b"\x01" * 16).hex() in wiped
     assert reason(incarnation=0).startswith(f"node {other} comes with incarnation 0, but incarnation ")

@@ -12,7 +12,7 @@ from kvclient import Client, KvError
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.replica.corruption import COMPARED_EVERY_SLOTS
+from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS
 from kvstore.state.schema import read_progress, write_progress
 from tests.e2e.clusters import WHOLE_LOG, answers_itself, followers_of, installed, leader_of, running
 from tests.e2e.test_snapshots import SHORT_LOG, write
@@ -84,7 +84,7 @@ def test_a_leader_that_is_outvoted_heals_while_the_others_go_on(tmp_path: Path) 
         cluster.wait_serving(hurt, timeout_s=WAIT_S)
         with Client(cluster.endpoint(leader_of(cluster)), timeout=WAIT_S) as client:
             client.maintenance.move_leader(hurt)
-        for round_ in range(1, 1 + COMPARED_EVERY_SLOTS // KEYS):
+        for round_ in range(1, 1 + CHECK_INTERVAL_SLOTS // KEYS):
             write(cluster, keys=KEYS, round_=round_)
         check_healed(cluster, hurt, [str(round_).encode()] * KEYS)
 

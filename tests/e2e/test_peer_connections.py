@@ -37,14 +37,14 @@ class ProxiedCluster:
         leader = await asyncio.to_thread(leader_of, self._cluster)
         follower = leader % 3 + 1
         links = [
-            (a, b, lane)
+            (a, b, channel)
             for a, b in ((leader, follower), (follower, leader))
-            for lane in (pb.LANE_PROTOCOL, pb.LANE_BULK)
+            for channel in (pb.CHANNEL_PROTOCOL, pb.CHANNEL_BULK)
         ]
         await until(lambda: all(self._current(*link) for link in links))
         await self._serve()
-        for sender, to, lane in (links[index] for index in indexes):
-            for connection in self._current(sender, to, lane):
+        for sender, to, channel in (links[index] for index in indexes):
+            for connection in self._current(sender, to, channel):
                 self._failed.append(connection)
                 if fault == "stall_handshake":
                     self._proxies[to].black_hole_next += 1
@@ -65,9 +65,9 @@ class ProxiedCluster:
         await until(lambda: all(self._current(*link) for link in links))
         await self._serve()
 
-    def _current(self, sender: int, to: int, lane: int) -> list[ProxiedConnection]:
+    def _current(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
         healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
-        return [c for c in healthy if (c.handshake.node_id, c.handshake.lane) == (sender, lane)]
+        return [c for c in healthy if (c.handshake.node_id, c.handshake.channel) == (sender, channel)]
 
     async def _serve(self) -> None:
         await asyncio.gather(*map(self._put_and_get, self._cluster.node_ids))

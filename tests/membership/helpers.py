@@ -2,7 +2,7 @@
 
 import hashlib
 
-from kvstore.membership.bootstrap import Formation, FormationRefused
+from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap
 from kvstore.paxos.types import NodeId
 
 
@@ -18,10 +18,10 @@ def birth(name: object) -> bytes:
     return hashlib.sha256(str(name).encode()).digest()[:16]
 
 
-def fresh(node_id: int, told: dict[NodeId, str], born: object = None) -> Formation:
-    return Formation(node_id=NodeId(node_id), birth_id=birth(born or node_id), peers=told)
+def fresh(node_id: int, told: dict[NodeId, str], born: object = None) -> ClusterBootstrap:
+    return ClusterBootstrap(node_id=NodeId(node_id), storage_id=birth(born or node_id), peers=told)
 
 
-def reason(formation: Formation) -> str:
-    assert isinstance(formation.outcome, FormationRefused), formation.outcome
+def reason(formation: ClusterBootstrap) -> str:
+    assert isinstance(formation.outcome, BootstrapFailure), formation.outcome
     return formation.outcome.reason

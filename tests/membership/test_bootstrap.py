@@ -7,19 +7,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.bootstrap import Formation, Formed, cluster_id_of, normalize_peers
+from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity, derive_cluster_id, normalize_peers
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.membership.helpers import address, birth, fresh, peers, reason
 from tests.transport.messages import EXAMPLES
 
 
-def exchange(asker: Formation, answerer: Formation) -> None:
-    question = asker.ask()
-    asker.hear(answerer.node_id, question, answerer.answer(question.request))
+def exchange(asker: ClusterBootstrap, answerer: ClusterBootstrap) -> None:
+    question = asker.make_query()
+    asker.on_reply(answerer.node_id, question, answerer.handle_hello(question.request))
 
 
-def talk(nodes: Iterable[Formation], rounds: int = 4) -> None:
+def talk(nodes: Iterable[ClusterBootstrap], rounds: int = 4) -> None:
     """Everybody asks everybody; whoever has decided has stored it at once."""
     nodes = list(nodes)
     for _ in range(rounds):
@@ -27,15 +27,15 @@ def talk(nodes: Iterable[Formation], rounds: int = 4) -> None:
             for answerer in nodes:
                 if asker is not answerer:
                     exchange(asker, answerer)
-                if isinstance(asker.outcome, Formed):
-                    asker.stored(asker.outcome)
+                if isinstance(asker.outcome, ClusterIdentity):
+                    asker.on_persisted(asker.outcome)
 
 
 def test_one_node_forms_alone() -> None:
     """A cluster of one has nobody to ask."""
     alone = fresh(1, peers(1))
 
-    assert alone.outcome == Formed(cluster_id_of({NodeId(1): birth(1)}), {NodeId(1): birth(1)})
+    assert alone.outcome == ClusterIdentity(derive_cluster_id({NodeId(1): birth(1)}), {NodeId(1): birth(1)})
     assert alone.others == {}
     assert alone.waiting_for == ()
 
@@ -59,7 +59,7 @@ def test_three_nodes_form_once_all_have_said_the_same() -> None:
     exchange(three, two)
     exchange(one, three)
     births = {node_id: birth(node_id) for node_id in told}
-    assert one.outcome == Formed(cluster_id_of(births), births)
+    assert one.outcome == ClusterIdentity(derive_cluster_id(births), births)
     assert one.waiting_for == ()
 
 
@@ -68,14 +68,14 @@ def test_an_answer_to_an_old_question_confirms_nothing() -> None:
     told = peers(1, 2)
     one, two = fresh(1, told), fresh(2, told)
     exchange(two, one)
-    early = one.ask()
-    late_answer = two.answer(early.request)
+    early = one.make_query()
+    late_answer = two.handle_hello(early.request)
 
-    one.hear(NodeId(2), early, late_answer)
+    one.on_reply(NodeId(2), early, late_answer)
     assert one.outcome is None, "the question was asked before node 1 knew node 2"
 
     exchange(one, two)
-    assert isinstance(one.outcome, Formed)
+    assert isinstance(one.outcome, ClusterIdentity)
 
 
 def test_a_confirmation_of_an_earlier_set_does_not_count_for_the_next() -> None:
@@ -89,7 +89,7 @@ def test_a_confirmation_of_an_earlier_set_does_not_count_for_the_next() -> None:
         exchange(one, two)
         exchange(one, three)
         exchange(three, one)
-    assert isinstance(three.outcome, Formed)
+    assert isinstance(three.outcome, ClusterIdentity)
     one = fresh(1, told)
     exchange(one, two)
     exchange(one, three)
@@ -104,7 +104,7 @@ def test_a_confirmation_of_an_earlier_set_does_not_count_for_the_next() -> None:
     assert one.outcome is None
     assert one.waiting_for == (3,)
 
-    three.stored(three.outcome)
+    three.on_persisted(three.outcome)
     exchange(one, three)
     exchange(wiped, three)
     assert one.outcome == three.outcome
@@ -118,11 +118,11 @@ def test_the_outcome_is_told_only_once_it_is_stored() -> None:
     for _ in range(2):
         exchange(two, one)
         exchange(one, two)
-    assert isinstance(one.outcome, Formed)
+    assert isinstance(one.outcome, ClusterIdentity)
 
-    assert one.answer(two.ask().request).cluster_id == b""
-    one.stored(one.outcome)
-    assert one.answer(two.ask().request).cluster_id == one.outcome.cluster_id
+    assert one.handle_hello(two.make_query().request).cluster_id == b""
+    one.on_persisted(one.outcome)
+    assert one.handle_hello(two.make_query().request).cluster_id == one.outcome.cluster_id
 
 
 def test_a_node_that_meets_a_formed_one_joins_its_set() -> None:
@@ -181,9 +181,9 @@ def test_two_nodes_under_one_number_do_not_both_get_in() -> None:
     talk(nodes)
     exchange(impostor, nodes[1])
 
-    assert all(isinstance(node.outcome, Formed) for node in nodes)
+    assert all(isinstance(node.outcome, ClusterIdentity) for node in nodes)
     assert birth("impostor").hex() in reason(impostor)
-    assert "two nodes run under one id" in nodes[0].answer(impostor.ask().request).refusal
+    assert "two nodes run under one id" in nodes[0].handle_hello(impostor.make_query().request).error
 
 
 @pytest.mark.parametrize(
@@ -221,9 +221,9 @@ def test_an_address_that_leads_to_another_node_is_named() -> None:
     """Crossed addresses are a mistake in ``--peers``, and it says which."""
     told = peers(1, 2, 3)
     one, three = fresh(1, told), fresh(3, told)
-    question = one.ask()
+    question = one.make_query()
 
-    one.hear(NodeId(2), question, three.answer(question.request))
+    one.on_reply(NodeId(2), question, three.handle_hello(question.request))
 
     assert f"{address(2)} should be node 2, but is node 3: correct --peers" in reason(one)
 
@@ -232,10 +232,10 @@ def test_another_protocol_version_is_refused_with_both() -> None:
     """Nodes that speak differently do not form."""
     told = peers(1, 2)
     one, two = fresh(1, told), fresh(2, told)
-    question = one.ask()
+    question = one.make_query()
     question.request.protocol_version = PROTOCOL_VERSION + 1
 
-    one.hear(NodeId(2), question, two.answer(question.request))
+    one.on_reply(NodeId(2), question, two.handle_hello(question.request))
 
     assert reason(one) == (f"node 1 speaks protocol version {PROTOCOL_VERSION + 1}, node 2 {PROTOCOL_VERSION}")
 
@@ -246,11 +246,11 @@ def test_a_cluster_id_that_does_not_come_from_its_members_is_refused() -> None:
     nodes = [fresh(node_id, told) for node_id in told]
     talk(nodes)
     again = fresh(1, told)
-    question = again.ask()
-    reply = nodes[1].answer(question.request)
+    question = again.make_query()
+    reply = nodes[1].handle_hello(question.request)
     reply.cluster_id = b"\x07" * 8
 
-    again.hear(NodeId(2), question, reply)
+    again.on_reply(NodeId(2), question, reply)
 
     assert "names cluster 0707070707070707, but its members make" in reason(again)
 
@@ -259,14 +259,14 @@ def test_a_birth_id_of_a_strange_length_is_not_believed() -> None:
     """Nothing is concluded from it; the next answer may be better."""
     told = peers(1, 2)
     one, two = fresh(1, told), fresh(2, told)
-    question = one.ask()
-    reply = two.answer(question.request)
-    reply.birth_id = b"short"
+    question = one.make_query()
+    reply = two.handle_hello(question.request)
+    reply.storage_id = b"short"
 
-    one.hear(NodeId(2), question, reply)
+    one.on_reply(NodeId(2), question, reply)
 
     assert one.outcome is None
-    assert [known.node_id for known in one.ask().request.known] == [1]
+    assert [known.node_id for known in one.make_query().request.known] == [1]
 
 
 def test_a_formed_node_hears_nothing_any_more() -> None:
@@ -275,10 +275,10 @@ def test_a_formed_node_hears_nothing_any_more() -> None:
     one, two = fresh(1, told), fresh(2, told)
     talk([one, two])
     before = one.outcome
-    question = one.ask()
+    question = one.make_query()
 
-    one.hear(NodeId(2), question, pb.HelloReply(node_id=2, refusal="go away"))
-    one.hear(NodeId(2), question, fresh(2, told, born="another").answer(question.request))
+    one.on_reply(NodeId(2), question, pb.HelloReply(node_id=2, error="go away"))
+    one.on_reply(NodeId(2), question, fresh(2, told, born="another").handle_hello(question.request))
 
     assert one.outcome == before
 
@@ -289,8 +289,8 @@ def test_the_cluster_id_does_not_depend_on_the_order_of_the_set(births: dict[Nod
     """All derive the same eight bytes from the same set, and never those that mean unknown."""
     backwards = dict(reversed(births.items()))
 
-    assert cluster_id_of(backwards) == cluster_id_of(births)
-    assert len(cluster_id_of(births)) == 8
-    assert any(cluster_id_of(births))
+    assert derive_cluster_id(backwards) == derive_cluster_id(births)
+    assert len(derive_cluster_id(births)) == 8
+    assert any(derive_cluster_id(births))
     grown = births | {NodeId(10): b"x" * 16}
-    assert cluster_id_of(grown) != cluster_id_of(births)
+    assert derive_cluster_id(grown) != derive_cluster_id(births)

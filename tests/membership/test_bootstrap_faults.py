@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.bootstrap import Formation, Formed, Question, cluster_id_of
+from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity, HelloQuery, derive_cluster_id
 from kvstore.paxos.types import NodeId
 from tests.membership.helpers import birth, peers, reason
 from tests.transport.messages import EXAMPLES
@@ -15,8 +15,8 @@ from tests.transport.messages import EXAMPLES
 
 @dataclass
 class Disk:
-    birth_id: bytes
-    formed: Formed | None = None
+    storage_id: bytes
+    formed: ClusterIdentity | None = None
 
 
 @dataclass
@@ -26,9 +26,9 @@ class World:
     rng: Random
     size: int
     disks: dict[NodeId, Disk] = field(default_factory=dict)
-    running: dict[NodeId, Formation] = field(default_factory=dict)
-    questions: list[tuple[Formation, NodeId, Question]] = field(default_factory=list)
-    answers: list[tuple[Formation, NodeId, Question, pb.HelloReply]] = field(default_factory=list)
+    running: dict[NodeId, ClusterBootstrap] = field(default_factory=dict)
+    questions: list[tuple[ClusterBootstrap, NodeId, HelloQuery]] = field(default_factory=list)
+    answers: list[tuple[ClusterBootstrap, NodeId, HelloQuery, pb.HelloReply]] = field(default_factory=list)
     births: int = 0
 
     def __post_init__(self) -> None:
@@ -43,26 +43,28 @@ class World:
     def restart(self, node_id: NodeId) -> None:
         disk = self.disks[node_id]
         told = peers(*range(1, self.size + 1))
-        self.running[node_id] = Formation(node_id=node_id, birth_id=disk.birth_id, peers=told, formed=disk.formed)
+        self.running[node_id] = ClusterBootstrap(
+            node_id=node_id, storage_id=disk.storage_id, peers=told, identity=disk.formed
+        )
 
     def ask(self, node_id: NodeId, chance: float = 1.0) -> None:
         asker = self.running[node_id]
-        self.questions += [(asker, other, asker.ask()) for other in asker.others if self.rng.random() < chance]
+        self.questions += [(asker, other, asker.make_query()) for other in asker.others if self.rng.random() < chance]
 
     def answer(self) -> None:
         asker, node_id, question = self.questions.pop(self.rng.randrange(len(self.questions)))
-        self.answers.append((asker, node_id, question, self.running[node_id].answer(question.request)))
+        self.answers.append((asker, node_id, question, self.running[node_id].handle_hello(question.request)))
 
     def hear(self) -> None:
         asker, node_id, question, reply = self.answers.pop(self.rng.randrange(len(self.answers)))
         if self.running[asker.node_id] is asker:  # else its process is gone
-            asker.hear(node_id, question, reply)
+            asker.on_reply(node_id, question, reply)
 
     def store(self, node_id: NodeId) -> None:
         running, disk = self.running[node_id], self.disks[node_id]
-        if isinstance(running.outcome, Formed) and disk.formed is None:
+        if isinstance(running.outcome, ClusterIdentity) and disk.formed is None:
             disk.formed = running.outcome
-            running.stored(running.outcome)
+            running.on_persisted(running.outcome)
 
     def step(self, *, wipes: bool) -> None:
         node_id = NodeId(self.rng.randint(1, self.size))
@@ -99,7 +101,7 @@ class World:
 
     def clusters(self) -> set[bytes]:
         stored = [disk.formed for disk in self.disks.values() if disk.formed]
-        decided = [node.outcome for node in self.running.values() if isinstance(node.outcome, Formed)]
+        decided = [node.outcome for node in self.running.values() if isinstance(node.outcome, ClusterIdentity)]
         return {formed.cluster_id for formed in stored + decided}
 
 
@@ -114,8 +116,8 @@ def test_whatever_is_lost_or_restarted_one_cluster_forms(seed: int, size: int) -
         assert len(world.clusters()) <= 1
     world.settle()
 
-    births = {node_id: disk.birth_id for node_id, disk in world.disks.items()}
-    formed = Formed(cluster_id_of(births), births)
+    births = {node_id: disk.storage_id for node_id, disk in world.disks.items()}
+    formed = ClusterIdentity(derive_cluster_id(births), births)
     assert [disk.formed for disk in world.disks.values()] == [formed] * size
     assert [node.outcome for node in world.running.values()] == [formed] * size
 
@@ -138,6 +140,6 @@ def test_even_when_disks_are_wiped_no_second_cluster_forms(seed: int, size: int)
         assert len(world.clusters()) <= 1
         for node_id, disk in world.disks.items():
             for other in world.disks.values():
-                if other.formed is not None and other.formed.births[node_id] != disk.birth_id:
+                if other.formed is not None and other.formed.storage_ids[node_id] != disk.storage_id:
                     assert disk.formed is None
                     assert "was wiped or replaced" in reason(world.running[node_id])

@@ -12,10 +12,10 @@ import grpc.aio
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.bootstrap import Formation, FormationRefused, Formed, cluster_id_of
+from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity, derive_cluster_id
 from kvstore.paxos.types import NodeId
-from kvstore.transport.handshake import Refusal
-from kvstore.transport.hello import form
+from kvstore.transport.handshake import HandshakeRejection
+from kvstore.transport.hello import bootstrap_cluster
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import SERVICE
 from tests.transport.peers import DEADLINE_S, no_snapshot
@@ -40,20 +40,25 @@ def free_addresses(*node_ids: NodeId) -> Iterator[dict[NodeId, str]]:
 
 @contextlib.asynccontextmanager
 async def node(
-    node_id: NodeId, told: dict[NodeId, str], *, address: str | None = None, born: int = 0, formed: Formed | None = None
-) -> AsyncIterator[Formation]:
+    node_id: NodeId,
+    told: dict[NodeId, str],
+    *,
+    address: str | None = None,
+    born: int = 0,
+    formed: ClusterIdentity | None = None,
+) -> AsyncIterator[ClusterBootstrap]:
     """A node that answers hellos, and has not begun to ask."""
-    formation = Formation(node_id=node_id, birth_id=birth(born or node_id), peers=told, formed=formed)
+    formation = ClusterBootstrap(node_id=node_id, storage_id=birth(born or node_id), peers=told, identity=formed)
     listener = PeerListener(
         node_id=node_id,
         incarnation=1,
         address=address or told[node_id],
-        verify=lambda _handshake: Refusal("not in this story"),
-        answer_hello=formation.answer,
-        on_introduced=lambda _handshake: None,
+        verify=lambda _handshake: HandshakeRejection("not in this story"),
+        handle_hello=formation.handle_hello,
+        on_handshake=lambda _handshake: None,
         on_messages=lambda _sender, _messages: None,
         on_lost=lambda _node_id: None,
-        supply_snapshot=no_snapshot,
+        open_snapshot=no_snapshot,
     )
     await listener.start()
     try:
@@ -62,17 +67,17 @@ async def node(
         await listener.close(0)
 
 
-async def outcome(formation: Formation, *, stores: bool = True) -> Formed | FormationRefused:
+async def outcome(formation: ClusterBootstrap, *, stores: bool = True) -> ClusterIdentity | BootstrapFailure:
     async with asyncio.timeout(DEADLINE_S):
-        result = await form(formation, rng=Random(formation.node_id))
-    if stores and isinstance(result, Formed):
-        formation.stored(result)
+        result = await bootstrap_cluster(formation, rng=Random(formation.node_id))
+    if stores and isinstance(result, ClusterIdentity):
+        formation.on_persisted(result)
     return result
 
 
-async def refused(formation: Formation) -> str:
+async def refused(formation: ClusterBootstrap) -> str:
     result = await outcome(formation)
-    assert isinstance(result, FormationRefused), result
+    assert isinstance(result, BootstrapFailure), result
     return result.reason
 
 
@@ -83,12 +88,12 @@ def test_three_nodes_form_whatever_the_order_in_which_they_come() -> None:
         with free_addresses(ONE, TWO, THREE) as told:
             async with node(ONE, told) as one, node(TWO, told) as two:
                 first, second = (asyncio.create_task(outcome(each)) for each in (one, two))
-                await until(lambda: [len(each.ask().request.known) for each in (one, two)] == [2, 2])
+                await until(lambda: [len(each.make_query().request.known) for each in (one, two)] == [2, 2])
                 assert not first.done()
                 assert not second.done()
                 async with node(THREE, told) as three:
                     births = {node_id: birth(node_id) for node_id in told}
-                    expected = Formed(cluster_id_of(births), births)
+                    expected = ClusterIdentity(derive_cluster_id(births), births)
                     assert await asyncio.gather(first, second, outcome(three)) == [expected] * 3
 
     asyncio.run(story())
@@ -96,9 +101,9 @@ def test_three_nodes_form_whatever_the_order_in_which_they_come() -> None:
 
 def test_one_node_forms_without_a_socket() -> None:
     """Nobody to ask, nothing to wait for."""
-    alone = Formation(node_id=ONE, birth_id=birth(1), peers={ONE: "127.0.0.1:1"})
+    alone = ClusterBootstrap(node_id=ONE, storage_id=birth(1), peers={ONE: "127.0.0.1:1"})
 
-    assert asyncio.run(outcome(alone)) == Formed(cluster_id_of({ONE: birth(1)}), {ONE: birth(1)})
+    assert asyncio.run(outcome(alone)) == ClusterIdentity(derive_cluster_id({ONE: birth(1)}), {ONE: birth(1)})
 
 
 def test_a_node_that_comes_back_before_it_stored_anything_joins_the_others() -> None:
@@ -121,7 +126,7 @@ def test_a_wiped_node_is_refused_by_those_that_formed() -> None:
     async def story() -> None:
         with free_addresses(ONE, TWO) as told:
             births = {ONE: birth(1), TWO: birth(2)}
-            formed = Formed(cluster_id_of(births), births)
+            formed = ClusterIdentity(derive_cluster_id(births), births)
             async with node(ONE, told, formed=formed), node(TWO, told, born=9) as wiped:
                 reason = await refused(wiped)
                 assert birth(2).hex() in reason
@@ -173,11 +178,11 @@ def test_what_is_no_node_is_asked_again_until_it_is_one(caplog: pytest.LogCaptur
 
     async def story() -> None:
         with free_addresses(ONE, TWO) as told:
-            two = Formation(node_id=TWO, birth_id=birth(2), peers=told)
+            two = ClusterBootstrap(node_id=TWO, storage_id=birth(2), peers=told)
 
             async def hello(raw: bytes, context: grpc.aio.ServicerContext) -> bytes:
                 if not answers:
-                    return two.answer(pb.HelloRequest.FromString(raw)).SerializeToString()
+                    return two.handle_hello(pb.HelloRequest.FromString(raw)).SerializeToString()
                 answer = answers.pop(0)
                 if answer is None:
                     await context.abort(grpc.StatusCode.UNIMPLEMENTED, "no such method here")
@@ -190,7 +195,7 @@ def test_what_is_no_node_is_asked_again_until_it_is_one(caplog: pytest.LogCaptur
             await server.start()
             try:
                 async with node(ONE, told) as one:
-                    assert isinstance((await asyncio.gather(outcome(one), outcome(two)))[0], Formed)
+                    assert isinstance((await asyncio.gather(outcome(one), outcome(two)))[0], ClusterIdentity)
             finally:
                 await server.stop(0)
 
@@ -206,7 +211,7 @@ def test_forming_can_be_given_up() -> None:
         with free_addresses(ONE, TWO) as told:
             async with node(ONE, told) as one:
                 before = asyncio.all_tasks()
-                asking = asyncio.create_task(form(one, rng=Random(1)))
+                asking = asyncio.create_task(bootstrap_cluster(one, rng=Random(1)))
                 await until(lambda: len(asyncio.all_tasks()) >= len(before) + 3)
                 asking.cancel()
                 with pytest.raises(asyncio.CancelledError):

@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.storage.records import initial_anchor, verify_checksum, verify_row
 from kvstore.storage.recovery import _advance_counter, verify_files_present, verify_log
-from kvstore.transport.handshake import refusal
+from kvstore.transport.handshake import verify_handshake
 from tests.mutants.mutant import Edit, Mutant
 
 __all__ = ["DAMAGE"]
@@ -56,7 +56,7 @@ DAMAGE: Final = (
     ),
     Mutant(
         "listens to a node whose log went back",
-        Edit(refusal, "if handshake.incarnation < expected.incarnation_seen:", "if False:"),
-        Edit(refusal, "if handshake.log_sequence < expected.log_sequence_seen:", "if False:"),
+        Edit(verify_handshake, "if handshake.incarnation < expected.incarnation_seen:", "if False:"),
+        Edit(verify_handshake, "if handshake.log_sequence < expected.log_sequence_seen:", "if False:"),
     ),
 )

@@ -9,7 +9,7 @@ from kvstore.paxos.follower import Follower
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.replica.applier import Applier
-from kvstore.replica.maintenance import Housekeeping
+from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.replica import Replica
 from kvstore.state.store import Store
 from kvstore.storage.index import LogIndex
@@ -55,7 +55,7 @@ _WHAT_LEAVES: Final = (
     Mutant(
         "takes a write for durable when it hands it to the disk",
         Edit(
-            Replica.turn,
+            Replica.run_iteration,
             "yield Commit(write)",
             "self._paxos.persisted(write.write_id, now)\n                yield Commit(write)",
         ),
@@ -135,8 +135,8 @@ _WHAT_A_RESTART_FINDS: Final = (
 _WHAT_IS_CUT: Final = (
     Mutant(
         "cuts from its log what no durable state contains",
-        Edit(Housekeeping.cut_due, "self._store.checkpoint()", "pass"),
-        Edit(Housekeeping.cut_due, "min(wanted, Slot(self._store.durable_end))", "wanted"),
+        Edit(MaintenanceScheduler.prepare_truncation, "self._store.checkpoint()", "pass"),
+        Edit(MaintenanceScheduler.prepare_truncation, "min(wanted, Slot(self._store.durable_end))", "wanted"),
         test="tests/replica/test_retention.py::test_logs_are_cut_and_the_nodes_go_on_from_them",
     ),
 )

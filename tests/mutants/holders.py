@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.api.concurrency import WaitingLines
 from kvstore.replica.lease_expiry import LeaseTimers
-from kvstore.replica.leases import LeaseAnswers, LeaseQuestions, Leases
+from kvstore.replica.leases import LeaseManager, LeaseRequests, LeaseResponder
 from kvstore.state.apply import Executor
 from kvstore.state.leases import LeaseTable as LeasesOfTheState
 from tests.mutants.mutant import Edit, Mutant
@@ -14,7 +14,7 @@ __all__ = ["HOLDERS"]
 _TIMES: Final = (
     Mutant(
         "gives leases no time when it is elected",
-        Edit(LeaseTimers.lead, "lease_id: now + ttl_s", "lease_id: now"),
+        Edit(LeaseTimers.on_elected, "lease_id: now + ttl_s", "lease_id: now"),
     ),
     Mutant(
         "ends a lease without regard to clocks that drift apart",
@@ -23,7 +23,7 @@ _TIMES: Final = (
     ),
     Mutant(
         "renews a lease whose end is on its way",
-        Edit(LeaseTimers.is_settled, " and lease_id not in self._expiring", ""),
+        Edit(LeaseTimers.is_stable, " and lease_id not in self._expiring", ""),
         test="tests/replica/leases/test_timers.py::test_no_lease_is_answered_for_while_its_end_is_on_its_way",
     ),
     Mutant(
@@ -32,7 +32,7 @@ _TIMES: Final = (
     ),
     Mutant(
         "ends no further leases once some have ended",
-        Edit(LeaseTimers.applied, "self._expiring.pop(lease_id, None)", "pass"),
+        Edit(LeaseTimers.on_applied, "self._expiring.pop(lease_id, None)", "pass"),
         test="tests/replica/leases/test_timers.py::test_a_lease_ends_after_its_ttl_and_not_before",
     ),
 )
@@ -41,14 +41,18 @@ _RENEWALS: Final = (
     Mutant(
         "renews a lease without asking whether it still leads",
         Edit(
-            LeaseAnswers.take,
+            LeaseResponder.add,
             "self._reading[self._reads.add()] = opened",
             "self._open.append(opened)",
         ),
     ),
     Mutant(
         "answers a renewal that it took over into its next ballot",
-        Edit(Leases.leadership_changed, "for asker, refusal in self._answers.refuse():", "for asker, refusal in ():"),
+        Edit(
+            LeaseManager.on_leadership_changed,
+            "for asker, refusal in self._answers.refuse():",
+            "for asker, refusal in ():",
+        ),
     ),
     Mutant(
         "says that it renewed and did not",
@@ -56,7 +60,7 @@ _RENEWALS: Final = (
     ),
     Mutant(
         "forgets renewals that nobody answered",
-        Edit(LeaseQuestions._wait_again, "waiting.setdefault(lease_id, []).extend(tickets)", "pass"),
+        Edit(LeaseRequests._requeue, "waiting.setdefault(lease_id, []).extend(tickets)", "pass"),
     ),
 )
 

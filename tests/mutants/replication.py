@@ -3,11 +3,11 @@
 from typing import Final
 
 from kvstore.replica.applier import Applier
-from kvstore.replica.leases import LeaseAnswers, Leases
-from kvstore.replica.linearizable_reads import Reads
-from kvstore.replica.node_session import UnarySession
-from kvstore.replica.router import Departures
-from kvstore.replica.writes import Proposals, Queue, Writes
+from kvstore.replica.leases import LeaseManager, LeaseResponder
+from kvstore.replica.linearizable_reads import LinearizableReads
+from kvstore.replica.node_session import NodeSession
+from kvstore.replica.router import Router
+from kvstore.replica.writes import Proposals, RequestQueue, WritePipeline
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.budget import Budget
@@ -53,7 +53,7 @@ _SUSPENDED: Final = (
     ),
     Mutant(
         "delays renewals while a slot is suspended",
-        Edit(LeaseAnswers.answer, "self._reading and self._applier.is_behind", "False"),
+        Edit(LeaseResponder.take_replies, "self._reading and self._applier.is_behind", "False"),
         test="tests/replica/test_backlog.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
     Mutant(
@@ -63,12 +63,12 @@ _SUSPENDED: Final = (
     ),
     Mutant(
         "denies a lease whose grant is in a suspended slot",
-        Edit(LeaseAnswers.answer, " if i in self._timers", ""),
+        Edit(LeaseResponder.take_replies, " if i in self._timers", ""),
         test="tests/replica/test_backlog.py::test_renewal_waits_for_a_decided_grant",
     ),
     Mutant(
         "proposes expiries while a slot is suspended",
-        Edit(Leases.next_due, "self._applier.is_behind", "False"),
+        Edit(LeaseManager.next_due, "self._applier.is_behind", "False"),
         test="tests/replica/test_backlog.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
 )
@@ -147,14 +147,14 @@ _SESSIONS: Final = (
     ),
     Mutant(
         "takes a session that its former life opened for its own",
-        Edit(Writes._settle_opening, " and asked.incarnation == self._incarnation", ""),
+        Edit(WritePipeline._complete_open, " and asked.incarnation == self._incarnation", ""),
         test="tests/replica/writes/test_former_lives.py"
         "::test_a_batch_from_a_former_life_is_not_answered_to_new_tickets",
     ),
     Mutant(
         "counts the answers that it owes itself as delivered",
         Edit(
-            UnarySession.submit,
+            NodeSession.submit,
             "entries[0].unanswered_from = lowest",
             "entries[0].unanswered_from = self._next_sequence",
         ),
@@ -162,7 +162,7 @@ _SESSIONS: Final = (
     ),
     Mutant(
         "runs further ahead than its session remembers",
-        Edit(UnarySession._room, "self._lowest_pending + self._window - self._next_sequence", "self._window"),
+        Edit(NodeSession._capacity, "self._lowest_pending + self._window - self._next_sequence", "self._window"),
         test="tests/replica/writes/test_internal_session.py::test_the_window_waits_for_the_lowest_unanswered_one",
     ),
 )
@@ -170,28 +170,28 @@ _SESSIONS: Final = (
 _WRITES: Final = (
     Mutant(
         "says of a write that was sent that it was not",
-        Edit(Writes.forget, "sequence > attached.sent_end", "True"),
+        Edit(WritePipeline.cancel, "sequence > attached.sent_end", "True"),
         test="tests/replica/writes/test_giving_up.py"
         "::test_a_write_that_is_given_up_under_way_may_be_applied_and_is_not_answered",
     ),
     Mutant(
         "proposes what its client was told it would not",
-        Edit(Queue.take, "if not self._is_given_up(item):", "if True:"),
+        Edit(RequestQueue.take, "if not self._is_given_up(item):", "if True:"),
         test="tests/replica/writes/test_giving_up.py::test_a_write_that_was_given_up_is_not_sent_again",
     ),
     Mutant(
         "loses what it proposed with its leadership",
-        Edit(Proposals.send_again, "self._writes.resend(self.open.values())", "pass"),
+        Edit(Proposals.requeue_all, "self._writes.resend(self.open.values())", "pass"),
         test="tests/replica/writes/test_changes_of_leader.py::test_a_changed_leader_is_sent_what_the_former_one_had",
     ),
     Mutant(
         "loses the entry at which a batch is full",
-        Edit(Queue.take, "self._items.appendleft(item)", "self.requests -= item.requests"),
+        Edit(RequestQueue.take, "self._items.appendleft(item)", "self.requests -= item.requests"),
         test="tests/replica/test_batches.py::test_a_slot_carries_up_to_so_many_entries",
     ),
     Mutant(
         "answers the entries of a batch in another order",
-        Edit(Writes.settle, "zip(batch.entries, results,", "zip(batch.entries, reversed(results),"),
+        Edit(WritePipeline.on_applied, "zip(batch.entries, results,", "zip(batch.entries, reversed(results),"),
     ),
 )
 
@@ -199,7 +199,7 @@ _READS: Final = (
     Mutant(
         "reads without asking whether it still leads",
         Edit(
-            Departures._start_reads,
+            Router._dispatch_reads,
             "self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())",
             "self._reads._until.append((self._paxos.status().decided_end, self._reads.take_group().tickets))",
         ),
@@ -207,7 +207,7 @@ _READS: Final = (
     Mutant(
         "confirms a read together with one that came before",
         Edit(
-            Departures._start_reads,
+            Router._dispatch_reads,
             "self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())",
             "group, before = self._reads.take_group(), list(self._reads._confirming.values())\n"
             "        if before:\n"
@@ -219,17 +219,23 @@ _READS: Final = (
     ),
     Mutant(
         "reads though its confirmation failed",
-        Edit(Reads.failed, "self._wait_again(group.tickets)", "self._until.append((Slot(0), group.tickets))"),
+        Edit(
+            LinearizableReads.on_failed,
+            "self._wait_again(group.tickets)",
+            "self._until.append((Slot(0), group.tickets))",
+        ),
     ),
     Mutant(
         "reads at the leader's word without having applied as far",
-        Edit(Reads.answered, "self._until.append((index, tickets))", "self._until.append((Slot(0), tickets))"),
+        Edit(
+            LinearizableReads.on_reply, "self._until.append((index, tickets))", "self._until.append((Slot(0), tickets))"
+        ),
         test="tests/replica/test_reads.py::test_a_read_is_not_served_before_the_index_is_applied",
     ),
     Mutant(
         "lets a read join the question that is on its way to the leader",
         Edit(
-            Reads.ask,
+            LinearizableReads.start_request,
             "request = self._next_request",
             "for request, (tickets, _) in self._asked.items():\n"
             "        tickets.extend(self._waiting)\n"
@@ -242,7 +248,7 @@ _READS: Final = (
     Mutant(
         "names a read index though it does not lead",
         Edit(
-            Departures._start_reads,
+            Router._dispatch_reads,
             "ReadIndexReply(reader.request, confirmed=False, index=Slot(0))",
             "ReadIndexReply(reader.request, confirmed=True, index=self._paxos.status().decided_end)",
         ),
@@ -250,7 +256,7 @@ _READS: Final = (
     ),
     Mutant(
         "reads from the first answer, refused or not",
-        Edit(Reads.answered, "if confirmed:", "if True:"),
+        Edit(LinearizableReads.on_reply, "if confirmed:", "if True:"),
         test="tests/replica/test_reads.py::test_who_does_not_lead_confirms_nothing",
     ),
 )

@@ -20,18 +20,18 @@ from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.steps import (
-    Answer,
-    AnswerAll,
-    Answered,
-    Fenced,
+    ClientResponse,
     LeadershipStep,
-    LeasesTold,
+    LeaseTtlResult,
     ReadAllowed,
-    SessionAnswers,
-    SessionOpenedHere,
+    Respond,
+    SessionReady,
+    SessionResults,
+    StateQuarantined,
     Step,
-    Undone,
+    WriteApplied,
     WriteFailed,
+    WriteOutcome,
 )
 from kvstore.sim.checkers.consensus import ConsensusJudge
 from kvstore.sim.checkers.invariants import Ledger
@@ -114,7 +114,7 @@ class Member(Process):
     def start(self) -> None:
         self.results: dict[int, Result] = {}
         """Results of writes without a session, by ticket."""
-        self.undone: dict[int, Undone] = {}
+        self.undone: dict[int, WriteOutcome] = {}
         self.allowed: dict[int, int] = {}
         """The applied end at which each read was allowed, by ticket."""
         self.left_s: dict[int, Mapping[int, int]] = {}
@@ -123,7 +123,7 @@ class Member(Process):
         """Sessions opened through this node, by request number."""
         self.answers: dict[tuple[int, int], list[Result]] = {}
         """Results for attached sessions, by (session, sequence)."""
-        self.fenced: list[Fenced] = []
+        self.fenced: list[StateQuarantined] = []
         super().start()
 
     def turn(self, *, stalled: bool) -> list[Step]:
@@ -142,21 +142,21 @@ class Member(Process):
     def intercept(self, step: Step, /) -> bool:
         self.observe(step)
         match step:
-            case AnswerAll(answers):
+            case Respond(answers):
                 for answer in answers:
                     self._note(answer)
             case LeadershipStep(change):
                 self.leaderships.append(change)
-            case Fenced():
+            case StateQuarantined():
                 self.fenced.append(step)
             case _:
                 return False
         return True
 
-    def _note(self, answer: Answer) -> None:
+    def _note(self, answer: ClientResponse) -> None:
         """Reads and writes have tickets of their own; each is answered once. So is a request that a node was given."""
         match answer:
-            case Answered(ticket, result):
+            case WriteApplied(ticket, result):
                 assert ticket not in self.results | self.undone, f"{answer} is a second answer"
                 self.results[ticket] = result
             case WriteFailed(ticket, why):
@@ -165,13 +165,13 @@ class Member(Process):
             case ReadAllowed(ticket):
                 assert ticket not in self.allowed, f"{answer} is a second answer"
                 self.allowed[ticket] = self.store.applied_end
-            case LeasesTold(ticket, left_s):
+            case LeaseTtlResult(ticket, left_s):
                 assert ticket not in self.left_s, f"{answer} is a second answer"
                 self.left_s[ticket] = left_s
-            case SessionOpenedHere(number, session):
+            case SessionReady(number, session):
                 assert number not in self.opened, f"{answer} is a second answer"
                 self.opened[number] = session
-            case SessionAnswers(session, answers):
+            case SessionResults(session, answers):
                 for sequence, result in answers:
                     self.answers.setdefault((session, sequence), []).append(result)
             case _:
@@ -188,7 +188,7 @@ class Member(Process):
     @property
     def unanswered(self) -> int:
         """Writes that clients of this node wait for: what they take of the room that there is."""
-        return self.replica.writes._pending_max - self.replica.writes.room
+        return self.replica.writes._pending_max - self.replica.writes.capacity
 
     def value(self, key: str) -> str | None:
         """As the local state has it."""

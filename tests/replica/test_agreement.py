@@ -5,13 +5,13 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, PutResponse
 
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.replica.corruption import COMPARED_EVERY_SLOTS, Agreement, corrupt
+from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS, DigestTable, corrupt_alarm_entry
 from kvstore.replica.messages import StateDigest
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put
 
-END = Slot(COMPARED_EVERY_SLOTS)
+END = Slot(CHECK_INTERVAL_SLOTS)
 VOTERS = tuple(map(NodeId, (1, 2, 3)))
 
 
@@ -19,18 +19,18 @@ def told(digest: bytes, *, version: int = 1, begun_at: int = 0) -> StateDigest:
     return StateDigest(END, digest, version, Slot(begun_at))
 
 
-def hearing(**digests: bytes) -> Agreement:
+def hearing(**digests: bytes) -> DigestTable:
     """Node 1, whose own hash is ``one``, hears those of the others."""
-    agreement = Agreement()
+    agreement = DigestTable()
     for name, node_id in (("two", 2), ("three", 3), ("four", 4)):
         if name in digests:
-            agreement.hear(NodeId(node_id), told(digests[name]))
-    agreement.applied(told(digests["one"]))
+            agreement.add_remote(NodeId(node_id), told(digests[name]))
+    agreement.add_local(told(digests["one"]))
     return agreement
 
 
 def test_a_majority_outvotes_one() -> None:
-    found = hearing(one=b"\1", two=b"\2", three=b"\2").disagreement(VOTERS)
+    found = hearing(one=b"\1", two=b"\2", three=b"\2").find_mismatch(VOTERS)
     assert found == "at slot 1000 its hash is 01, and 02 with a majority"
 
 
@@ -45,32 +45,32 @@ def test_a_majority_outvotes_one() -> None:
     ids=["it is in the majority", "one other is none", "nobody has one", "who does not vote does not count"],
 )
 def test_without_a_majority_against_it_a_replica_goes_on(digests: dict[str, bytes]) -> None:
-    assert hearing(**digests).disagreement(VOTERS) is None
+    assert hearing(**digests).find_mismatch(VOTERS) is None
 
 
 def test_where_nobody_has_a_majority_all_have_to_have_told() -> None:
     """Who is silent may settle it."""
-    assert hearing(one=b"\1", two=b"\2", three=b"\3").split(VOTERS) == END
-    assert hearing(one=b"\1", two=b"\2").split(VOTERS) is None
-    assert hearing(one=b"\1", two=b"\1", three=b"\3").split(VOTERS) is None
-    assert hearing(one=b"\1", two=b"\2").split(VOTERS[:2]) == END
+    assert hearing(one=b"\1", two=b"\2", three=b"\3").find_split(VOTERS) == END
+    assert hearing(one=b"\1", two=b"\2").find_split(VOTERS) is None
+    assert hearing(one=b"\1", two=b"\1", three=b"\3").find_split(VOTERS) is None
+    assert hearing(one=b"\1", two=b"\2").find_split(VOTERS[:2]) == END
 
 
 @pytest.mark.parametrize("others", [{"version": 2}, {"begun_at": 500}], ids=["another version", "another beginning"])
 def test_in_a_rolling_upgrade_nobody_is_outvoted(others: dict[str, int]) -> None:
     """What two hashes cannot say of each other is no reason to stop, nor to raise an alarm."""
-    agreement = Agreement()
-    agreement.applied(told(b"\1"))
+    agreement = DigestTable()
+    agreement.add_local(told(b"\1"))
     for voter in VOTERS[1:]:
-        agreement.hear(voter, told(b"\2", **others))
-    assert agreement.disagreement(VOTERS) is None
-    assert agreement.split(VOTERS) is None
+        agreement.add_remote(voter, told(b"\2", **others))
+    assert agreement.find_mismatch(VOTERS) is None
+    assert agreement.find_split(VOTERS) is None
 
 
 @pytest.fixture
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replicas compare at every tenth slot."""
-    monkeypatch.setattr("kvstore.replica.corruption.COMPARED_EVERY_SLOTS", 10)
+    monkeypatch.setattr("kvstore.replica.corruption.CHECK_INTERVAL_SLOTS", 10)
 
 
 def published(**limits: object) -> tuple[Cluster, Member, Member, Member]:
@@ -133,8 +133,8 @@ def test_a_replica_that_came_to_another_state_is_fenced_and_the_others_go_on() -
     cluster, leader, wrong, other = published()
     flip(wrong)
     work(cluster, leader)
-    assert [step.is_known for step in wrong.fenced] == [False, True]
-    assert "with a majority" in str(wrong.fenced[0].why)
+    assert [step.alarm_decided for step in wrong.fenced] == [False, True]
+    assert "with a majority" in str(wrong.fenced[0].reason)
     assert corrupt_members(leader) == corrupt_members(other) == [wrong.node_id]
     applied_end = wrong.store.applied_end
     ticket = wrong.replica.write(put("key"))
@@ -155,10 +155,10 @@ def test_a_fenced_replica_votes_and_leads_until_it_has_handed_over() -> None:
     """With one of three nodes away, the vote of the one whose state is damaged is needed, whoever leads."""
     cluster, leader, other, away = published()
     cluster.crash(away.node_id)
-    leader.replica.fence(StateCorrupt("a test says so"))
+    leader.replica.quarantine(StateCorrupt("a test says so"))
     cluster.run_until(lambda: corrupt_members(other) == [leader.node_id])
-    assert [step.is_known for step in leader.fenced] == [False, True]
-    assert leader.replica.hand_over(cluster.now) == other.node_id
+    assert [step.alarm_decided for step in leader.fenced] == [False, True]
+    assert leader.replica.transfer_leadership(cluster.now) == other.node_id
     cluster.run_until(lambda: other.replica.status().leader == other.node_id)
     work(cluster, other)
 
@@ -166,6 +166,6 @@ def test_a_fenced_replica_votes_and_leads_until_it_has_handed_over() -> None:
 def test_an_alarm_that_came_late_ends_by_itself() -> None:
     """A node that is well has the alarm: all compare where it was raised, and the node finds that it is unfounded."""
     cluster, leader, second, _ = published()
-    cluster.write(leader, corrupt(second.node_id))
+    cluster.write(leader, corrupt_alarm_entry(second.node_id))
     cluster.run_until(lambda: not corrupt_members(leader))
     work(cluster, second, puts=1)

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
-from kvstore.replica.leases import LeaseQuestions
-from kvstore.replica.messages import LeaseTimesReply
+from kvstore.replica.leases import LeaseRequests
+from kvstore.replica.messages import LeaseTtlReply
 from tests.replica.cluster import Cluster, Member
 from tests.state.helpers import delete, entry, grant, put, revoke, txn
 
@@ -95,12 +95,12 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
 
 
 def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
-    renewals = LeaseQuestions(1, pending_max=10)
+    renewals = LeaseRequests(1, pending_max=10)
     ticket = renewals.add([LOCK], renew=True)
-    (first,) = renewals.ask(0.0)
-    renewals.ask_again(0.3, 0.3)
-    (retry,) = renewals.ask(0.3)
-    renewals.answered(LeaseTimesReply(first.request, {LOCK: TTL_S}))
-    assert renewals.take_told() == [(ticket, {LOCK: TTL_S})]
-    renewals.answered(LeaseTimesReply(retry.request, {LOCK: TTL_S}))
-    assert renewals.take_told() == []
+    (first,) = renewals.take_messages(0.0)
+    renewals.retry(0.3, 0.3)
+    (retry,) = renewals.take_messages(0.3)
+    renewals.on_reply(LeaseTtlReply(first.request, {LOCK: TTL_S}))
+    assert renewals.take_results() == [(ticket, {LOCK: TTL_S})]
+    renewals.on_reply(LeaseTtlReply(retry.request, {LOCK: TTL_S}))
+    assert renewals.take_results() == []

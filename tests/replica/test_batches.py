@@ -4,8 +4,8 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.paxos.types import NodeId
-from kvstore.replica.messages import Forward, ForwardRefused
-from kvstore.replica.writes import Forwarded, Overloaded, Proposal, Writes
+from kvstore.replica.messages import Forward, ForwardRejected
+from kvstore.replica.writes import Overloaded, Proposal, ReceivedForward, WritePipeline
 from kvstore.sim.workloads.actions import requests_of
 from kvstore.state.results import SessionOpened
 from tests.replica.cluster import RETRY_S, Cluster, of_session, put
@@ -13,10 +13,10 @@ from tests.replica.cluster import RETRY_S, Cluster, of_session, put
 SIZE = of_session(1, 1, "k00", "x" * 50).ByteSize()
 
 
-def writes(**limits: int) -> Writes:
+def writes(**limits: int) -> WritePipeline:
     """Of a node with one attached session, 1."""
     settings = {"pending_max": 100, "entries_max": 10, "bytes_max": 10_000} | limits
-    made = Writes(NodeId(1), 1, resend_s=1.0, **settings)
+    made = WritePipeline(NodeId(1), 1, resend_s=1.0, **settings)
     made.attach(1)
     return made
 
@@ -26,19 +26,19 @@ def own(*sequences: int, value: str = "x" * 50) -> list[Entry]:
     return [of_session(1, sequence, f"k{sequence:02}", value) for sequence in sequences]
 
 
-def forwarded(sender: int, *sequences: int, number: int = 1) -> Forwarded:
+def forwarded(sender: int, *sequences: int, number: int = 1) -> ReceivedForward:
     entries = [of_session(sender, sequence, f"f{sequence:02}", "x" * 50) for sequence in sequences]
-    return Forwarded.of(NodeId(sender), number, CommandBatch(entries=entries))
+    return ReceivedForward.of(NodeId(sender), number, CommandBatch(entries=entries))
 
 
-def proposals_of(waiting: Writes) -> list[Proposal]:
+def proposals_of(waiting: WritePipeline) -> list[Proposal]:
     proposals = []
     while (proposal := waiting.take_batch()) is not None:
         proposals.append(proposal)
     return proposals
 
 
-def sizes_of(waiting: Writes) -> list[int]:
+def sizes_of(waiting: WritePipeline) -> list[int]:
     return [proposal.requests for proposal in proposals_of(waiting)]
 
 
@@ -95,7 +95,7 @@ def test_own_and_forwarded_entries_take_turns() -> None:
     waiting.submit(1, own(*range(1, 7)))
     proposals = proposals_of(waiting)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
-    assert [(len(p.own), p.foreign) for p in proposals] == [(0, True), (2, False)] * 3
+    assert [(len(p.local), p.has_forwarded) for p in proposals] == [(0, True), (2, False)] * 3
 
 
 def test_every_batch_is_unique_and_says_who_made_it() -> None:
@@ -120,7 +120,7 @@ def test_forwards_have_the_same_limits(count: int, sizes: list[int]) -> None:
     forwards = list(waiting.take_forwards(0.0))
     assert [len(list(requests_of(batch.entries))) for _, batch in forwards] == sizes
     assert len({number for number, _ in forwards}) == len(sizes)
-    assert waiting.waiting_count == 0
+    assert waiting.queued_count == 0
 
 
 def test_writes_that_come_together_share_a_slot() -> None:
@@ -166,11 +166,11 @@ def test_a_batch_that_is_full_waits_for_nothing() -> None:
     for number in range(6):
         alone.replica.write(put(f"a{number}"))
     cluster.turn(1)
-    assert [proposal.requests for proposal in alone.replica._proposals.open.values()] == [4]
+    assert [proposal.requests for proposal in alone.replica._proposals.in_flight.values()] == [4]
     for number in range(2):
         alone.replica.write(put(f"b{number}"))
     cluster.turn(1)
-    assert [proposal.requests for proposal in alone.replica._proposals.open.values()] == [4, 4]
+    assert [proposal.requests for proposal in alone.replica._proposals.in_flight.values()] == [4, 4]
 
 
 def test_a_follower_lets_forwards_grow_and_sends_what_waited_in_the_turn_after_the_answers() -> None:
@@ -223,8 +223,8 @@ def test_a_node_keeps_only_so_many_requests_of_sessions(count: int, taken: bool)
     else:
         with pytest.raises(Overloaded):
             waiting.submit(1, own(*range(3, 3 + count)))
-    assert waiting.waiting_count == 2 + (count if taken else 0)
-    assert waiting.room == 5 - waiting.waiting_count
+    assert waiting.queued_count == 2 + (count if taken else 0)
+    assert waiting.capacity == 5 - waiting.queued_count
 
 
 def test_the_writes_of_others_wait_where_sessions_have_filled_the_node() -> None:
@@ -257,7 +257,7 @@ def test_a_leader_takes_only_so_much_from_others() -> None:
         cluster.deliver()
     begun = cluster.now
     cluster.settle()
-    (reply,) = cluster.messages(ForwardRefused)
+    (reply,) = cluster.messages(ForwardRejected)
     assert (reply.sender, reply.to) == (leader.node_id, other.node_id)
     assert follower.value(f"{follower.node_id}-2") == ""
     assert leader.value(f"{other.node_id}-0") is None
@@ -273,16 +273,16 @@ def test_clients_that_try_again_while_nobody_leads_leave_nothing_behind() -> Non
     cluster.crash(3)
     replica = cluster[1].replica
     for number in range(20_000):
-        assert replica.forget_write(replica.write(put(f"k{number}")))
-        replica.forget_read(replica.read())
+        assert replica.cancel_write(replica.write(put(f"k{number}")))
+        replica.cancel_read(replica.read())
     for number in range(1_000):
         replica.writes.attach(7)
         replica.writes.submit(7, [of_session(7, sequence, f"k{number}") for sequence in range(1, 11)])
         replica.writes.detach(7)
     assert cluster[1].unanswered == 0
-    assert len(replica._unary._waiting) < 2_000
-    assert replica.writes.waiting_count < 2_000
-    assert not replica._reads._waiting
+    assert len(replica._node_session._queued) < 2_000
+    assert replica.writes.queued_count < 2_000
+    assert not replica._reads._queued
 
 
 def test_given_up_requests_of_an_open_session_leave_nothing_behind() -> None:
@@ -292,29 +292,29 @@ def test_given_up_requests_of_an_open_session_leave_nothing_behind() -> None:
         waiting.submit(1, own(sequence))
         list(waiting.take_forwards(0.0))
         waiting.resend(())
-        assert not waiting.forget(1, sequence), "it was sent"
-    assert waiting.waiting_count < 2_000
+        assert not waiting.cancel(1, sequence), "it was sent"
+    assert waiting.queued_count < 2_000
     assert not waiting._attached[1].resent
     assert not waiting._forwards
 
 
 def test_an_opening_is_asked_for_until_it_is_answered() -> None:
     """Though no request of any session waits: a lost or refused forward of it comes again."""
-    waiting = Writes(NodeId(1), 1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
+    waiting = WritePipeline(NodeId(1), 1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
     number = waiting.open_session()
     ((refused, batch),) = waiting.take_forwards(0.0)
-    assert list(waiting.take_answers()) == []
-    waiting.refused(refused)
+    assert list(waiting.take_results()) == []
+    waiting.requeue_forward(refused)
     ((_, again),) = waiting.take_forwards(5.0)
     assert list(again.entries) == list(batch.entries)
-    assert list(waiting.take_answers()) == []
+    assert list(waiting.take_results()) == []
     assert waiting.next_resend() == 6.0
     waiting.resend_overdue(5.9)
-    assert waiting.waiting_count == 0
+    assert waiting.queued_count == 0
     waiting.resend_overdue(6.0)
-    assert waiting.waiting_count == 1
-    waiting.settle(again, [SessionOpened(33)])
-    assert waiting.take_opened() == [(number, 33)]
-    waiting.settle(again, [SessionOpened(34)])
-    assert waiting.take_opened() == [], "the second copy opened a session that nobody uses"
+    assert waiting.queued_count == 1
+    waiting.on_applied(again, [SessionOpened(33)])
+    assert waiting.take_new_sessions() == [(number, 33)]
+    waiting.on_applied(again, [SessionOpened(34)])
+    assert waiting.take_new_sessions() == [], "the second copy opened a session that nobody uses"
     assert list(waiting.take_forwards(7.0)) == []

@@ -20,7 +20,7 @@ def test_a_hand_over_takes_no_election_timeout_and_loses_no_write() -> None:
     leader, *_ = cluster.elect()
     before = leader.replica.write(put("before"))
     cluster.turn(leader.node_id)
-    successor = leader.replica.hand_over(cluster.now)
+    successor = leader.replica.transfer_leadership(cluster.now)
     assert successor is not None
     after = leader.replica.write(put("after"))
     begun = cluster.now
@@ -35,14 +35,14 @@ def test_a_hand_over_takes_no_election_timeout_and_loses_no_write() -> None:
 def test_only_a_leader_with_somebody_to_lead_hands_over() -> None:
     cluster = Cluster()
     leader, follower, other = cluster.elect()
-    assert follower.replica.hand_over(cluster.now) is None
+    assert follower.replica.transfer_leadership(cluster.now) is None
     cluster.crash(follower.node_id)
     cluster.crash(other.node_id)
     cluster.run(0.9)
-    cluster.run_until(lambda: leader.replica.hand_over(cluster.now) is None)
+    cluster.run_until(lambda: leader.replica.transfer_leadership(cluster.now) is None)
     alone = Cluster(1)
     alone.elect()
-    assert alone[1].replica.hand_over(alone.now) is None
+    assert alone[1].replica.transfer_leadership(alone.now) is None
 
 
 # Configurations

@@ -58,7 +58,7 @@ def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
         turn(leader.node_id)
         while cluster.wires:
             wire = cluster.wires[0]
-            if cluster[wire.to].replica.is_late(wire.message):
+            if cluster[wire.to].replica.is_redundant(wire.message):
                 cluster.wires.pop(0)
                 continue
             with profiles[wire.to]:

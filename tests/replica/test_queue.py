@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
-from kvstore.replica.writes import Queue
+from kvstore.replica.writes import RequestQueue
 
 
 class Item(NamedTuple):
@@ -17,12 +17,12 @@ def names(items: list[Item]) -> str:
     return "".join(item.name for item in items)
 
 
-def take(queue: Queue[Item], *, requests_max: int = 99, bytes_max: int = 999, at_least_one: bool = False) -> str:
+def take(queue: RequestQueue[Item], *, requests_max: int = 99, bytes_max: int = 999, at_least_one: bool = False) -> str:
     return names(queue.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one))
 
 
 def test_what_came_first_leaves_first() -> None:
-    queue: Queue[Item] = Queue()
+    queue: RequestQueue[Item] = RequestQueue()
     queue.add([Item("a"), Item("b")])
     queue.add([Item("c")])
     assert take(queue, requests_max=2) == "ab"
@@ -48,7 +48,7 @@ def test_what_came_first_leaves_first() -> None:
 def test_it_gives_out_what_both_limits_allow(requests_max: int, bytes_max: int, at_least_one: bool, taken: str) -> None:
     """Whole items only, and none that is behind one that does not fit. The rest stays, and is counted."""
     items = [Item("a", requests=1, size_bytes=10), Item("b", requests=2, size_bytes=20), Item("c", 3, 30)]
-    queue: Queue[Item] = Queue()
+    queue: RequestQueue[Item] = RequestQueue()
     queue.add(items)
     assert take(queue, requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one) == taken
     assert queue.requests == sum(item.requests for item in items[len(taken) :])
@@ -57,7 +57,7 @@ def test_it_gives_out_what_both_limits_allow(requests_max: int, bytes_max: int, 
 
 
 def test_what_is_put_back_leaves_before_all_others_and_in_its_old_order() -> None:
-    queue: Queue[Item] = Queue()
+    queue: RequestQueue[Item] = RequestQueue()
     queue.add([Item("a", requests=4), Item("b"), Item("c")])
     sent = queue.take(requests_max=5, bytes_max=999, at_least_one=True)
     queue.put_back(sent)
@@ -67,7 +67,7 @@ def test_what_is_put_back_leaves_before_all_others_and_in_its_old_order() -> Non
 
 def test_what_is_given_up_never_leaves_and_takes_no_room() -> None:
     given_up: set[str] = set()
-    queue: Queue[Item] = Queue(lambda item: item.name in given_up)
+    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in given_up)
     queue.add([Item("a", requests=50), Item("b"), Item("c", requests=50), Item("d")])
     given_up |= {"a", "c"}
     assert take(queue, requests_max=2) == "bd"
@@ -77,10 +77,10 @@ def test_what_is_given_up_never_leaves_and_takes_no_room() -> None:
 def test_what_is_given_up_can_be_swept_out() -> None:
     """It is counted until then."""
     given_up: set[str] = set()
-    queue: Queue[Item] = Queue(lambda item: item.name in given_up)
+    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in given_up)
     queue.add([Item("a"), Item("b", requests=7), Item("c")])
     given_up.add("b")
     assert queue.requests == 9
-    queue.sweep()
+    queue.purge_cancelled()
     assert queue.requests == 2
     assert names(queue.take_all()) == "ac"

@@ -5,7 +5,7 @@ import pytest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.replica.linearizable_reads import Reads, RemoteReader
+from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.messages import ReadIndex, ReadIndexReply
 from kvstore.replica.writes import Overloaded
 from tests.replica.cluster import RETRY_S, Cluster, put
@@ -218,7 +218,7 @@ def test_a_node_keeps_only_so_many_reads() -> None:
     tickets = [replica.read() for _ in range(3)]
     with pytest.raises(Overloaded):
         replica.read()
-    replica.forget_read(tickets[1])
+    replica.cancel_read(tickets[1])
     last = replica.read()
     cluster.start(2)
     cluster.run_until(lambda: last in cluster[1].allowed)
@@ -227,33 +227,33 @@ def test_a_node_keeps_only_so_many_reads() -> None:
 
 def test_a_read_that_was_given_up_is_answered_nowhere() -> None:
     """Wherever it is by then: at the leader for confirmation, asked for, or waiting for a slot."""
-    reads = Reads(1, pending_max=10)
+    reads = LinearizableReads(1, pending_max=10)
     waiting, asked, kept = reads.add(), reads.add(), reads.add()
-    reads.forget(waiting)
-    request = reads.ask(1.0)
-    reads.forget(asked)
-    reads.answered(request, confirmed=True, index=Slot(5))
+    reads.cancel(waiting)
+    request = reads.start_request(1.0)
+    reads.cancel(asked)
+    reads.on_reply(request, confirmed=True, index=Slot(5))
     assert reads.take_allowed(Slot(4)) == []
     assert reads.take_allowed(Slot(5)) == [kept]
-    reads.forget(kept)
-    assert not reads.any_waiting
+    reads.cancel(kept)
+    assert not reads.has_queued
 
 
 def test_requests_that_failed_wait_ahead_of_younger_ones() -> None:
-    reads = Reads(1, pending_max=10)
+    reads = LinearizableReads(1, pending_max=10)
     older = [reads.add(), reads.add()]
-    request = reads.ask(1.0)
+    request = reads.start_request(1.0)
     younger = reads.add()
     assert reads.next_retry(0.5) == 1.5
-    reads.expire(1.4, 0.5)
+    reads.retry(1.4, 0.5)
     assert reads.next_retry(0.5) == 1.5
-    reads.expire(1.4, 0.3)
+    reads.retry(1.4, 0.3)
     assert reads.next_retry(0.3) == float("inf")
-    reads.answered(request, confirmed=True, index=Slot(0))
+    reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_allowed(Slot(9)) == [], "too late"
     reads.add_remote(RemoteReader(NodeId(2), 7))
     group = reads.take_group()
-    assert group.tickets == [*older, younger]
+    assert group.request_ids == [*older, younger]
     assert group.remote == [RemoteReader(NodeId(2), 7)]
 
 

@@ -5,13 +5,13 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.paxos.types import Slot
-from kvstore.replica.log_truncation import Retention
-from kvstore.replica.steps import CutLog
+from kvstore.replica.log_truncation import LogRetention
+from kvstore.replica.steps import TruncateLog
 from tests.replica.cluster import Cluster, put
 
 
-def fresh(*, slots_max: int = 320, bytes_max: int = 32_000) -> Retention:
-    return Retention(slots_max=slots_max, bytes_max=bytes_max, first_slot=Slot(0), end=Slot(0), bytes_kept=0)
+def fresh(*, slots_max: int = 320, bytes_max: int = 32_000) -> LogRetention:
+    return LogRetention(slots_max=slots_max, bytes_max=bytes_max, first_slot=Slot(0), end=Slot(0), log_bytes=0)
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ def test_the_newest_slots_stay(size_of: Callable[[int], int], kept_min: int, kep
     retention = fresh()
     begun = set()
     for slot in range(1000):
-        retention.applied(Slot(slot + 1), size_bytes=size_of(slot))
+        retention.on_applied(Slot(slot + 1), size_bytes=size_of(slot))
         begun.add(retention.first_slot)
         assert slot + 1 - retention.first_slot <= kept_max
         if slot > 400:
@@ -32,18 +32,20 @@ def test_the_newest_slots_stay(size_of: Callable[[int], int], kept_min: int, kep
 
 
 def test_what_was_there_before_the_start_counts() -> None:
-    retention = Retention(slots_max=32_000, bytes_max=32_000, first_slot=Slot(1000), end=Slot(2000), bytes_kept=32_000)
+    retention = LogRetention(
+        slots_max=32_000, bytes_max=32_000, first_slot=Slot(1000), end=Slot(2000), log_bytes=32_000
+    )
     assert retention.first_slot == 1000
-    retention.applied(Slot(2010), size_bytes=16_000)
+    retention.on_applied(Slot(2010), size_bytes=16_000)
     assert 1490 <= retention.first_slot <= 1550
 
 
 def test_after_a_snapshot_the_log_begins_there() -> None:
     retention = fresh()
-    retention.applied(Slot(100), size_bytes=100)
-    retention.installed(Slot(5000))
+    retention.on_applied(Slot(100), size_bytes=100)
+    retention.on_snapshot_installed(Slot(5000))
     assert retention.first_slot == 5000
-    retention.applied(Slot(5020), size_bytes=20_000)
+    retention.on_applied(Slot(5020), size_bytes=20_000)
     assert retention.first_slot == 5000
 
 
@@ -54,7 +56,7 @@ def test_logs_are_cut_and_the_nodes_go_on_from_them() -> None:
     for number in range(130):
         cluster.leader().replica.write(put(f"k{number % 7}", str(number)))
         cluster.run(0.02)
-    cuts = [step for member in cluster.up for turn in member.turns for step in turn if isinstance(step, CutLog)]
+    cuts = [step for member in cluster.up for turn in member.turns for step in turn if isinstance(step, TruncateLog)]
     assert len(cuts) >= 3 * 3
     for member in cluster.members.values():
         status = member.replica.status()

@@ -5,7 +5,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 from kvstore.paxos.types import NodeId
-from kvstore.replica.writes import Overloaded, Submitted, Writes, joined
+from kvstore.replica.writes import Overloaded, Submission, WritePipeline, coalesce_puts
 from kvstore.sim.workloads.actions import requests_of
 from kvstore.state.results import PutBatchResult, Rejection
 from tests.replica.cluster import Cluster, of_session, put
@@ -16,8 +16,10 @@ def run_of(session: int, sequence: int, length: int) -> Entry:
     return Entry(session=session, sequence=sequence, put_batch=run)
 
 
-def writes(**limits: int) -> Writes:
-    made = Writes(NodeId(1), 1, resend_s=1.0, **{"pending_max": 20, "entries_max": 8, "bytes_max": 10_000} | limits)
+def writes(**limits: int) -> WritePipeline:
+    made = WritePipeline(
+        NodeId(1), 1, resend_s=1.0, **{"pending_max": 20, "entries_max": 8, "bytes_max": 10_000} | limits
+    )
     made.attach(1)
     return made
 
@@ -39,14 +41,14 @@ def test_a_run_counts_for_all_its_requests() -> None:
     """In what may wait and in what shares a slot; it is never cut, and goes alone where it is larger than a slot."""
     waiting = writes()
     waiting.submit(1, [run_of(1, 1, 5), run_of(1, 6, 4), run_of(1, 10, 10)])
-    assert (waiting.waiting_count, waiting.room) == (19, 1)
+    assert (waiting.queued_count, waiting.capacity) == (19, 1)
     with pytest.raises(Overloaded):
         waiting.submit(1, [run_of(1, 20, 2)])
     batches = [waiting.take_batch() for _ in range(3)]
     assert [proposal.requests for proposal in batches if proposal] == [5, 4, 10]
-    assert waiting.waiting_count == 0
-    assert not waiting.forget(1, 1), "it was proposed"
-    assert waiting.room == 20 - 14
+    assert waiting.queued_count == 0
+    assert not waiting.cancel(1, 1), "it was proposed"
+    assert waiting.capacity == 20 - 14
 
 
 @pytest.mark.parametrize("decided", [[(1, 8)], [(1, 3), (4, 5)], [(1, 1), (2, 1), (3, 6)]])
@@ -55,15 +57,15 @@ def test_a_run_that_was_cut_differently_elsewhere_answers_for_nobody(decided: li
     waiting = writes()
     waiting.submit(1, [run_of(1, 1, 2), run_of(1, 3, 3), run_of(1, 6, 3)])
     foreign = [run_of(1, *one) for one in decided]
-    waiting.settle(CommandBatch(entries=foreign), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
-    assert [answers for _, answers in waiting.take_answers()] == []
+    waiting.on_applied(CommandBatch(entries=foreign), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
+    assert [answers for _, answers in waiting.take_results()] == []
     proposal = waiting.take_batch()
     assert proposal is not None
     assert proposal.requests == 8
-    waiting.settle(
+    waiting.on_applied(
         proposal.batch, [PutBatchResult(range(9, 11)), PutBatchResult(range(11, 14)), PutBatchResult(range(14, 17))]
     )
-    ((_, answers),) = waiting.take_answers()
+    ((_, answers),) = waiting.take_results()
     assert [sequence for sequence, _ in answers] == [1, 3, 6]
 
 
@@ -74,8 +76,8 @@ def test_a_run_that_left_twice_into_a_session_that_is_gone_is_in_doubt() -> None
         ((_, batch),) = waiting.take_forwards(0.0)
         waiting.resend(())
     expired = Rejection(code=None, message="", session_expired=True)  # type: ignore[arg-type]
-    waiting.settle(batch, [PutBatchResult([0, 0], {0: expired, 1: expired})])
-    ((_, ((_, answer),)),) = waiting.take_answers()
+    waiting.on_applied(batch, [PutBatchResult([0, 0], {0: expired, 1: expired})])
+    ((_, ((_, answer),)),) = waiting.take_results()
     assert isinstance(answer, PutBatchResult)
     assert all(refusal.outcome_unknown for refusal in answer.rejections.values())
 
@@ -113,7 +115,7 @@ def test_only_neighbours_are_joined() -> None:
         of_session(1, 15, "m"),
         of_session(1, 14, "n"),
     ]
-    made = list(joined(map(Submitted.of, entries)))
+    made = list(coalesce_puts(map(Submission.of, entries)))
     lengths = [len(entry.put_batch.keys) for entry in made]
     assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]
     assert made[4].unanswered_from == 4

@@ -24,7 +24,7 @@ def test_turns_share_a_commit_which_comes_by_itself() -> None:
 
 def test_much_is_not_left_waiting(monkeypatch) -> None:
     """The turn that reaches a bound commits, though the time has not come."""
-    monkeypatch.setattr(maintenance, "_ROWS_MAX", 4)
+    monkeypatch.setattr(maintenance, "_COMMIT_ROWS_MAX", 4)
     cluster = Cluster(1)
     (alone,) = cluster.ready()
     cluster.run(1.0)

@@ -7,10 +7,10 @@ from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos.types import NodeId
-from kvstore.replica.maintenance import Past
+from kvstore.replica.maintenance import CounterSampler
 from kvstore.replica.messages import Forward
-from kvstore.replica.steps import AnswerAll, SessionAnswers
-from kvstore.replica.writes import Writes
+from kvstore.replica.steps import Respond, SessionResults
+from kvstore.replica.writes import WritePipeline
 from kvstore.sim.workloads.actions import requests_of
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, of_session
@@ -39,9 +39,9 @@ def test_a_session_is_opened_and_answered_where_its_client_is(place: int) -> Non
     cluster.settle()
     assert [revision(here, session, n) for n in (1, 2, 3)] == [2, 3, 4]
     assert elsewhere.answers == elsewhere.opened == {}
-    told = [a for turn in here.turns for s in turn if isinstance(s, AnswerAll) for a in s.answers]
-    (answers,) = [answer for answer in told if isinstance(answer, SessionAnswers)]
-    assert [sequence for sequence, _ in answers.answers] == [1, 2, 3]
+    told = [a for turn in here.turns for s in turn if isinstance(s, Respond) for a in s.responses]
+    (answers,) = [answer for answer in told if isinstance(answer, SessionResults)]
+    assert [sequence for sequence, _ in answers.results] == [1, 2, 3]
 
 
 def test_each_asked_for_session_is_a_new_one() -> None:
@@ -167,24 +167,24 @@ def test_a_request_of_an_unknown_session_is_refused() -> None:
 
 @pytest.mark.parametrize("resent", [False, True])
 def test_the_fate_of_a_request_that_left_twice_before_its_session_was_gone_is_unknown(resent: bool) -> None:
-    waiting = Writes(NodeId(1), 1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
+    waiting = WritePipeline(NodeId(1), 1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
     waiting.attach(5)
     waiting.submit(5, [of_session(5, 1, "k")])
     ((_, batch),) = waiting.take_forwards(0.0)
     if resent:
         waiting.resend(())
         ((_, batch),) = waiting.take_forwards(0.0)
-    waiting.settle(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
-    ((session, ((sequence, result),)),) = waiting.take_answers()
+    waiting.on_applied(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
+    ((session, ((sequence, result),)),) = waiting.take_results()
     assert (session, sequence) == (5, 1)
     assert isinstance(result, Rejection)
     assert result.outcome_unknown == resent
-    assert waiting.room == 9
+    assert waiting.capacity == 9
 
 
 def test_requests_under_way_again_keep_their_order() -> None:
     """What left first leaves first again, ahead of what has not left yet."""
-    waiting = Writes(NodeId(1), 1, pending_max=99, entries_max=2, bytes_max=9999, resend_s=1.0)
+    waiting = WritePipeline(NodeId(1), 1, pending_max=99, entries_max=2, bytes_max=9999, resend_s=1.0)
     waiting.attach(5)
     waiting.submit(5, [of_session(5, n, "k") for n in range(1, 6)])
     proposal = waiting.take_batch()
@@ -195,7 +195,7 @@ def test_requests_under_way_again_keep_their_order() -> None:
     again = [entry.sequence for _, batch in waiting.take_forwards(2.0) for entry in requests_of(batch.entries)]
     assert again == [1, 2, 3, 4, 5, 6]
     waiting.resend([proposal])
-    assert waiting.waiting_count == 6, "the proposal's entries are not its own any more"
+    assert waiting.queued_count == 6, "the proposal's entries are not its own any more"
 
 
 # Expiry
@@ -203,35 +203,35 @@ def test_requests_under_way_again_keep_their_order() -> None:
 
 def test_expiry_names_the_slot_of_a_note_that_is_old_enough() -> None:
     """Notes come every eighth of the time; the first is due after all of it, and not a moment before."""
-    expiry = Past(age_s=8.0)
+    expiry = CounterSampler(age_s=8.0)
     assert expiry.next_deadline == inf
-    assert expiry.due(100.0, counter=10) is None
+    assert expiry.poll(100.0, counter=10) is None
     assert expiry.next_deadline == 101.0
-    assert expiry.due(100.9, counter=15) is None
-    assert expiry.due(101.0, counter=20) is None
-    assert expiry.due(107.9, counter=30) is None
+    assert expiry.poll(100.9, counter=15) is None
+    assert expiry.poll(101.0, counter=20) is None
+    assert expiry.poll(107.9, counter=30) is None
     assert expiry.next_deadline == 108.0
-    assert expiry.due(108.0, counter=40) == 10
-    assert expiry.due(108.5, counter=50) is None
-    assert expiry.due(109.0, counter=60) == 20
+    assert expiry.poll(108.0, counter=40) == 10
+    assert expiry.poll(108.5, counter=50) is None
+    assert expiry.poll(109.0, counter=60) == 20
 
 
 def test_a_new_leadership_begins_to_wait_anew() -> None:
-    expiry = Past(age_s=8.0)
-    expiry.due(100.0, counter=10)
-    expiry.forget()
+    expiry = CounterSampler(age_s=8.0)
+    expiry.poll(100.0, counter=10)
+    expiry.reset()
     assert expiry.next_deadline == inf
-    assert expiry.due(108.0, counter=40) is None
-    assert expiry.due(115.9, counter=50) is None
-    assert expiry.due(116.0, counter=60) == 40
+    assert expiry.poll(108.0, counter=40) is None
+    assert expiry.poll(115.9, counter=50) is None
+    assert expiry.poll(116.0, counter=60) == 40
 
 
 def test_a_leader_that_was_away_for_long_expires_what_was_unused_before() -> None:
     """A note that is far too old names its own slot all the same: what was used since stays."""
-    expiry = Past(age_s=8.0)
-    expiry.due(100.0, counter=10)
-    assert expiry.due(1000.0, counter=90) == 10
-    assert expiry.due(1000.0, counter=90) is None
+    expiry = CounterSampler(age_s=8.0)
+    expiry.poll(100.0, counter=10)
+    assert expiry.poll(1000.0, counter=90) == 10
+    assert expiry.poll(1000.0, counter=90) is None
 
 
 def test_an_unused_session_expires_on_all_replicas_alike() -> None:
@@ -259,7 +259,7 @@ def test_no_session_expires_early_when_the_leader_changes() -> None:
     leader, *others = cluster.elect()
     session = cluster.open_session(leader)
     cluster.run(7.0)
-    assert leader.replica.hand_over(cluster.now) is not None
+    assert leader.replica.transfer_leadership(cluster.now) is not None
     cluster.settle()
     changed = cluster.now
     assert cluster.leader() is not leader

@@ -6,10 +6,10 @@ import pytest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.replica.steps import AnswerAll, Answered, Commit, LeadershipStep, ReadAllowed, ReadLog, Send
+from kvstore.replica.steps import Commit, LeadershipStep, ReadAllowed, ReadLog, Respond, Send, WriteApplied
 from tests.replica.cluster import Cluster, put
 
-LETTERS = {Send: "s", Commit: "c", ReadLog: "r", AnswerAll: "a", LeadershipStep: "l"}
+LETTERS = {Send: "s", Commit: "c", ReadLog: "r", Respond: "a", LeadershipStep: "l"}
 
 
 def test_a_single_replica_answers_after_its_own_commit() -> None:
@@ -20,8 +20,8 @@ def test_a_single_replica_answers_after_its_own_commit() -> None:
     assert alone.replica.next_deadline() <= cluster.now
     commit, answer = cluster.turn(1)
     assert isinstance(commit, Commit)
-    assert isinstance(answer, AnswerAll)
-    assert [told.ticket for told in answer.answers] == [ticket]
+    assert isinstance(answer, Respond)
+    assert [told.request_id for told in answer.responses] == [ticket]
     assert alone.value("k") == "v"
 
 
@@ -98,7 +98,7 @@ def test_every_turn_keeps_the_order(seed: int) -> None:
             cluster.isolate(follower.node_id)
         if number == 40:
             cluster.heal()
-            cluster.leader().replica.hand_over(cluster.now)
+            cluster.leader().replica.transfer_leadership(cluster.now)
         cluster.run(0.03)
     cluster.run_until(cluster.agreed)
     turns = {"".join(LETTERS[type(step)] for step in steps) for member in cluster.up for steps in member.turns}
@@ -115,9 +115,9 @@ def test_a_read_is_allowed_in_the_turn_that_applies_what_it_waits_for() -> None:
     read = alone.replica.read()
     cluster.settle()
     (answers,) = [
-        s.answers for turn in alone.turns for s in turn if isinstance(s, AnswerAll) and ReadAllowed(read) in s.answers
+        s.responses for turn in alone.turns for s in turn if isinstance(s, Respond) and ReadAllowed(read) in s.responses
     ]
-    assert all(isinstance(answer, Answered | ReadAllowed) for answer in answers)
+    assert all(isinstance(answer, WriteApplied | ReadAllowed) for answer in answers)
 
 
 def test_a_change_of_leadership_is_told_last() -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.replica.maintenance import HistoryKept
+from kvstore.replica.maintenance import HistoryRetention
 from kvstore.server.config import Address, ConfigError, ServerConfig, load_toml, parse_peers
 
 THREE = "1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"
@@ -111,17 +111,17 @@ def test_peers_come_in_the_order_of_their_ids_and_may_have_spaces() -> None:
 @pytest.mark.parametrize(
     ("said", "kept"),
     [
-        ({}, HistoryKept(seconds=3600)),
-        ({"auto_compaction_retention": "72"}, HistoryKept(seconds=72 * 3600)),
-        ({"auto_compaction_retention": "1h30m"}, HistoryKept(seconds=5400)),
-        ({"auto_compaction_retention": "0.5s250ms"}, HistoryKept(seconds=0.75)),
-        ({"auto_compaction_retention": "0"}, HistoryKept()),
-        ({"auto_compaction_mode": "revision"}, HistoryKept(revisions=1_000_000)),
-        ({"auto_compaction_mode": "revision", "auto_compaction_retention": "1000"}, HistoryKept(revisions=1000)),
-        ({"auto_compaction_mode": "revision", "auto_compaction_retention": "0"}, HistoryKept()),
+        ({}, HistoryRetention(seconds=3600)),
+        ({"auto_compaction_retention": "72"}, HistoryRetention(seconds=72 * 3600)),
+        ({"auto_compaction_retention": "1h30m"}, HistoryRetention(seconds=5400)),
+        ({"auto_compaction_retention": "0.5s250ms"}, HistoryRetention(seconds=0.75)),
+        ({"auto_compaction_retention": "0"}, HistoryRetention()),
+        ({"auto_compaction_mode": "revision"}, HistoryRetention(revisions=1_000_000)),
+        ({"auto_compaction_mode": "revision", "auto_compaction_retention": "1000"}, HistoryRetention(revisions=1000)),
+        ({"auto_compaction_mode": "revision", "auto_compaction_retention": "0"}, HistoryRetention()),
     ],
 )
-def test_history_is_kept_as_etcds_settings_say(said: dict[str, Any], kept: HistoryKept) -> None:
+def test_history_is_kept_as_etcds_settings_say(said: dict[str, Any], kept: HistoryRetention) -> None:
     assert build(**said).auto_compaction == kept
 
 

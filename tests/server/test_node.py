@@ -216,9 +216,9 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
         await cluster._member(1).server._node_task
         replica, now = node.replica, node._clock()
         replica.write(put(b"key"))
-        (commit,) = (step for step in replica.turn(now) if isinstance(step, Commit))
-        replica.persisted(commit.write.write_id, now)
-        assert replica.has_decided
+        (commit,) = (step for step in replica.run_iteration(now) if isinstance(step, Commit))
+        replica.on_persisted(commit.write.write_id, now)
+        assert replica.has_unapplied_slots
         replacing = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))
         while node._inbox:
             node._inbox.popleft()(now)

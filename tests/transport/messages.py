@@ -26,9 +26,9 @@ from kvstore.paxos.messages import (
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot
 from kvstore.replica.messages import (
     Forward,
-    ForwardRefused,
-    LeaseTimes,
-    LeaseTimesReply,
+    ForwardRejected,
+    LeaseTtl,
+    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
     StateDigest,
@@ -75,7 +75,7 @@ def _promises(draw: st.DrawFn) -> Promise:
         entries.append(AcceptedEntry(Slot(slot), draw(BALLOTS), draw(VALUES)))
         slot += 1
     ends = st.integers(max(slot, from_slot + 1), NUMBER_MAX).map(Slot)
-    return Promise(draw(BALLOTS), Slot(from_slot), tuple(entries), draw(st.none() | ends), draw(SLOTS), draw(SLOTS))
+    return Promise(draw(BALLOTS), Slot(from_slot), tuple(entries), draw(st.zero() | ends), draw(SLOTS), draw(SLOTS))
 
 
 @st.composite
@@ -107,7 +107,7 @@ BATCHES = _batches()
 BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
     PreVote: st.builds(PreVote, NUMBERS),
     PreVoteReply: st.builds(PreVoteReply, NUMBERS, st.booleans(), BALLOTS | st.just(ZERO_BALLOT), SLOTS),
-    Prepare: st.builds(Prepare, BALLOTS, SLOTS, st.none() | BALLOTS),
+    Prepare: st.builds(Prepare, BALLOTS, SLOTS, st.zero() | BALLOTS),
     Promise: _promises(),
     Accept: st.builds(Accept, BALLOTS, st.integers(0, NUMBER_MAX - 1).map(Slot), VALUES, SLOTS),
     Accepted: _accepted(),
@@ -119,12 +119,12 @@ BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
     SnapshotOffer: st.builds(SnapshotOffer, SLOTS, SLOTS),
     Transfer: st.builds(Transfer, BALLOTS),
     Forward: st.builds(Forward, NUMBERS, BATCHES),
-    ForwardRefused: st.builds(ForwardRefused, NUMBERS),
+    ForwardRejected: st.builds(ForwardRejected, NUMBERS),
     StateDigest: st.builds(StateDigest, SLOTS, st.binary(max_size=32), st.integers(0, 2**32 - 1), SLOTS),
     ReadIndex: st.builds(ReadIndex, NUMBERS),
     ReadIndexReply: st.builds(ReadIndexReply, NUMBERS, st.booleans(), SLOTS),
-    LeaseTimes: st.builds(LeaseTimes, NUMBERS, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
-    LeaseTimesReply: st.builds(LeaseTimesReply, NUMBERS, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
+    LeaseTtl: st.builds(LeaseTtl, NUMBERS, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
+    LeaseTtlReply: st.builds(LeaseTtlReply, NUMBERS, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
 }
 
 MESSAGES = st.one_of(*BY_TYPE.values())

@@ -18,10 +18,17 @@ from kvstore.paxos.messages import CatchUp
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.messages import Forward
 from kvstore.transport.codec import PeerMessage, encode
-from kvstore.transport.handshake import Expectation, Handshake, Lane, Refusal, handshake_to_wire, refusal
+from kvstore.transport.handshake import (
+    Channel,
+    Handshake,
+    HandshakeContext,
+    HandshakeRejection,
+    handshake_to_wire,
+    verify_handshake,
+)
 from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.listener import PeerListener
-from kvstore.transport.wire import CHANNEL_OPTIONS, LINK_METHOD, SERVICE, encode_frame
+from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_frame
 
 ME, PEER, THIRD = NodeId(1), NodeId(2), NodeId(3)
 CLUSTER = b"\xc1" * 8
@@ -46,12 +53,12 @@ def introduction(**changes: Any) -> Handshake:
     caller = Handshake(
         cluster_id=CLUSTER,
         node_id=PEER,
-        birth_id=BIRTHS[PEER],
+        storage_id=BIRTHS[PEER],
         incarnation=1,
         configuration_epoch=1,
         log_sequence=0,
         to_node_id=ME,
-        lane=Lane.PROTOCOL,
+        channel=Channel.PROTOCOL,
     )
     return dataclasses.replace(caller, **changes)
 
@@ -69,14 +76,14 @@ class Heard:
     sequences: dict[NodeId, int] = field(default_factory=dict)
     hello: Callable[[pb.HelloRequest], pb.HelloReply] = lambda _request: pb.HelloReply(node_id=ME)
 
-    def verify(self, handshake: Handshake) -> Refusal | None:
-        return refusal(
+    def verify(self, handshake: Handshake) -> HandshakeRejection | None:
+        return verify_handshake(
             handshake,
-            Expectation(
+            HandshakeContext(
                 node_id=ME,
                 cluster_id=CLUSTER,
                 members=tuple(BIRTHS),
-                births=BIRTHS,
+                storage_ids=BIRTHS,
                 incarnation_seen=self.incarnations.get(handshake.node_id, 0),
                 log_sequence_seen=self.sequences.get(handshake.node_id, 0),
             ),
@@ -111,15 +118,15 @@ async def listening(*, port: int = 0, member: bool = True, **options: Any) -> As
         incarnation=1,
         address=f"127.0.0.1:{port}",
         verify=heard.verify,
-        answer_hello=heard.hello,
-        on_introduced=heard.on_introduced,
+        handle_hello=heard.hello,
+        on_handshake=heard.on_introduced,
         on_messages=heard.on_messages,
         on_lost=heard.lost.append,
-        supply_snapshot=options.pop("supply_snapshot", no_snapshot),
+        open_snapshot=options.pop("supply_snapshot", no_snapshot),
         **options,
     )
     if member:
-        heard.listener.take_streams()
+        heard.listener.accept_streams()
     bound = await heard.listener.start()
     try:
         yield heard, f"127.0.0.1:{bound}"
@@ -153,17 +160,17 @@ async def linked(
 ) -> AsyncIterator[Told]:
     """A link of node 2 to node 1. ``told.handshake`` is what it introduces itself with, and may be changed."""
     told = Told(introduction(**changes))
-    lane = told.handshake.lane
+    channel = told.handshake.channel
     told.link = PeerLink(
         peer=ME,
         address=address,
-        lane=lane,
-        introduce=lambda: told.handshake,
-        queue=OutboundQueue(lane, messages_max=messages_max, bytes_max=bytes_max),
+        channel=channel,
+        make_handshake=lambda: told.handshake,
+        queue=OutboundQueue(channel, messages_max=messages_max, bytes_max=bytes_max),
         rng=Random(7),
         on_up=lambda node_id: told.events.append(("up", node_id)),
         on_lost=lambda node_id: told.events.append(("lost", node_id)),
-        on_refused=lambda _node_id, refused: told.refusals.append(refused.reason),
+        on_rejected=lambda _node_id, refused: told.refusals.append(refused.reason),
     )
     if start:
         told.link.start()
@@ -176,7 +183,7 @@ async def linked(
 @contextlib.asynccontextmanager
 async def raw_stream(address: str) -> AsyncIterator[Any]:
     """A stream into a listener that says exactly the bytes it is given."""
-    async with grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel:
+    async with grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel:
         call = channel.stream_stream(LINK_METHOD, None, None)(None)
         try:
             yield call

@@ -163,7 +163,7 @@ MALFORMED = {
     "a ballot of nobody": ({"prepare": {"ballot": {"round": 3}}}, "no node can hold ballot 3.0"),
     "a ballot of no round": ({"nack": {"promised": {"nodeId": 3}}}, "no node can hold ballot 0.3"),
     "a round beyond the disk": ({"transfer": {"ballot": {"round": 2**63, "nodeId": 1}}}, f"round {2**63} exceeds"),
-    "a suspicion without what is promised": ({"suspectReply": {"suspicion": 1}}, "SuspectReply without promised"),
+    "a pre_vote_id without what is promised": ({"pre_voteReply": {"pre_vote_id": 1}}, "PreVoteReply without promised"),
     "a slot beyond the disk": ({"catchUp": {"fromSlot": 2**63}}, f"from_slot {2**63} exceeds {NUMBER_MAX}"),
     "a last slot that has no end": (
         {"accept": {"ballot": BALLOT, "slot": NUMBER_MAX, "value": NOOP}},

@@ -10,13 +10,13 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import (
     PROTOCOL_VERSION,
-    Expectation,
+    Channel,
     Handshake,
-    Lane,
-    Refusal,
+    HandshakeContext,
+    HandshakeRejection,
     handshake_from_wire,
     handshake_to_wire,
-    refusal,
+    verify_handshake,
 )
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import EXAMPLES, NODE_IDS
@@ -27,18 +27,18 @@ CLUSTER, BIRTH = b"\xc1" * 8, b"\xb2" * 16
 CALLER = Handshake(
     cluster_id=CLUSTER,
     node_id=PEER,
-    birth_id=BIRTH,
+    storage_id=BIRTH,
     incarnation=4,
     configuration_epoch=1,
     log_sequence=1_000,
     to_node_id=ME,
-    lane=Lane.PROTOCOL,
+    channel=Channel.PROTOCOL,
 )
-EXPECTED = Expectation(
+EXPECTED = HandshakeContext(
     node_id=ME,
     cluster_id=CLUSTER,
     members=(ME, PEER),
-    births={ME: b"\xb1" * 16, PEER: BIRTH},
+    storage_ids={ME: b"\xb1" * 16, PEER: BIRTH},
     incarnation_seen=4,
     log_sequence_seen=1_000,
 )
@@ -57,7 +57,7 @@ WRONG = {
     "my own number": ({"node_id": ME}, "node 1 calls node 1: two nodes run under one id"),
     "no member": ({"node_id": NodeId(9)}, "node 9 is not a member: the configuration has nodes 1, 2"),
     "its birth": (
-        {"birth_id": b"\xee" * 16},
+        {"storage_id": b"\xee" * 16},
         (
             f"node 2 has birth id {'ee' * 16}, but the cluster knows it by {'b2' * 16}: "
             "its data directory was wiped or replaced (L11)"
@@ -74,11 +74,13 @@ WRONG = {
 }
 
 
-@pytest.mark.parametrize("lane", Lane)
+@pytest.mark.parametrize("channel", Channel)
 @pytest.mark.parametrize(("wrong", "said"), WRONG.values(), ids=WRONG)
-def test_each_wrong_thing_is_refused_and_both_values_are_named(wrong: dict[str, object], said: str, lane: Lane) -> None:
-    """One wrong field is enough on either lane, and the sentence is all that the operator needs."""
-    refused = refusal(dataclasses.replace(CALLER, lane=lane, **wrong), EXPECTED)
+def test_each_wrong_thing_is_refused_and_both_values_are_named(
+    wrong: dict[str, object], said: str, channel: Channel
+) -> None:
+    """One wrong field is enough on either channel, and the sentence is all that the operator needs."""
+    refused = verify_handshake(dataclasses.replace(CALLER, channel=channel, **wrong), EXPECTED)
 
     assert refused is not None
     assert refused.reason == said
@@ -86,7 +88,7 @@ def test_each_wrong_thing_is_refused_and_both_values_are_named(wrong: dict[str, 
     assert refused.incarnation_seen == (4 if "incarnation" in wrong else 0)
 
 
-@pytest.mark.parametrize("lane", Lane)
+@pytest.mark.parametrize("channel", Channel)
 @pytest.mark.parametrize(
     "right",
     [
@@ -97,23 +99,25 @@ def test_each_wrong_thing_is_refused_and_both_values_are_named(wrong: dict[str, 
         {"configuration_epoch": 7},
     ],
 )
-def test_a_peer_that_can_prove_itself_is_heard(right: dict[str, object], lane: Lane) -> None:
+def test_a_peer_that_can_prove_itself_is_heard(right: dict[str, object], channel: Channel) -> None:
     """A restart, a grown log and another epoch are no reason to refuse: a configuration travels through the log."""
-    assert refusal(dataclasses.replace(CALLER, lane=lane, **right), EXPECTED) is None
+    assert verify_handshake(dataclasses.replace(CALLER, channel=channel, **right), EXPECTED) is None
 
 
 def test_a_peer_that_was_never_here_is_heard_with_an_empty_log() -> None:
     """Nothing seen is no expectation."""
     fresh = dataclasses.replace(EXPECTED, incarnation_seen=0, log_sequence_seen=0)
 
-    assert refusal(dataclasses.replace(CALLER, incarnation=1, log_sequence=0), fresh) is None
+    assert verify_handshake(dataclasses.replace(CALLER, incarnation=1, log_sequence=0), fresh) is None
 
 
 def test_a_member_whose_birth_nobody_knows_is_not_heard() -> None:
     """Its number is not proof enough."""
-    unknown = dataclasses.replace(EXPECTED, births={ME: b"\xb1" * 16})
+    unknown = dataclasses.replace(EXPECTED, storage_ids={ME: b"\xb1" * 16})
 
-    assert refusal(CALLER, unknown) == Refusal("node 2 is not a member: the configuration has nodes 1, 2")
+    assert verify_handshake(CALLER, unknown) == HandshakeRejection(
+        "node 2 is not a member: the configuration has nodes 1, 2"
+    )
 
 
 @EXAMPLES
@@ -122,12 +126,12 @@ def test_a_member_whose_birth_nobody_knows_is_not_heard() -> None:
         Handshake,
         cluster_id=st.binary(max_size=16),
         node_id=NODE_IDS,
-        birth_id=st.binary(max_size=20),
+        storage_id=st.binary(max_size=20),
         incarnation=st.integers(0, NUMBER_MAX),
         configuration_epoch=st.integers(0, NUMBER_MAX),
         log_sequence=st.integers(0, NUMBER_MAX),
         to_node_id=st.just(NodeId(0)) | NODE_IDS,
-        lane=st.sampled_from(Lane),
+        channel=st.sampled_from(Channel),
         protocol_version=st.integers(0, 2**32 - 1),
     )
 )
@@ -136,29 +140,32 @@ def test_a_handshake_survives_the_wire_and_is_always_judged(handshake: Handshake
     heard = handshake_from_wire(parse_frame(encode_frame((), handshake=handshake_to_wire(handshake))))
 
     assert heard == handshake
-    assert refusal(heard, EXPECTED) is None or str(handshake.node_id) in str(refusal(heard, EXPECTED))
+    assert verify_handshake(heard, EXPECTED) is None or str(handshake.node_id) in str(verify_handshake(heard, EXPECTED))
 
 
 @pytest.mark.parametrize(
     ("wire", "said"),
     [
         (None, "a stream begins with a handshake, this one does not"),
-        (pb.Handshake(node_id=2), "node 2 asks for lane 0, which does not exist"),
-        (pb.Handshake(lane=pb.LANE_BULK), "a handshake from node 0, which is nobody"),
-        (pb.Handshake(node_id=2, lane=pb.LANE_BULK, incarnation=2**63), f"node 2 has incarnation {2**63}, above"),
-        (pb.Handshake(node_id=2, lane=pb.LANE_BULK, log_sequence=2**64 - 1), f"log_sequence {2**64 - 1}, above"),
-        (pb.Handshake(node_id=2, lane=pb.LANE_BULK, configuration_epoch=2**63), f"configuration_epoch {2**63}, above"),
+        (pb.Handshake(node_id=2), "node 2 asks for channel 0, which does not exist"),
+        (pb.Handshake(channel=pb.CHANNEL_BULK), "a handshake from node 0, which is nobody"),
+        (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, incarnation=2**63), f"node 2 has incarnation {2**63}, above"),
+        (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, log_sequence=2**64 - 1), f"log_sequence {2**64 - 1}, above"),
+        (
+            pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, configuration_epoch=2**63),
+            f"configuration_epoch {2**63}, above",
+        ),
     ],
 )
 def test_a_handshake_that_no_node_sends_is_malformed(wire: pb.Handshake | None, said: str) -> None:
-    """Nobody, no lane, or numbers that the disk which must remember them cannot hold."""
+    """Nobody, no channel, or numbers that the disk which must remember them cannot hold."""
     with pytest.raises(MalformedMessage, match=said):
         handshake_from_wire(pb.Frame(handshake=wire))
 
 
 def test_an_unknown_lane_is_malformed() -> None:
-    """A lane of a later version is not mistaken for one of ours."""
-    raw = pb.Handshake(node_id=2).SerializeToString() + bytes([pb.Handshake.LANE_FIELD_NUMBER << 3, 7])
+    """A channel of a later version is not mistaken for one of ours."""
+    raw = pb.Handshake(node_id=2).SerializeToString() + bytes([pb.Handshake.CHANNEL_FIELD_NUMBER << 3, 7])
 
-    with pytest.raises(MalformedMessage, match="node 2 asks for lane 7"):
+    with pytest.raises(MalformedMessage, match="node 2 asks for channel 7"):
         handshake_from_wire(pb.Frame(handshake=pb.Handshake.FromString(raw)))

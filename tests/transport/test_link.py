@@ -1,4 +1,4 @@
-"""One lane to one peer, on real sockets: in order, bounded, and back as soon as the peer is."""
+"""One channel to one peer, on real sockets: in order, bounded, and back as soon as the peer is."""
 
 import asyncio
 import dataclasses
@@ -13,7 +13,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.transport import link as link_module
 from kvstore.transport.codec import encode
-from kvstore.transport.handshake import PROTOCOL_VERSION, Lane
+from kvstore.transport.handshake import PROTOCOL_VERSION, Channel
 from kvstore.transport.link import BACKOFF_MAX_S, BACKOFF_MIN_S, backoff_s
 from kvstore.transport.wire import EOF
 from tests.transport.peers import (
@@ -32,12 +32,12 @@ from tests.transport.peers import (
 from tests.waiting import until
 
 
-@pytest.mark.parametrize("lane", Lane)
-def test_messages_arrive_once_each_and_in_order(lane: Lane) -> None:
+@pytest.mark.parametrize("channel", Channel)
+def test_messages_arrive_once_each_and_in_order(channel: Channel) -> None:
     """What was queued before the link was up arrives before what came later; a turn's messages share a frame."""
 
     async def story() -> None:
-        async with listening() as (heard, address), linked(address, lane=lane) as told:
+        async with listening() as (heard, address), linked(address, channel=channel) as told:
             told.send(*range(100))
             await until(lambda: len(heard.messages) == 100)
             for number in range(100, 300):
@@ -47,7 +47,7 @@ def test_messages_arrive_once_each_and_in_order(lane: Lane) -> None:
             await until(lambda: len(heard.messages) == 300)
 
             assert heard.messages == [(PEER, numbered(number)) for number in range(300)]
-            assert heard.introduced == [introduction(lane=lane)]
+            assert heard.introduced == [introduction(channel=channel)]
             assert told.events == [("up", ME)]
             stats = told.link.stats()
             assert (stats.up, stats.queued_messages, stats.dropped_messages, stats.dials) == (True, 0, 0, 1)
@@ -85,9 +85,9 @@ def test_a_nudge_cuts_the_wait_for_the_next_dial_short(monkeypatch: pytest.Monke
         async with listening() as (heard, address):
             await heard.listener.close(0)
             async with linked(address) as told:
-                await until(lambda: "refused" in str(told.link._trouble))
+                await until(lambda: "refused" in str(told.link._last_failure))
                 async with listening(port=int(address.rpartition(":")[2])):
-                    told.link.nudge()
+                    told.link.redial_now()
                     await until(lambda: told.link.up)
                     assert told.link.stats().dials == 2
 
@@ -101,7 +101,7 @@ def test_nudges_do_not_make_a_link_dial_without_pause() -> None:
     async def hang_up(context: Any) -> None:
         await context.read()
         await context.write(accept())
-        links[0].link.nudge()
+        links[0].link.redial_now()
 
     async def story() -> None:
         async with a_stranger(hang_up) as address, linked(address) as told:
@@ -236,8 +236,8 @@ def test_silence_is_not_waited_for_for_ever(monkeypatch: pytest.MonkeyPatch, cap
 
 
 def test_a_peer_learns_that_the_log_has_grown(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The protocol lane repeats its handshake with a sequence that grows, never ahead of what is durable (L11)."""
-    monkeypatch.setattr(link_module, "_REFRESH_S", 0.0)
+    """The protocol channel repeats its handshake with a sequence that grows, never ahead of what is durable (L11)."""
+    monkeypatch.setattr(link_module, "_HANDSHAKE_REFRESH_S", 0.0)
 
     async def story() -> None:
         async with listening() as (heard, address), linked(address, log_sequence=5) as told:
@@ -256,12 +256,12 @@ def test_a_peer_learns_that_the_log_has_grown(monkeypatch: pytest.MonkeyPatch) -
 
 def test_the_bulk_lane_may_come_in_behind_what_the_protocol_lane_has_said(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two connections keep no order. A bulk handshake that took its time must not look like a log that went back."""
-    monkeypatch.setattr(link_module, "_REFRESH_S", 0.0)
+    monkeypatch.setattr(link_module, "_HANDSHAKE_REFRESH_S", 0.0)
 
     async def story() -> None:
         async with listening() as (heard, address), linked(address, log_sequence=5) as protocol:
             await until(lambda: protocol.link.up)
-            under_way = introduction(lane=Lane.BULK, log_sequence=6)
+            under_way = introduction(channel=Channel.BULK, log_sequence=6)
             protocol.handshake = introduction(log_sequence=6)
             protocol.send(1)
             await until(lambda: heard.slots() == [1])
@@ -275,16 +275,16 @@ def test_the_bulk_lane_may_come_in_behind_what_the_protocol_lane_has_said(monkey
 
 
 def test_lanes_are_connections_of_their_own() -> None:
-    """A bulk lane that is stuffed up delays no heartbeat."""
+    """A bulk channel that is stuffed up delays no heartbeat."""
 
     async def story() -> None:
         bulk_stopped = asyncio.Event()
 
         async def converse(context: Any) -> None:
-            lane = pb.Frame.FromString(await context.read()).handshake.lane
+            channel = pb.Frame.FromString(await context.read()).handshake.channel
             connections.add(context.peer())
             await context.write(accept())
-            if lane == pb.LANE_BULK:
+            if channel == pb.CHANNEL_BULK:
                 await bulk_stopped.wait()
                 return
             while (raw := await context.read()) is not EOF:
@@ -294,7 +294,7 @@ def test_lanes_are_connections_of_their_own() -> None:
         connections: set[str] = set()
         async with (
             a_stranger(converse) as address,
-            linked(address, lane=Lane.BULK) as bulk,
+            linked(address, channel=Channel.BULK) as bulk,
             linked(address) as protocol,
         ):
             await until(lambda: bulk.link.up and protocol.link.up)
@@ -315,7 +315,7 @@ def test_a_fault_of_its_owner_does_not_end_a_link(caplog: pytest.LogCaptureFixtu
 
     class Broken:
         @property
-        def lane(self) -> Lane:
+        def channel(self) -> Channel:
             raise RuntimeError("a fault of ours")
 
     async def story() -> None:

@@ -7,7 +7,7 @@ import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.transport.codec import encode
-from kvstore.transport.handshake import Lane
+from kvstore.transport.handshake import Channel
 from kvstore.transport.wire import EOF, FRAME_BYTES_MAX
 from tests.transport.peers import ME, a_stranger, accept, forward, linked, listening, numbered
 from tests.waiting import until
@@ -91,15 +91,15 @@ def test_a_link_that_never_started_can_be_closed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("lane", "kept"), [(Lane.PROTOCOL, [*range(90, 100)]), (Lane.BULK, [*range(10)])], ids=["protocol", "bulk"]
+    ("channel", "kept"), [(Channel.PROTOCOL, [*range(90, 100)]), (Channel.BULK, [*range(10)])], ids=["protocol", "bulk"]
 )
-def test_what_exceeds_the_bounds_is_dropped_and_counted(lane: Lane, kept: list[int]) -> None:
-    """To a peer that is away only so much waits: the newest on the protocol lane, the oldest on the bulk lane."""
+def test_what_exceeds_the_bounds_is_dropped_and_counted(channel: Channel, kept: list[int]) -> None:
+    """To a peer that is away only so much waits: the newest on the protocol channel, the oldest on the bulk channel."""
 
     async def story() -> None:
         async with listening() as (heard, address):
             await heard.listener.close(0)
-            async with linked(address, lane=lane, messages_max=10) as told:
+            async with linked(address, channel=channel, messages_max=10) as told:
                 told.send(*range(100))
                 stats = told.link.stats()
                 assert (stats.queued_messages, stats.dropped_messages) == (10, 90)

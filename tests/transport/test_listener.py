@@ -12,7 +12,7 @@ from kvstore.net.listener import ConnectionLimits
 from kvstore.paxos.types import NodeId
 from kvstore.transport import listener as listener_module
 from kvstore.transport.codec import encode
-from kvstore.transport.handshake import PROTOCOL_VERSION, Lane, handshake_to_wire
+from kvstore.transport.handshake import PROTOCOL_VERSION, Channel, handshake_to_wire
 from kvstore.transport.wire import EOF, HELLO_METHOD, encode_frame
 from tests.transport.peers import (
     BIRTHS,
@@ -35,7 +35,7 @@ from tests.waiting import until
 
 async def still_hears(heard: Heard, address: str) -> None:
     """A node that did nothing wrong gets in and is heard, whatever went on before."""
-    async with linked(address, node_id=THIRD, birth_id=bytes([THIRD]) * 16) as third:
+    async with linked(address, node_id=THIRD, storage_id=bytes([THIRD]) * 16) as third:
         third.send(77)
         await until(lambda: heard.slots(THIRD)[-1:] == [77])
 
@@ -70,7 +70,7 @@ def test_before_the_cluster_has_formed_callers_are_told_to_come_again(caplog: py
             assert heard.introduced == []
             async with linked(address) as told:
                 await until(lambda: told.link.stats().dials > 1)
-                heard.listener.take_streams()
+                heard.listener.accept_streams()
                 await until(lambda: told.link.up)
             assert told.refusals == []
 
@@ -87,7 +87,7 @@ def test_before_the_cluster_has_formed_callers_are_told_to_come_again(caplog: py
             "node 2 belongs to cluster dddddddddddddddd, this node to cluster c1c1c1c1c1c1c1c1",
         ),
         ({"to_node_id": NodeId(3)}, "node 2 wants node 3, but reached node 1"),
-        ({"birth_id": b"x" * 16}, "its data directory was wiped or replaced (L11)"),
+        ({"storage_id": b"x" * 16}, "its data directory was wiped or replaced (L11)"),
         ({"node_id": NodeId(9)}, "node 9 is not a member"),
         ({"protocol_version": 7}, f"node 2 speaks protocol version 7, this node {PROTOCOL_VERSION}"),
     ],
@@ -245,7 +245,7 @@ def test_a_connection_that_is_not_used_is_closed() -> None:
             with contextlib.suppress(ConnectionResetError):
                 await reader.read()
             writer.close()
-            await until(lambda: not heard.listener._callers)
+            await until(lambda: not heard.listener._connections)
             await still_hears(heard, address)
 
     asyncio.run(story())
@@ -261,7 +261,7 @@ def test_connections_beyond_the_bound_are_closed_at_once(
         async with listening(introduction_timeout_s=0.5) as (heard, address):
             async with raw_stream(address) as call:
                 assert (await introduce(call)).accepted
-                async with linked(address, node_id=THIRD, birth_id=BIRTHS[THIRD]) as third:
+                async with linked(address, node_id=THIRD, storage_id=BIRTHS[THIRD]) as third:
                     await until(lambda: third.link.stats().dials > 1)
                     assert heard.lost == []
                     await call.write(encode_frame([encode(numbered(1))]))
@@ -328,13 +328,13 @@ def test_streams_that_replace_each_other_at_once_all_end_but_one() -> None:
 
 
 def test_lanes_do_not_replace_each_other() -> None:
-    """Both lanes of one process are heard side by side; only the protocol lane's end loses the peer."""
+    """Both channels of one process are heard side by side; only the protocol channel's end loses the peer."""
 
     async def story() -> None:
         async with listening() as (heard, address), raw_stream(address) as protocol:
             assert (await introduce(protocol)).accepted
             async with raw_stream(address) as bulk:
-                assert (await introduce(bulk, lane=Lane.BULK)).accepted
+                assert (await introduce(bulk, channel=Channel.BULK)).accepted
                 await bulk.write(encode_frame([encode(numbered(1))]))
                 await until(lambda: heard.slots() == [1])
                 await protocol.write(encode_frame([encode(numbered(2))]))
@@ -349,12 +349,12 @@ def test_lanes_do_not_replace_each_other() -> None:
 
 
 def test_a_restarted_peer_silences_all_that_its_former_process_said() -> None:
-    """One stream of the new incarnation ends both lanes of the old one."""
+    """One stream of the new incarnation ends both channels of the old one."""
 
     async def story() -> None:
         async with listening() as (heard, address), raw_stream(address) as protocol, raw_stream(address) as bulk:
             assert (await introduce(protocol)).accepted
-            assert (await introduce(bulk, lane=Lane.BULK)).accepted
+            assert (await introduce(bulk, channel=Channel.BULK)).accepted
             async with raw_stream(address) as restarted:
                 assert (await introduce(restarted, incarnation=2)).accepted
                 for old in (protocol, bulk):

@@ -8,8 +8,8 @@ import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
-from kvstore.transport.handshake import Handshake, Lane, PeerMemory
-from kvstore.transport.transport import Mesh
+from kvstore.transport.handshake import Channel, Handshake, PeerHistory
+from kvstore.transport.transport import PeerTransport
 from tests.transport.peers import BIRTHS, CLUSTER, ME, PEER, a_stranger, accept, introduction, no_snapshot
 from tests.waiting import until
 
@@ -26,35 +26,35 @@ from tests.waiting import until
 def test_a_log_is_an_old_copy_if_a_peer_has_seen_more_of_it_than_it_was_told(
     seen: dict[str, int], is_proof: bool, is_outdated: bool
 ) -> None:
-    """L11. Up to 7 the peer may have it from this very process, whose other lane was faster."""
+    """L11. Up to 7 the peer may have it from this very process, whose other channel was faster."""
 
     async def refuse(context: Any) -> None:
-        asked.append(pb.Frame.FromString(await context.read()).handshake.lane)
+        asked.append(pb.Frame.FromString(await context.read()).handshake.channel)
         await context.write(pb.HandshakeReply(reason="went back", **seen).SerializeToString())
 
-    def introduce(_peer: NodeId, lane: Lane) -> Handshake:
-        return introduction(lane=lane, log_sequence=7)
+    def introduce(_peer: NodeId, channel: Channel) -> Handshake:
+        return introduction(channel=channel, log_sequence=7)
 
     async def story() -> None:
         async with a_stranger(refuse) as address:
-            mesh = Mesh(
+            mesh = PeerTransport(
                 node_id=PEER,
                 incarnation=1,
                 listen="127.0.0.1:0",
                 rng=Random(7),
-                memory=PeerMemory(stored_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
-                introduce=introduce,
-                answer_hello=lambda _request: pb.HelloReply(),
+                history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
+                make_handshake=introduce,
+                handle_hello=lambda _request: pb.HelloReply(),
                 on_messages=lambda _sender, _messages: None,
                 on_up=lambda _peer: None,
                 on_lost=lambda _peer: None,
-                on_forgotten=forgotten.append,
-                on_outdated=outdated.append,
+                on_log_rollback=forgotten.append,
+                on_stale_incarnation=outdated.append,
                 on_wrong_cluster=pytest.fail,
-                supply_snapshot=no_snapshot,
+                open_snapshot=no_snapshot,
             )
-            mesh.join(cluster_id=CLUSTER, births=BIRTHS, addresses={ME: address})
-            await until(lambda: min(asked.count(pb.LANE_PROTOCOL), asked.count(pb.LANE_BULK)) >= 2)
+            mesh.join(cluster_id=CLUSTER, storage_ids=BIRTHS, addresses={ME: address})
+            await until(lambda: min(asked.count(pb.CHANNEL_PROTOCOL), asked.count(pb.CHANNEL_BULK)) >= 2)
             await mesh.close(0)
 
     asked: list[int] = []
@@ -76,28 +76,28 @@ def test_wrong_cluster_is_reported_when_foreign_peers_leave_no_quorum(
     async def answer(context: Any) -> None:
         handshakes.append(await context.read())
         refusal = pb.HandshakeReply(reason="another cluster", cluster_id=b"foreign!").SerializeToString()
-        await context.write(accept() if accepted_first and len(handshakes) <= len(Lane) else refusal)
+        await context.write(accept() if accepted_first and len(handshakes) <= len(Channel) else refusal)
 
     async def run() -> None:
         async with a_stranger(answer) as address:
-            mesh = Mesh(
+            mesh = PeerTransport(
                 node_id=PEER,
                 incarnation=1,
                 listen="127.0.0.1:0",
                 rng=Random(7),
-                memory=PeerMemory(stored_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
-                introduce=lambda _peer, lane: introduction(lane=lane),
-                answer_hello=lambda _request: pb.HelloReply(),
+                history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
+                make_handshake=lambda _peer, channel: introduction(channel=channel),
+                handle_hello=lambda _request: pb.HelloReply(),
                 on_messages=lambda _sender, _messages: None,
                 on_up=lambda _peer: None,
                 on_lost=lambda _peer: None,
-                on_forgotten=pytest.fail,
-                on_outdated=pytest.fail,
+                on_log_rollback=pytest.fail,
+                on_stale_incarnation=pytest.fail,
                 on_wrong_cluster=errors.append,
-                supply_snapshot=no_snapshot,
+                open_snapshot=no_snapshot,
             )
             addresses = {NodeId(n): address if n == ME else "127.0.0.1:1" for n in range(1, nodes + 1)}
-            mesh.join(cluster_id=CLUSTER, births=BIRTHS, addresses=addresses)
+            mesh.join(cluster_id=CLUSTER, storage_ids=BIRTHS, addresses=addresses)
             await until(lambda: len(handshakes) >= 6)
             await mesh.close(0)
 

@@ -1,4 +1,4 @@
-"""What waits for a peer stays within its bounds, and each lane loses what is worth least on it."""
+"""What waits for a peer stays within its bounds, and each channel loses what is worth least on it."""
 
 from collections import deque
 
@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.transport.handshake import Lane
+from kvstore.transport.handshake import Channel
 from kvstore.transport.link import OutboundQueue
 from tests.transport.messages import EXAMPLES
 
 
-def queue(lane: Lane, *, messages_max: int = 3, bytes_max: int = 100) -> OutboundQueue:
-    return OutboundQueue(lane, messages_max=messages_max, bytes_max=bytes_max)
+def queue(channel: Channel, *, messages_max: int = 3, bytes_max: int = 100) -> OutboundQueue:
+    return OutboundQueue(channel, messages_max=messages_max, bytes_max=bytes_max)
 
 
 def drain(waiting: OutboundQueue) -> list[bytes]:
@@ -20,8 +20,8 @@ def drain(waiting: OutboundQueue) -> list[bytes]:
 
 
 def test_protocol_messages_drop_the_oldest() -> None:
-    """A full protocol lane keeps what is newest, in order."""
-    waiting = queue(Lane.PROTOCOL)
+    """A full protocol channel keeps what is newest, in order."""
+    waiting = queue(Channel.PROTOCOL)
 
     for message in (b"a", b"b", b"c", b"d", b"e"):
         waiting.push(message)
@@ -32,8 +32,8 @@ def test_protocol_messages_drop_the_oldest() -> None:
 
 
 def test_bulk_messages_drop_the_newest() -> None:
-    """A full bulk lane keeps what has waited longest, in order, and has room again once some is taken."""
-    waiting = queue(Lane.BULK)
+    """A full bulk channel keeps what has waited longest, in order, and has room again once some is taken."""
+    waiting = queue(Channel.BULK)
 
     for message in (b"a", b"b", b"c", b"d", b"e"):
         waiting.push(message)
@@ -47,7 +47,7 @@ def test_bulk_messages_drop_the_newest() -> None:
 
 def test_a_large_protocol_message_costs_as_many_old_ones_as_it_needs() -> None:
     """Bytes are bounded like messages are; no more is lost than must be."""
-    waiting = queue(Lane.PROTOCOL, messages_max=10, bytes_max=100)
+    waiting = queue(Channel.PROTOCOL, messages_max=10, bytes_max=100)
     for letter in (b"a", b"b", b"c"):
         waiting.push(letter * 30)
 
@@ -57,10 +57,10 @@ def test_a_large_protocol_message_costs_as_many_old_ones_as_it_needs() -> None:
     assert waiting.dropped == 2
 
 
-@pytest.mark.parametrize("lane", Lane)
-def test_one_message_always_fits_an_empty_queue(lane: Lane) -> None:
+@pytest.mark.parametrize("channel", Channel)
+def test_one_message_always_fits_an_empty_queue(channel: Channel) -> None:
     """A message above ``bytes_max`` can still be sent, alone."""
-    waiting = queue(lane, bytes_max=10)
+    waiting = queue(channel, bytes_max=10)
 
     waiting.push(b"x" * 50)
 
@@ -70,12 +70,12 @@ def test_one_message_always_fits_an_empty_queue(lane: Lane) -> None:
 
 def test_nothing_is_taken_from_nothing() -> None:
     """An empty queue gives an empty batch."""
-    assert queue(Lane.BULK).take(bytes_max=100) == []
+    assert queue(Channel.BULK).take(bytes_max=100) == []
 
 
 @EXAMPLES
 @given(
-    lane=st.sampled_from(Lane),
+    channel=st.sampled_from(Channel),
     messages_max=st.integers(1, 5),
     bytes_max=st.integers(0, 60),
     steps=st.lists(
@@ -83,9 +83,11 @@ def test_nothing_is_taken_from_nothing() -> None:
         max_size=40,
     ),
 )
-def test_a_queue_is_a_bounded_list(lane: Lane, messages_max: int, bytes_max: int, steps: list[tuple[str, int]]) -> None:
+def test_a_queue_is_a_bounded_list(
+    channel: Channel, messages_max: int, bytes_max: int, steps: list[tuple[str, int]]
+) -> None:
     """Like a plain list that is cut at its bounds: order kept, bounds kept, nothing lost without being counted."""
-    waiting = queue(lane, messages_max=messages_max, bytes_max=bytes_max)
+    waiting = queue(channel, messages_max=messages_max, bytes_max=bytes_max)
     model: deque[bytes] = deque()
     pushed = taken = 0
 
@@ -97,7 +99,7 @@ def test_a_queue_is_a_bounded_list(lane: Lane, messages_max: int, bytes_max: int
             message = bytes([step]) * size
             pushed += 1
             waiting.push(message)
-            while lane is Lane.PROTOCOL and is_full(model, size):
+            while channel is Channel.PROTOCOL and is_full(model, size):
                 model.popleft()
             if not is_full(model, size):
                 model.append(message)

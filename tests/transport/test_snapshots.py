@@ -10,9 +10,9 @@ import grpc.aio
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.transport.handshake import Lane, handshake_to_wire
-from kvstore.transport.snapshots import SnapshotBroken, SnapshotHeader, fetch_snapshot
-from kvstore.transport.wire import CHANNEL_OPTIONS, SNAPSHOT_METHOD
+from kvstore.transport.handshake import Channel, handshake_to_wire
+from kvstore.transport.snapshots import SnapshotHeader, SnapshotTransferError, fetch_snapshot
+from kvstore.transport.wire import GRPC_OPTIONS, SNAPSHOT_METHOD
 from tests.transport.peers import introduction, listening
 from tests.waiting import until
 
@@ -67,7 +67,7 @@ def test_a_snapshot_comes_whole() -> None:
     async def story() -> None:
         shelf, got = Shelf(), Got()
         async with listening(supply_snapshot=shelf.take) as (_, address):
-            await fetch_snapshot(address, introduction(lane=Lane.BULK), got)
+            await fetch_snapshot(address, introduction(channel=Channel.BULK), got)
         assert got.content == CONTENT
         assert len(shelf.reads) == len(set(shelf.reads)) > 1
 
@@ -78,12 +78,12 @@ def test_a_transfer_that_broke_goes_on_where_it_was() -> None:
     async def story() -> None:
         shelf, got = Shelf(breaks_at=len(CONTENT) // 2), Got()
         async with listening(supply_snapshot=shelf.take) as (_, address):
-            with pytest.raises(SnapshotBroken, match="the disk is gone"):
-                await fetch_snapshot(address, introduction(lane=Lane.BULK), got)
+            with pytest.raises(SnapshotTransferError, match="the disk is gone"):
+                await fetch_snapshot(address, introduction(channel=Channel.BULK), got)
             come = got.offset
             assert 0 < come < len(CONTENT)
             shelf.reads.clear()
-            await fetch_snapshot(address, introduction(lane=Lane.BULK), got)
+            await fetch_snapshot(address, introduction(channel=Channel.BULK), got)
         assert got.content == CONTENT
         assert shelf.reads[0] == come
 
@@ -96,7 +96,7 @@ def test_another_snapshot_begins_anew() -> None:
     async def story() -> None:
         got = Got(snapshot_id=b"first", content=b"x" * 1000)
         async with listening(supply_snapshot=Shelf(name=b"second").take) as (_, address):
-            await fetch_snapshot(address, introduction(lane=Lane.BULK), got)
+            await fetch_snapshot(address, introduction(channel=Channel.BULK), got)
         assert (got.snapshot_id, got.content) == (b"second", CONTENT)
 
     asyncio.run(story())
@@ -106,8 +106,8 @@ def test_a_stranger_gets_none() -> None:
     async def story() -> None:
         shelf = Shelf()
         async with listening(supply_snapshot=shelf.take) as (_, address):
-            with pytest.raises(SnapshotBroken, match=r"PERMISSION_DENIED: node 2 has birth id .* \(L11\)"):
-                await fetch_snapshot(address, introduction(birth_id=b"x" * 16), Got())
+            with pytest.raises(SnapshotTransferError, match=r"PERMISSION_DENIED: node 2 has birth id .* \(L11\)"):
+                await fetch_snapshot(address, introduction(storage_id=b"x" * 16), Got())
         assert not shelf.reads
 
     asyncio.run(story())
@@ -128,15 +128,15 @@ def test_who_does_not_read_gets_no_more() -> None:
 
     async def story() -> None:
         shelf = Endless()
-        request = pb.SnapshotRequest(handshake=handshake_to_wire(introduction(lane=Lane.BULK)))
+        request = pb.SnapshotRequest(handshake=handshake_to_wire(introduction(channel=Channel.BULK)))
         async with (
             listening(supply_snapshot=shelf.take) as (heard, address),
-            grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS) as channel,
+            grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel,
         ):
             call = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString)(request)
             await call.read()
             await until(
-                lambda: any(not way._writable for by in heard.listener._callers for way in by._streams.values())
+                lambda: any(not way._writable for by in heard.listener._connections for way in by._streams.values())
             )
             assert shelf.reads[-1] < size_bytes // 4
             call.cancel()

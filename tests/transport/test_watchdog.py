@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.transport import snapshots, watchdog
 from kvstore.transport.codec import encode
-from kvstore.transport.snapshots import SnapshotBroken, fetch_snapshot
+from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from tests.tcp_proxy import TcpProxy
 from tests.transport.peers import ME, forward, introduction, linked, listening
 from tests.transport.test_snapshots import CONTENT, Got, Shelf
@@ -49,7 +49,7 @@ def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytest.Monk
     async def run() -> None:
         async with proxied() as (_, proxy, address), linked(address) as told:
             await until(lambda: told.link.up)
-            monkeypatch.setattr(watchdog, "SILENCE_S", 1)
+            monkeypatch.setattr(watchdog, "IDLE_TIMEOUT_S", 1)
             proxy.black_hole_next = 1000
             proxy.connections[0].black_hole()
             await until(lambda: ("lost", ME) in told.events)
@@ -112,7 +112,7 @@ def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
                     await super().write(data)
 
             got = Interrupted()
-            with pytest.raises(SnapshotBroken, match=_PROBED):
+            with pytest.raises(SnapshotTransferError, match=_PROBED):
                 await fetch_snapshot(address, introduction(), got)
             assert got.offset > 0
             await fetch_snapshot(address, introduction(), got)
@@ -127,7 +127,7 @@ def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatch: pyt
     async def run() -> None:
         @contextlib.asynccontextmanager
         async def supply(_snapshot_id: bytes) -> AsyncIterator[Shelf]:
-            monkeypatch.setattr(snapshots, "_SILENCE_S", 0.1)
+            monkeypatch.setattr(snapshots, "_CHUNK_TIMEOUT_S", 0.1)
             proxy.connections[0].black_hole()
             try:
                 yield Shelf(content=bytes(32 << 20))
@@ -136,7 +136,7 @@ def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatch: pyt
                 raise
 
         async with proxied(supply_snapshot=supply) as (_, proxy, address):
-            with pytest.raises(SnapshotBroken):
+            with pytest.raises(SnapshotTransferError):
                 await fetch_snapshot(address, introduction(), Got())
             await until(released.is_set)
 

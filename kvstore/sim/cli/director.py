@@ -270,7 +270,7 @@ class Stage:
         entry = Entry(put=PutRequest(key=b"never written"))
         self.process(node).inject(lambda replica, _now: tickets.append(replica.write(entry)))
         self.until("the write was taken", lambda: bool(tickets))
-        self.process(node).inject(lambda replica, _now: replica.forget_write(tickets[0]))
+        self.process(node).inject(lambda replica, _now: replica.cancel_write(tickets[0]))
 
     def restart(self, *nodes: int) -> None:
         for node in nodes:

@@ -28,9 +28,9 @@ from kvstore.paxos.messages import (
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot, Value
 from kvstore.replica.messages import (
     Forward,
-    ForwardRefused,
-    LeaseTimes,
-    LeaseTimesReply,
+    ForwardRejected,
+    LeaseTtl,
+    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
     StateDigest,
@@ -84,7 +84,7 @@ def kind_of(message: AnyMessage) -> Kind:
             return Kind.HEARTBEAT
         case CatchUp() | Decided() | SnapshotOffer() | StateDigest():
             return Kind.CATCH_UP
-        case Forward() | ForwardRefused() | ReadIndex() | ReadIndexReply() | LeaseTimes() | LeaseTimesReply():
+        case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | LeaseTtl() | LeaseTtlReply():
             return Kind.FORWARD
         case Transfer():
             return Kind.TRANSFER
@@ -123,7 +123,7 @@ def message_words(message: AnyMessage) -> str:
             return f"Transfer {ballot}: lead, please"
         case Forward():
             return f"Forward: {_batch(message.batch)}"
-        case ForwardRefused():
+        case ForwardRejected():
             return "ForwardRefused: nothing of it was proposed"
         case StateDigest():
             return f"StateDigest: my state at slot {message.end}"
@@ -131,10 +131,10 @@ def message_words(message: AnyMessage) -> str:
             return "ReadIndex"
         case ReadIndexReply():
             return "ReadIndexReply: " + (f"read at {message.index}" if message.confirmed else "not confirmed")
-        case LeaseTimes():
+        case LeaseTtl():
             return f"LeaseTimes: {'renew' if message.renew else 'look at'} {' '.join(map(str, message.lease_ids))}"
-        case LeaseTimesReply():
-            times = ", ".join(f"{lease_id} has {left_s} s" for lease_id, left_s in message.left_s.items())
+        case LeaseTtlReply():
+            times = ", ".join(f"{lease_id} has {left_s} s" for lease_id, left_s in message.remaining_s.items())
             return f"LeaseTimesReply: {times or 'refused'}"
         case _:
             assert_never(message)

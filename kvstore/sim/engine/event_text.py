@@ -36,9 +36,9 @@ from kvstore.paxos.messages import Decided as DecidedMessage
 from kvstore.paxos.types import Configuration, Noop, Payload, Value
 from kvstore.replica.messages import (
     Forward,
-    ForwardRefused,
-    LeaseTimes,
-    LeaseTimesReply,
+    ForwardRejected,
+    LeaseTtl,
+    LeaseTtlReply,
     ReadIndex,
     ReadIndexReply,
     StateDigest,
@@ -186,7 +186,7 @@ def describe_message(message: AnyMessage) -> str:
             return f"Transfer {ballot}"
         case Forward(number, batch):
             return f"Forward {number}: {', '.join(map(_entry, batch.entries))}"
-        case ForwardRefused(number):
+        case ForwardRejected(number):
             return f"ForwardRefused {number}"
         case ReadIndex(request):
             return f"ReadIndex {request}"
@@ -194,9 +194,9 @@ def describe_message(message: AnyMessage) -> str:
             return f"StateDigest at slot {end}: {digest.hex()[:12]}"
         case ReadIndexReply(request, confirmed, index):
             return f"ReadIndexReply {request}: " + (f"read at {index}" if confirmed else "not confirmed")
-        case LeaseTimes(request, renew, lease_ids):
+        case LeaseTtl(request, renew, lease_ids):
             return f"LeaseTimes {request}: {'renew' if renew else 'look at'} {' '.join(map(str, lease_ids))}"
-        case LeaseTimesReply(request, left_s):
+        case LeaseTtlReply(request, left_s):
             times = ", ".join(f"{lease_id} has {left} s" for lease_id, left in left_s.items())
             return f"LeaseTimesReply {request}: {times or 'refused'}"
         case _:

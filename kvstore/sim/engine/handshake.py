@@ -6,7 +6,7 @@ remembers the highest sequence that this one has shown, and refuses a lower one 
 
 from kvstore.paxos.types import NodeId
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Expectation, Handshake, Lane, PeerMemory, refusal
+from kvstore.transport.handshake import Channel, Handshake, HandshakeContext, PeerHistory, verify_handshake
 
 __all__ = ["Greetings"]
 
@@ -16,8 +16,8 @@ class Greetings:
 
     def __init__(self, log: MemoryAcceptorLog) -> None:
         self._log = log
-        self._memory = PeerMemory(
-            stored_sequence=log.peer_sequence,
+        self._memory = PeerHistory(
+            load_sequence=log.peer_sequence,
             store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
 
@@ -27,28 +27,28 @@ class Greetings:
         return Handshake(
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,
-            birth_id=identity.storage_id,
+            storage_id=identity.storage_id,
             incarnation=identity.incarnation,
             configuration_epoch=0,
             log_sequence=self._log.sequence,
             to_node_id=to,
-            lane=Lane.PROTOCOL,
+            channel=Channel.PROTOCOL,
         )
 
     def hear(self, caller: Handshake) -> str | None:
         """Why this process does not listen to ``caller``; None where it does."""
         identity = self._log.identity
         assert identity.cluster_id is not None
-        expected = Expectation(
+        expected = HandshakeContext(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
             members=(caller.node_id,),
-            births={caller.node_id: caller.birth_id},
+            storage_ids={caller.node_id: caller.storage_id},
             incarnation_seen=self._memory.incarnation(caller.node_id),
             log_sequence_seen=self._memory.log_sequence(caller.node_id),
         )
-        refused = refusal(caller, expected)
+        refused = verify_handshake(caller, expected)
         if refused is not None:
             return refused.reason
-        self._memory.remember(caller)
+        self._memory.record(caller)
         return None

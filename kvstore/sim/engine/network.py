@@ -92,7 +92,7 @@ class Connection:
 
     sender: NodeId
     to: NodeId
-    lane: handshake.Lane
+    lane: handshake.Channel
     up: bool = False
     number: int = 0
     stalled: bool = False
@@ -133,9 +133,9 @@ class Network:
         self._next_number = 1
         self.lanes = {(a, b): Lane() for a in nodes for b in nodes if a != b}
         self._connections = {
-            (a, b, lane is handshake.Lane.BULK): Connection(a, b, lane)
+            (a, b, lane is handshake.Channel.BULK): Connection(a, b, lane)
             for a, b in self.lanes
-            for lane in handshake.Lane
+            for lane in handshake.Channel
         }
 
     # Messages

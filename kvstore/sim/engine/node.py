@@ -27,7 +27,17 @@ from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
-from kvstore.replica.steps import AnswerAll, Commit, CutLog, Fenced, FetchSnapshot, LeadershipStep, ReadLog, Send, Step
+from kvstore.replica.steps import (
+    Commit,
+    FetchSnapshot,
+    LeadershipStep,
+    ReadLog,
+    Respond,
+    Send,
+    StateQuarantined,
+    Step,
+    TruncateLog,
+)
 from kvstore.sim.checkers.consensus import ConsensusJudge
 from kvstore.sim.checkers.state import StateJudge
 from kvstore.sim.engine.disk import SimulatedDisk
@@ -218,7 +228,7 @@ class Life:
 
     def post(self, one: InFlight | Callable[[float], None]) -> None:
         """Something comes, and a turn will take it: a message, or what is to be done at a time of the clock."""
-        if isinstance(one, InFlight) and self._replica.is_late(one.message):
+        if isinstance(one, InFlight) and self._replica.is_redundant(one.message):
             return
         self._inbox.append(one)
         self.wake()
@@ -242,14 +252,14 @@ class Life:
     def install(self, source: NodeId, content: bytes, now: float) -> None:
         """An input: the state of ``source``, which may be of use."""
         store = self.booted.store
-        if self._replica.has_decided or applied_end_of(content) <= store.applied_end:
+        if self._replica.has_unapplied_slots or applied_end_of(content) <= store.applied_end:
             return
         store.install(content)
         end = self._applied_from = Slot(store.applied_end)
         self._consensus.installs(self._node_id, end)
         self._states.installs(self._node_id, applied_end=end, state_hash=store.state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self._node_id, source, end))
-        self._replica.installed(load_configurations(store), now)
+        self._replica.on_snapshot_installed(load_configurations(store), now)
 
     # The loop
 
@@ -301,7 +311,7 @@ class Life:
             else:
                 one(now)
         self._causes = tuple(causes)
-        self._steps = self._replica.turn(now)
+        self._steps = self._replica.run_iteration(now)
         self._go_on()
 
     def _go_on(self) -> None:
@@ -334,7 +344,7 @@ class Life:
             case ReadLog(read):
                 entries = self.booted.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
                 self._send([self._replica.log_page(read, entries)])
-            case AnswerAll(answers):
+            case Respond(answers):
                 self._pass_point("apply.after")
                 for answer in answers:
                     self.desk.perform(answer)
@@ -342,12 +352,12 @@ class Life:
                 self._trace.emit(
                     LeadershipChanged(self._scheduler.now, self._node_id, change.role, change.leader, change.ballot)
                 )
-            case CutLog(first_slot):
+            case TruncateLog(first_slot):
                 self._pass_point("cut.before")
                 self._disk.cut(first_slot)
             case FetchSnapshot(source):
                 self._on_behind(source)
-            case Fenced(why):
+            case StateQuarantined(why):
                 raise AssertionError(f"nobody damages states here: {why}")
             case _:
                 assert_never(step)
@@ -368,7 +378,7 @@ class Life:
 
     def _persisted(self, write: Write) -> None:
         if not self._blocked:
-            self.post(lambda now: self._replica.persisted(write.write_id, now))
+            self.post(lambda now: self._replica.on_persisted(write.write_id, now))
             return
         if self._paused:
             self._continuation = lambda: self._persisted(write)
@@ -378,7 +388,7 @@ class Life:
             self._pass_point("commit.after")
         except _Killed:
             return
-        self._replica.persisted(write.write_id, self._clock.now())
+        self._replica.on_persisted(write.write_id, self._clock.now())
         self._go_on()
 
     def _pass_point(self, point: str) -> None:

@@ -289,7 +289,7 @@ class Process:
 
     def hand_over(self) -> None:
         """Asks the replica to hand its leadership over, if it leads."""
-        self.inject(lambda replica, now: replica.hand_over(now))
+        self.inject(lambda replica, now: replica.transfer_leadership(now))
 
     def propose_configuration(self, configuration: Configuration) -> None:
         """Proposes it, if this node leads and has room for a proposal."""

@@ -30,14 +30,14 @@ from kvstore.api.watch import Watches
 from kvstore.paxos.types import NodeId
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
-    Answer,
-    Answered,
-    LeasesTold,
+    ClientResponse,
+    LeaseTtlResult,
     ReadAllowed,
-    SessionAnswers,
-    SessionOpenedHere,
-    Undone,
+    SessionReady,
+    SessionResults,
+    WriteApplied,
     WriteFailed,
+    WriteOutcome,
 )
 from kvstore.replica.writes import Overloaded
 from kvstore.sim.checkers.state import StateJudge
@@ -103,34 +103,34 @@ class Desk:
         if call not in self._waiting:
             return
         ticket = self._waiting[call]
-        if ticket is not None and self._replica.forget_write(ticket):
+        if ticket is not None and self._replica.cancel_write(ticket):
             assert isinstance(call.request, Entry), "only writes have tickets of this kind"
             self._judge.gives_up(self._node_id, call.request)
-            self._answer(call, Failed(Undone.NOT_PROPOSED.value))
+            self._answer(call, Failed(WriteOutcome.NOT_PROPOSED.value))
         else:
             self._answer(call, Unknown("given up"))
 
-    def perform(self, answer: Answer) -> None:
+    def perform(self, answer: ClientResponse) -> None:
         match answer:
-            case Answered(ticket, result):
+            case WriteApplied(ticket, result):
                 self._answer_write(ticket, result)
             case WriteFailed(ticket, why):
-                if why is Undone.UNKNOWN and ticket in self._writes:
+                if why is WriteOutcome.UNKNOWN and ticket in self._writes:
                     entry = self._writes[ticket].request
                     assert isinstance(entry, Entry), "only writes have tickets of this kind"
                     self._judge.leaves_in_doubt(self._node_id, entry)
-                self._answer_write(ticket, Unknown(why.value) if why is Undone.UNKNOWN else Failed(why.value))
-            case SessionAnswers(session, answers):
+                self._answer_write(ticket, Unknown(why.value) if why is WriteOutcome.UNKNOWN else Failed(why.value))
+            case SessionResults(session, answers):
                 for sequence, result in answers:
                     for call in self._in_session.pop((session, sequence), []):
                         if call in self._waiting:
                             self._answer(call, result)
-            case SessionOpenedHere(number, session):
+            case SessionReady(number, session):
                 self._judge.opens_for_client(session)
                 call = self._openings.pop(number)
                 if call in self._waiting:
                     self._answer(call, SessionOpened(session))
-            case LeasesTold(ticket, left_s):
+            case LeaseTtlResult(ticket, left_s):
                 call = self._renewals.pop(ticket)
                 ((lease_id, ttl_s),) = left_s.items()
                 self._judge.renewal_is_answered(self._node_id, call.number, lives=ttl_s >= 0)

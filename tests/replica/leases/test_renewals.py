@@ -9,7 +9,7 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRev
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, HeartbeatReply, PreVote
 from kvstore.paxos.types import Payload
-from kvstore.replica.messages import LeaseTimes, LeaseTimesReply
+from kvstore.replica.messages import LeaseTtl, LeaseTtlReply
 from kvstore.replica.writes import Overloaded
 from tests.replica.cluster import RETRY_S, Cluster, Member, Wire, put
 
@@ -91,7 +91,7 @@ def test_all_renewals_that_wait_share_one_question_and_one_confirmation() -> Non
     tickets = [follower.replica.keep_alive([lease_id]) for lease_id in range(1, 22)]
     cluster.settle()
     assert [follower.left_s[ticket] for ticket in tickets] == [{n: TTL_S} for n in range(1, 21)] + [{21: GONE}]
-    assert len(cluster.messages(LeaseTimes)) == len(cluster.messages(LeaseTimesReply)) == 1
+    assert len(cluster.messages(LeaseTtl)) == len(cluster.messages(LeaseTtlReply)) == 1
 
 
 def test_a_lease_revoked_before_its_time_is_gone_for_good() -> None:
@@ -111,7 +111,7 @@ def test_a_new_leader_begins_every_lease_anew() -> None:
     leader, follower, _ = cluster.ready()
     grant(cluster, leader, 7)
     cluster.run(TTL_S - 1)
-    assert leader.replica.hand_over(cluster.now) is not None
+    assert leader.replica.transfer_leadership(cluster.now) is not None
     cluster.settle()
     changed = cluster.now
     assert cluster.leader() is not leader
@@ -228,7 +228,7 @@ def test_as_many_questions_may_wait_as_reads() -> None:
     alone.replica.keep_alive([3])
     with pytest.raises(Overloaded):
         alone.replica.time_to_live(4)
-    alone.replica.forget_leases(ticket)
+    alone.replica.cancel_lease_request(ticket)
     alone.replica.time_to_live(4)
 
 

@@ -131,9 +131,9 @@ def test_a_proposal_below_a_snapshot_is_sent_again() -> None:
     old.replica._paxos.on_snapshot_installed(decided_end=end, configurations=governing, now=cluster.now)
     cluster.turn(old.node_id)
     assert old.undone == {}
-    assert old.replica._proposals.open == {}
-    assert old.replica.writes.waiting_count == 1
-    assert not old.replica.forget_write(ticket), "it may have been applied"
+    assert old.replica._proposals.in_flight == {}
+    assert old.replica.writes.queued_count == 1
+    assert not old.replica.cancel_write(ticket), "it may have been applied"
 
 
 def test_writes_survive_a_hand_over_and_cost_no_error() -> None:
@@ -146,7 +146,7 @@ def test_writes_survive_a_hand_over_and_cost_no_error() -> None:
             key = f"{number}-{member.node_id}"
             tickets.append((member, member.replica.write(put(key)), key))
         if number % 4 == 0:
-            cluster.leader().replica.hand_over(cluster.now)
+            cluster.leader().replica.transfer_leadership(cluster.now)
         cluster.run(0.01)
     cluster.run_until(lambda: all(ticket in member.results for member, ticket, _ in tickets))
     assert all(isinstance(member.results[ticket], PutResponse) for member, ticket, _ in tickets)

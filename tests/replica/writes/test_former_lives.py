@@ -41,10 +41,10 @@ def test_an_opening_from_a_former_life_opens_nothing_here() -> None:
     leader.replica.receive(follower.node_id, late, cluster.now)
     cluster.run(0.2)
     assert 1 in follower.store._sessions
-    assert not follower.replica._unary.is_own(1)
+    assert not follower.replica._node_session.owns(1)
     cluster.release()
     cluster.run_until(lambda: ticket in follower.results)
-    assert follower.replica._unary.is_own(2)
+    assert follower.replica._node_session.owns(2)
 
 
 def test_an_own_proposal_that_is_decided_after_a_restart_is_answered_to_nobody() -> None:

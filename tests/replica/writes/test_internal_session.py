@@ -5,7 +5,7 @@ from kvproto.command_pb2 import Entry, ExpireSessions, PutBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.replica.messages import Forward
-from kvstore.replica.steps import Undone
+from kvstore.replica.steps import WriteOutcome
 from kvstore.replica.writes import Overloaded
 from kvstore.sim.workloads.actions import requests_of
 from kvstore.state.results import PutBatchResult
@@ -56,7 +56,7 @@ def test_the_log_is_told_which_answers_need_not_be_kept() -> None:
     alone.replica.write(put("l"))
     cluster.stalled.add(alone.node_id)
     cluster.turn(1)
-    (proposal,) = alone.replica._proposals.open.values()
+    (proposal,) = alone.replica._proposals.in_flight.values()
     (entry,) = proposal.batch.entries
     assert (entry.sequence, entry.unanswered_from) == (7, 7)
     cluster.stalled.clear()
@@ -128,7 +128,7 @@ def test_the_fate_of_a_write_that_was_sent_twice_into_an_expired_session_is_unkn
     expire_all_sessions(cluster, of=leader)
     cluster.run_until(lambda: ticket in follower.undone)
     assert len(forwards_of(cluster, "k")) == 2
-    assert follower.undone == {ticket: Undone.UNKNOWN}
+    assert follower.undone == {ticket: WriteOutcome.UNKNOWN}
     assert follower.value("k") is None
     assert isinstance(cluster.write(follower, put("l")), PutResponse), "in the next session"
 
@@ -170,7 +170,7 @@ def test_the_puts_of_runs_count_for_how_much_may_wait() -> None:
     kept = follower.replica.write(put("d"))
     with pytest.raises(Overloaded):
         follower.replica.write(run("e", "f"))
-    assert follower.replica.forget_write(given_up)
+    assert follower.replica.cancel_write(given_up)
     also_kept = follower.replica.write(run("e", "f", "g", "h"))
     cluster.run_until(lambda: {kept, also_kept} <= set(follower.results))
     assert isinstance(cluster.write(follower, run("i", "j", "k", "l", "m")), PutBatchResult)
@@ -196,4 +196,4 @@ def test_the_fate_of_a_run_that_was_sent_twice_into_an_expired_session_is_unknow
     lose_forwards(cluster)
     expire_all_sessions(cluster, of=leader)
     cluster.run_until(lambda: ticket in follower.undone)
-    assert follower.undone == {ticket: Undone.UNKNOWN}
+    assert follower.undone == {ticket: WriteOutcome.UNKNOWN}

@@ -1,7 +1,7 @@
 """A forward that was refused, lost or late is sent again: after a pause, once overdue, or when the link is back."""
 
 from kvstore.paxos.effects import Role
-from kvstore.replica.messages import Forward, ForwardRefused
+from kvstore.replica.messages import Forward, ForwardRejected
 from tests.replica.cluster import RETRY_S, Cluster, put
 from tests.replica.writes.wires import forwards_of, lose_forwards, times_proposed
 
@@ -15,7 +15,7 @@ def test_a_refused_write_is_sent_again_after_a_pause() -> None:
     cluster.turn(follower.node_id)
     lose_forwards(cluster)
     (forward,) = forwards_of(cluster, "k")
-    follower.replica.receive(leader.node_id, ForwardRefused(forward.message.number), cluster.now)
+    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.number), cluster.now)
     begun = cluster.now
     cluster.settle()
     assert len(forwards_of(cluster, "k")) == 1
@@ -34,7 +34,7 @@ def test_a_refusal_pauses_nothing_once_another_node_leads() -> None:
     lose_forwards(cluster)
     (forward,) = forwards_of(cluster, "k")
     leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
-    follower.replica.receive(leader.node_id, ForwardRefused(forward.message.number), cluster.now)
+    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.number), cluster.now)
     begun = cluster.now
     cluster.settle()
     assert other.replica.status().role is Role.LEADER

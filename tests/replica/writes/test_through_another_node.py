@@ -5,7 +5,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos.messages import Accept, Decided, DecidedEntry
 from kvstore.paxos.types import Payload, Slot
-from kvstore.replica.messages import Forward, ForwardRefused
+from kvstore.replica.messages import Forward, ForwardRejected
 from tests.replica.cluster import Cluster, of_session, put
 from tests.replica.writes.wires import forwards_of, proposed
 
@@ -57,8 +57,8 @@ def test_a_write_travels_one_hop() -> None:
     stray = CommandBatch(entries=[of_session(1, 77, "k"), of_session(1, 78, "l")])
     other.replica.receive(follower.node_id, Forward(99, stray), cluster.now)
     cluster.settle()
-    (reply,) = cluster.messages(ForwardRefused)
-    assert (reply.sender, reply.to, reply.message) == (other.node_id, follower.node_id, ForwardRefused(99))
+    (reply,) = cluster.messages(ForwardRejected)
+    assert (reply.sender, reply.to, reply.message) == (other.node_id, follower.node_id, ForwardRejected(99))
     assert len(cluster.messages(Forward)) == before
     assert leader.value("k") is None
 
@@ -70,7 +70,7 @@ def test_a_write_waits_for_a_leader_that_can_be_reached() -> None:
     ticket = follower.replica.write(put("k"))
     cluster.turn(follower.node_id)
     assert forwards_of(cluster, "k") == []
-    assert follower.replica.forget_write(ticket), "it has not left"
+    assert follower.replica.cancel_write(ticket), "it has not left"
     again = follower.replica.write(put("l"))
     follower.replica.link_up(leader.node_id)
     cluster.run_until(lambda: again in follower.results)

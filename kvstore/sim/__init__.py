@@ -44,23 +44,23 @@ A story by hand::
 ``world.processes[1].inject(lambda replica, now: ...)`` makes any input of the replica happen at its next turn.
 """
 
-from kvstore.sim.checkers.invariants import LAWS, LawBroken
-from kvstore.sim.engine.event_text import narrate
+from kvstore.sim.checkers.invariants import INVARIANTS, InvariantViolation
+from kvstore.sim.engine.event_text import format_event
 from kvstore.sim.engine.events import Event
 from kvstore.sim.faults import Fault, FaultKind
 from kvstore.sim.simulation import Report, Simulation, SimulationConfig
 from kvstore.sim.world import World, WorldConfig
 
 __all__ = [
-    "LAWS",
+    "INVARIANTS",
     "Event",
     "Fault",
     "FaultKind",
-    "LawBroken",
+    "InvariantViolation",
     "Report",
     "Simulation",
     "SimulationConfig",
     "World",
     "WorldConfig",
-    "narrate",
+    "format_event",
 ]

@@ -15,9 +15,9 @@ from typing import Final
 
 from kvstore.paxos.types import NodeId
 
-__all__ = ["DAMAGES", "KILL_POINTS", "Fault", "FaultKind", "KillSwitch", "Lanes", "draw_damages", "draw_plan"]
+__all__ = ["CORRUPTIONS", "FAILPOINTS", "Failpoint", "Fault", "FaultKind", "Links", "draw_corruptions", "draw_plan"]
 
-KILL_POINTS: Final = (
+FAILPOINTS: Final = (
     "commit.before",
     "commit.after",
     "send.before",
@@ -25,39 +25,39 @@ KILL_POINTS: Final = (
     "send.after",
     "apply.middle",
     "apply.after",
-    "cut.before",
+    "truncate.before",
 )
 
 
-class KillSwitch:
+class Failpoint:
     """Armed for one point at a time."""
 
     def __init__(self) -> None:
         self._point: str | None = None
-        self._left = 0
+        self._hits_left = 0
         self._then: Callable[[], None] = lambda: None
 
-    def arm(self, point: str, passages: int, then: Callable[[], None]) -> None:
+    def arm(self, point: str, hits: int, then: Callable[[], None]) -> None:
         """The ``passages``-th passage of ``point``, from 1, is the last; ``then`` is called after the death."""
-        assert point in KILL_POINTS, f"there is no point {point}"
-        assert passages >= 1, f"passages count from 1, not {passages}"
-        self._point, self._left, self._then = point, passages, then
+        assert point in FAILPOINTS, f"there is no point {point}"
+        assert hits >= 1, f"passages count from 1, not {hits}"
+        self._point, self._hits_left, self._then = point, hits, then
 
     def disarm(self) -> None:
         self._point = None
 
-    def passes(self, point: str) -> Callable[[], None] | None:
+    def hit(self, point: str) -> Callable[[], None] | None:
         """The process passes ``point``: None where it lives on, else what is to be called after its death."""
         if self._point != point:
             return None
-        self._left -= 1
-        if self._left:
+        self._hits_left -= 1
+        if self._hits_left:
             return None
         self._point = None
         return self._then
 
 
-Lanes = tuple[tuple[NodeId, NodeId], ...]
+Links = tuple[tuple[NodeId, NodeId], ...]
 
 
 class FaultKind(enum.Enum):
@@ -66,14 +66,14 @@ class FaultKind(enum.Enum):
     DUPLICATION = "duplication"
     REORDERING = "reordering"
     DELAY = "delay"
-    CLOG = "clog"
-    ONE_WAY_CUT = "one-way cut"
+    LINK_STALL = "link stall"
+    ONE_WAY_PARTITION = "one-way partition"
     # Partitions
     ISOLATION = "isolation"
-    SPLIT = "split"
+    PARTITION = "partition"
     PARTIAL_PARTITION = "partial partition"
     QUORUM_LOSS = "quorum loss"
-    CHAIN = "chain"
+    CHAIN_PARTITION = "chain partition"
     FLAPPING = "flapping"
     # Connections
     RESET = "reset"
@@ -84,12 +84,12 @@ class FaultKind(enum.Enum):
     CLIENT_LOSS = "client loss"
     # Processes
     CRASH = "crash"
-    KILL_POINT = "kill point"
+    FAILPOINT = "failpoint"
     RESTART_LOOP = "restart loop"
     PAUSE = "pause"
     POWER_LOSS = "power loss"
-    BLACKOUT = "blackout"
-    HANDOVER = "handover"
+    CLUSTER_POWER_LOSS = "cluster power loss"
+    LEADERSHIP_TRANSFER = "leadership transfer"
     MEMBERSHIP = "membership"
     # Disks and clocks
     SLOW_DISK = "slow disk"
@@ -99,38 +99,38 @@ class FaultKind(enum.Enum):
     CLOCK_JUMP = "clock jump"
     # Damaged logs
     LOST_FILE = "lost file"
-    FLIPPED_BIT = "flipped bit"
-    LOST_TAIL = "lost tail"
-    FALSE_SYNC = "false sync"
-    OLD_LOG = "old log"
-    OLD_DIRECTORY = "old directory"
+    BIT_FLIP = "bit flip"
+    TRUNCATED_LOG = "truncated log"
+    LOST_WRITE = "lost write"
+    LOG_ROLLBACK = "log rollback"
+    DIRECTORY_ROLLBACK = "directory rollback"
 
 
-DAMAGES: Final = (
+CORRUPTIONS: Final = (
     FaultKind.LOST_FILE,
-    FaultKind.FLIPPED_BIT,
-    FaultKind.LOST_TAIL,
-    FaultKind.FALSE_SYNC,
-    FaultKind.OLD_LOG,
-    FaultKind.OLD_DIRECTORY,
+    FaultKind.BIT_FLIP,
+    FaultKind.TRUNCATED_LOG,
+    FaultKind.LOST_WRITE,
+    FaultKind.LOG_ROLLBACK,
+    FaultKind.DIRECTORY_ROLLBACK,
 )
 """Whom one of them strikes cannot prove its log whole, or else its peers do not believe it (L11)."""
 
 
-_ON_LANES: Final = (
+_LINK_FAULTS: Final = (
     FaultKind.LOSS,
     FaultKind.DUPLICATION,
     FaultKind.REORDERING,
     FaultKind.DELAY,
-    FaultKind.CLOG,
-    FaultKind.ONE_WAY_CUT,
+    FaultKind.LINK_STALL,
+    FaultKind.ONE_WAY_PARTITION,
     FaultKind.FLAPPING,
 )
 
 _WEIGHTS: Final = {
-    FaultKind.BLACKOUT: 0.3,
+    FaultKind.CLUSTER_POWER_LOSS: 0.3,
     FaultKind.CLIENT_LOSS: 0.5,
-    FaultKind.KILL_POINT: 3.0,
+    FaultKind.FAILPOINT: 3.0,
     FaultKind.HALF_CLOSE: 0.5,
     FaultKind.STREAM_STALL: 0.5,
     FaultKind.BLACK_HOLE: 0.5,
@@ -149,15 +149,15 @@ class Fault:
     at: float
     until: float
     node: NodeId
-    strikes_leader: bool = False
-    lanes: Lanes = ()
+    targets_leader: bool = False
+    links: Links = ()
     amount: float = 0.0
     point: str = ""
-    hint_s: float | None = None
+    detection_s: float | None = None
 
     def __str__(self) -> str:
-        whom = "the leader" if self.strikes_leader else f"node {self.node}"
-        parts = [" ".join(f"{a}→{b}" for a, b in self.lanes) if self.lanes else whom]
+        target = "the leader" if self.targets_leader else f"node {self.node}"
+        parts = [" ".join(f"{a}→{b}" for a, b in self.links) if self.links else target]
         if self.amount:
             parts.append(f"{self.amount:.3g}")
         if self.point:
@@ -191,8 +191,8 @@ def draw_plan(
     while at < end_s * 0.95:
         kind = rng.choices(mixture, weights)[0]
         until = min(at + length_s * rng.uniform(0.2, 2.0), end_s)
-        dice = Random(rng.getrandbits(64))  # noqa: S311  a simulation's
-        fault = _draw(dice, kind, nodes, number=len(plan) + 1, at=at, until=until, timeout_s=timeout_s)
+        fault_rng = Random(rng.getrandbits(64))  # noqa: S311  a simulation's
+        fault = _draw(fault_rng, kind, nodes, number=len(plan) + 1, at=at, until=until, timeout_s=timeout_s)
         if kind is FaultKind.CLOCK_DRIFT and clock_drift:
             slowest, fastest = 1 - clock_drift / 2, 1 + clock_drift / 2
             fault = replace(fault, amount=min(max(fault.amount, slowest), fastest))
@@ -201,7 +201,7 @@ def draw_plan(
     return tuple(plan)
 
 
-def draw_damages(
+def draw_corruptions(
     rng: Random,
     *,
     nodes: tuple[NodeId, ...],
@@ -215,7 +215,7 @@ def draw_damages(
     Each strikes a log while its node is down, and that starts again soon afterwards. Few nodes are struck, but these
     again and again: as long as one is without a vote, the others are spared.
     """
-    struck = rng.sample(nodes, min(2, len(nodes)))
+    targets = rng.sample(nodes, min(2, len(nodes)))
     times = sorted(rng.uniform(timeout_s, 0.95 * end_s) for _ in range(rng.randint(3, 9)))
     return tuple(
         Fault(
@@ -223,8 +223,8 @@ def draw_damages(
             kind=rng.choice(kinds),
             at=at,
             until=min(at + timeout_s * rng.uniform(0.01, 0.5), end_s),
-            node=rng.choice(struck),
-            strikes_leader=rng.random() < 0.2,
+            node=rng.choice(targets),
+            targets_leader=rng.random() < 0.2,
         )
         for number, at in enumerate(times, first_number)
     )
@@ -246,11 +246,11 @@ def _draw(
         at=at,
         until=until,
         node=rng.choice(nodes),
-        strikes_leader=rng.random() < 0.5,
-        lanes=_draw_lanes(rng, kind, nodes),
+        targets_leader=rng.random() < 0.5,
+        links=_draw_links(rng, kind, nodes),
         amount=_draw_amount(rng, kind, timeout_s),
-        point=rng.choice(KILL_POINTS) if kind is FaultKind.KILL_POINT else "",
-        hint_s=rng.choice((None, rng.uniform(0.0, 0.05), rng.uniform(0.0, 2.0) * timeout_s)),
+        point=rng.choice(FAILPOINTS) if kind is FaultKind.FAILPOINT else "",
+        detection_s=rng.choice((None, rng.uniform(0.0, 0.05), rng.uniform(0.0, 2.0) * timeout_s)),
     )
 
 
@@ -272,35 +272,35 @@ def _draw_amount(rng: Random, kind: FaultKind, timeout_s: float) -> float:
             return rng.choice((0.5, 0.9, 1.1, 2.0))
         case FaultKind.CLOCK_JUMP:
             return timeout_s * rng.choice((0.1, 1.0, 10.0))
-        case FaultKind.KILL_POINT:
+        case FaultKind.FAILPOINT:
             return float(rng.randint(1, 6))
         case _:
             return 0.0
 
 
-def _draw_lanes(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Lanes:
+def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Links:
     """Empty: those of the node that the fault strikes."""
     pairs = [(a, b) for a in nodes for b in nodes if a != b]
     links = [(a, b) for a, b in pairs if a < b]
     if not links:
         return ()
     order = rng.sample(nodes, len(nodes))
-    if kind in _ON_LANES:
+    if kind in _LINK_FAULTS:
         scope = rng.random()
         if scope < 0.3:
             return ()
-        if scope < 0.6 and kind is not FaultKind.ONE_WAY_CUT:
+        if scope < 0.6 and kind is not FaultKind.ONE_WAY_PARTITION:
             return tuple(pairs)
         return tuple(sorted(rng.sample(pairs, rng.randint(1, max(1, len(pairs) // 3)))))
     match kind:
-        case FaultKind.SPLIT:
+        case FaultKind.PARTITION:
             left = order[: rng.randint(1, len(order) - 1)]
             return tuple((a, b) for a, b in pairs if (a in left) != (b in left))
         case FaultKind.PARTIAL_PARTITION:
             return _both_ways(rng.sample(links, rng.randint(1, len(links))))
         case FaultKind.QUORUM_LOSS:  # everybody reaches one hub, and nobody else
             return _both_ways([link for link in links if order[0] not in link])
-        case FaultKind.CHAIN:
+        case FaultKind.CHAIN_PARTITION:
             neighbours = {frozenset(pair) for pair in itertools.pairwise(order)}
             return _both_ways([link for link in links if frozenset(link) not in neighbours])
         case FaultKind.RESET:
@@ -309,5 +309,5 @@ def _draw_lanes(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Lane
             return ()
 
 
-def _both_ways(links: list[tuple[NodeId, NodeId]]) -> Lanes:
-    return tuple(lane for a, b in sorted(links) for lane in ((a, b), (b, a)))
+def _both_ways(links: list[tuple[NodeId, NodeId]]) -> Links:
+    return tuple(link for a, b in sorted(links) for link in ((a, b), (b, a)))

@@ -6,21 +6,21 @@ from random import Random
 from typing import Final, assert_never
 
 from kvstore.paxos.types import NodeId
-from kvstore.sim.engine.disk import Medium
+from kvstore.sim.engine.disk import LogFiles
 from kvstore.sim.engine.events import FaultBegan, FaultEnded
-from kvstore.sim.engine.network import Weather
-from kvstore.sim.engine.process import Condition, Process
-from kvstore.sim.faults import Fault, FaultKind, Lanes
+from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.engine.process import Process, ProcessState
+from kvstore.sim.faults import Fault, FaultKind, Links
 from kvstore.sim.world import World
 
 __all__ = ["Nemesis"]
 
-_STRIKES: Final[Mapping[FaultKind, Callable[[Medium, Random], bool]]] = {
-    FaultKind.LOST_FILE: Medium.lose_file,
-    FaultKind.FLIPPED_BIT: Medium.flip_bit,
-    FaultKind.LOST_TAIL: Medium.lose_tail,
-    FaultKind.FALSE_SYNC: Medium.lose_synced,
-    FaultKind.OLD_LOG: Medium.put_back_log,
+_CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
+    FaultKind.LOST_FILE: LogFiles.lose_file,
+    FaultKind.BIT_FLIP: LogFiles.flip_bit,
+    FaultKind.TRUNCATED_LOG: LogFiles.lose_tail,
+    FaultKind.LOST_WRITE: LogFiles.lose_synced,
+    FaultKind.LOG_ROLLBACK: LogFiles.roll_back_log,
 }
 """What a damage does to a disk. An old directory is left out: what it may do depends on what others remember."""
 
@@ -32,27 +32,27 @@ class Nemesis:
         self._world = world
         self._plan = plan
         self._active: dict[int, tuple[Fault, Callable[[], None]]] = {}
-        self._over = False
+        self._stopped = False
         self.fired: dict[FaultKind, int] = dict.fromkeys(FaultKind, 0)
 
-    def begin(self) -> None:
+    def start(self) -> None:
         for fault in self._plan:
-            self._world.scheduler.at(fault.at, lambda f=fault: self._strike(f))  # type: ignore[misc]
+            self._world.scheduler.at(fault.at, lambda f=fault: self._fire(f))  # type: ignore[misc]
 
-    def end_all(self) -> None:
+    def stop(self) -> None:
         """Every fault is over at once, and what it left behind is put right: the world is whole."""
-        self._over = True
+        self._stopped = True
         for number in list(self._active):
             self._end(number)
         self._world.network.clear_all()
         for process in self._world.processes.values():
-            _put_right(process)
+            _repair(process)
 
-    def _strike(self, fault: Fault) -> None:
-        if self._over:
+    def _fire(self, fault: Fault) -> None:
+        if self._stopped:
             return
-        node = self._world.leader() if fault.strikes_leader else None
-        undo = self._carry_out(fault, fault.node if node is None else node)
+        node = self._world.leader() if fault.targets_leader else None
+        undo = self._inject(fault, fault.node if node is None else node)
         if undo is None:
             return
         self.fired[fault.kind] += 1
@@ -67,28 +67,28 @@ class Nemesis:
         undo()
         self._world.trace.emit(FaultEnded(self._world.scheduler.now, number, fault.kind.value))
 
-    def _carry_out(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
+    def _inject(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
         """Does it, and returns how to undo it; None where there is nothing to do it to."""
         process = self._world.processes[node]
         amount = fault.amount
         match fault.kind:
             case FaultKind.LOSS:
-                return self._weather(fault, node, Weather(loss=amount))
+                return self._degrade(fault, node, LinkFault(loss=amount))
             case FaultKind.DUPLICATION:
-                return self._weather(fault, node, Weather(duplicate=amount))
+                return self._degrade(fault, node, LinkFault(duplicate=amount))
             case FaultKind.REORDERING:
-                return self._weather(fault, node, Weather(reorder=amount))
+                return self._degrade(fault, node, LinkFault(reorder=amount))
             case FaultKind.DELAY:
-                return self._weather(fault, node, Weather(delay_s=amount))
-            case FaultKind.CLOG:
-                return self._weather(fault, node, Weather(clogged=True))
+                return self._degrade(fault, node, LinkFault(delay_s=amount))
+            case FaultKind.LINK_STALL:
+                return self._degrade(fault, node, LinkFault(stalled=True))
             case (
-                FaultKind.ONE_WAY_CUT
+                FaultKind.ONE_WAY_PARTITION
                 | FaultKind.ISOLATION
-                | FaultKind.SPLIT
+                | FaultKind.PARTITION
                 | FaultKind.PARTIAL_PARTITION
                 | FaultKind.QUORUM_LOSS
-                | FaultKind.CHAIN
+                | FaultKind.CHAIN_PARTITION
             ):
                 return self._cut(fault, node)
             case FaultKind.FLAPPING:
@@ -106,76 +106,76 @@ class Nemesis:
                 return self._kill(process, "power loss", power_lost=True)
             case FaultKind.RESTART_LOOP:
                 return self._restart_loop(fault, process)
-            case FaultKind.KILL_POINT:
-                return self._kill_point(fault, process)
-            case FaultKind.BLACKOUT:
-                return self._blackout(fault)
+            case FaultKind.FAILPOINT:
+                return self._arm_failpoint(fault, process)
+            case FaultKind.CLUSTER_POWER_LOSS:
+                return self._cut_all_power(fault)
             case FaultKind.PAUSE:
-                if process.condition is not Condition.RUNNING:
+                if process.state is not ProcessState.RUNNING:
                     return None
                 process.pause()
                 return process.resume
-            case FaultKind.HANDOVER:
-                if process.condition is not Condition.RUNNING:
+            case FaultKind.LEADERSHIP_TRANSFER:
+                if process.state is not ProcessState.RUNNING:
                     return None
-                process.hand_over()
-                return _nothing
+                process.transfer_leadership()
+                return _no_undo
             case FaultKind.MEMBERSHIP:
                 return self._reconfigure(fault)
             case (
                 FaultKind.LOST_FILE
-                | FaultKind.FLIPPED_BIT
-                | FaultKind.LOST_TAIL
-                | FaultKind.FALSE_SYNC
-                | FaultKind.OLD_LOG
-                | FaultKind.OLD_DIRECTORY
+                | FaultKind.BIT_FLIP
+                | FaultKind.TRUNCATED_LOG
+                | FaultKind.LOST_WRITE
+                | FaultKind.LOG_ROLLBACK
+                | FaultKind.DIRECTORY_ROLLBACK
             ):
-                return self._damage(fault, process)
+                return self._corrupt(fault, process)
             case FaultKind.SLOW_DISK:
-                process.disk.slowness[fault.number] = amount
-                return lambda: self._forget(process.disk.slowness, fault.number)
+                process.disk.slowdowns[fault.number] = amount
+                return lambda: self._forget(process.disk.slowdowns, fault.number)
             case FaultKind.DISK_STALL:
                 process.disk.next_write_stalls_s = amount
-                return _nothing
+                return _no_undo
             case FaultKind.DISK_ERROR:
                 if not process.is_up:
                     return None
                 process.disk.next_write_fails = True
-                return lambda: _start_again(process)
+                return lambda: _ensure_started(process)
             case FaultKind.CLOCK_DRIFT:
                 process.set_clock_rate(amount)
                 return lambda: process.set_clock_rate(1.0)
             case FaultKind.CLOCK_JUMP:
                 process.jump_clock(amount)
-                return _nothing
+                return _no_undo
             case _:
                 assert_never(fault.kind)
 
     # The network
 
-    def _lanes(self, fault: Fault, node: NodeId) -> Lanes:
-        if fault.lanes:
-            return fault.lanes
-        return tuple(lane for lane in self._world.network.lanes if node in lane)
+    def _links(self, fault: Fault, node: NodeId) -> Links:
+        if fault.links:
+            return fault.links
+        return tuple(link for link in self._world.network.links if node in link)
 
-    def _weather(self, fault: Fault, node: NodeId, weather: Weather) -> Callable[[], None] | None:
-        lanes = self._lanes(fault, node)
-        if not lanes:
+    def _degrade(self, fault: Fault, node: NodeId, link_fault: LinkFault) -> Callable[[], None] | None:
+        links = self._links(fault, node)
+        if not links:
             return None
-        for sender, to in lanes:
-            self._world.network.lay(fault.number, sender, to, weather)
+        for sender, to in links:
+            self._world.network.add_fault(fault.number, sender, to, link_fault)
         return lambda: self._world.network.clear(fault.number)
 
     def _cut(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
         """The connections may break in time, seem intact all along, or break only at one end's say-so."""
-        undo = self._weather(fault, node, Weather(cut=True))
-        if undo is not None and fault.hint_s is not None:
-            for one, other in dict.fromkeys((min(lane), max(lane)) for lane in self._lanes(fault, node)):
-                self._world.network.break_connection(one, other, hint_after_s=fault.hint_s)
+        undo = self._degrade(fault, node, LinkFault(cut=True))
+        if undo is not None and fault.detection_s is not None:
+            for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, node)):
+                self._world.network.break_connection(one, other, detected_after_s=fault.detection_s)
         return undo
 
     def _flap(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
-        if not self._lanes(fault, node):
+        if not self._links(fault, node):
             return None
 
         def flap(*, cut: bool) -> None:
@@ -191,48 +191,48 @@ class Nemesis:
         return lambda: self._world.network.clear(fault.number)
 
     def _reset(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
-        pairs = dict.fromkeys((min(lane), max(lane)) for lane in self._lanes(fault, node))
+        pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, node))
         connected = [(a, b) for a, b in pairs if self._world.network.is_connected(a, b)]
         for one, other in connected:
-            self._world.network.break_connection(one, other, hint_after_s=fault.hint_s)
-        return _nothing if connected else None
+            self._world.network.break_connection(one, other, detected_after_s=fault.detection_s)
+        return _no_undo if connected else None
 
     def _fail_connections(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
         """Fail some of the four connections between ``node`` and one peer. The nodes must recover unaided."""
-        network, rng, lanes = self._world.network, self._rng(fault), self._lanes(fault, node)
-        if not lanes:
+        network, rng, links = self._world.network, self._rng(fault), self._links(fault, node)
+        if not links:
             return None
-        for connection in rng.sample(network.connections(*rng.choice(lanes)), rng.choice((1, 1, 1, 2, 3, 4))):
+        for connection in rng.sample(network.connections(*rng.choice(links)), rng.choice((1, 1, 1, 2, 3, 4))):
             detected_after_s = self._world.config.election_timeout_s * rng.uniform(0.5, 1.0)
             if fault.kind is FaultKind.STREAM_RESET:
-                network.reset([connection], hint_after_s=rng.choice((0.0, fault.hint_s)))
+                network.reset([connection], detected_after_s=rng.choice((0.0, fault.detection_s)))
             elif fault.kind is FaultKind.HALF_CLOSE:
                 network.half_close(connection, detected_after_s=detected_after_s)
             elif fault.kind is FaultKind.STREAM_STALL:
                 network.stall(connection, detected_after_s=detected_after_s, duration_s=fault.until - fault.at)
             else:
                 network.stall(connection, detected_after_s=detected_after_s)
-        return _nothing
+        return _no_undo
 
     # Processes
 
-    def _kill(self, process: Process, why: str, *, power_lost: bool = False) -> Callable[[], None] | None:
+    def _kill(self, process: Process, reason: str, *, power_lost: bool = False) -> Callable[[], None] | None:
         if not process.is_up:
             return None
-        process.kill(why, power_lost=power_lost)
-        return lambda: _start_again(process)
+        process.kill(reason, power_lost=power_lost)
+        return lambda: _ensure_started(process)
 
-    def _damage(self, fault: Fault, process: Process) -> Callable[[], None] | None:
+    def _corrupt(self, fault: Fault, process: Process) -> Callable[[], None] | None:
         """One at a time: two that have forgotten what they promised would wait for each other for ever."""
         others = [other for other in self._world.processes.values() if other is not process]
-        forgetful = self._world.consensus.amnesia.forgetful
-        if not process.is_up or not others or any(other.node_id in forgetful for other in others):
+        recovering = self._world.consensus.recovery.recovering
+        if not process.is_up or not others or any(other.node_id in recovering for other in others):
             return None
-        seen = min(other.disk.peer_sequence(process.node_id) for other in others)
-        strike = _STRIKES.get(fault.kind) or partial(Medium.put_back_all, seen=seen)
-        process.kill(fault.kind.value, power_lost=fault.kind is FaultKind.FALSE_SYNC)
-        if process.disk.damage(strike, self._rng(fault)):
-            return lambda: _start_again(process)
+        peer_sequence = min(other.disk.peer_sequence(process.node_id) for other in others)
+        corruptor = _CORRUPTORS.get(fault.kind) or partial(LogFiles.roll_back_directory, peer_sequence=peer_sequence)
+        process.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
+        if process.disk.corrupt(corruptor, self._rng(fault)):
+            return lambda: _ensure_started(process)
         process.start()  # nothing was there to strike: a crash like others
         return None
 
@@ -249,35 +249,35 @@ class Nemesis:
 
         def start() -> None:
             if fault.number in self._active:
-                _start_again(process)
+                _ensure_started(process)
                 self._world.scheduler.after(scale_s * rng.uniform(0.001, 0.5), kill)
 
         kill()
-        return lambda: _start_again(process)
+        return lambda: _ensure_started(process)
 
-    def _kill_point(self, fault: Fault, process: Process) -> Callable[[], None] | None:
+    def _arm_failpoint(self, fault: Fault, process: Process) -> Callable[[], None] | None:
         if not process.is_up:
             return None
         pause_s = self._world.config.election_timeout_s * self._rng(fault).uniform(0.01, 1.0)
 
         def start_later() -> None:
-            self._world.scheduler.after(pause_s, lambda: None if self._over else _start_again(process))
+            self._world.scheduler.after(pause_s, lambda: None if self._stopped else _ensure_started(process))
 
         process.kill_at(fault.point, int(fault.amount), then=start_later)
-        return process.spare
+        return process.disarm_failpoint
 
-    def _blackout(self, fault: Fault) -> Callable[[], None] | None:
+    def _cut_all_power(self, fault: Fault) -> Callable[[], None] | None:
         """All at once; they come back one after the other."""
         rng = self._rng(fault)
         for process in self._world.processes.values():
-            process.kill("blackout", power_lost=True)
+            process.kill("cluster power loss", power_lost=True)
 
-        def come_back() -> None:
+        def restart_all() -> None:
             for process in self._world.processes.values():
                 wait_s = self._world.config.election_timeout_s * rng.uniform(0.0, 0.3)
-                self._world.scheduler.after(wait_s, lambda p=process: _start_again(p))  # type: ignore[misc]
+                self._world.scheduler.after(wait_s, lambda p=process: _ensure_started(p))  # type: ignore[misc]
 
-        return come_back
+        return restart_all
 
     def _reconfigure(self, fault: Fault) -> Callable[[], None] | None:
         """Have the leader propose random voters and learners, and another read lease duration if leases are on."""
@@ -290,7 +290,7 @@ class Nemesis:
         voters = rng.randint((len(members) + 1) // 2, len(members))
         lease_ms = round(self._world.config.lease_ms * rng.choice((0, 0.3, 1, 1)))
         self._world.reconfigure(leader, voters=members[:voters], learners=members[voters:], lease_ms=lease_ms)
-        return _nothing
+        return _no_undo
 
     def _rng(self, fault: Fault) -> Random:
         return self._world.rng(f"fault {fault.number}")
@@ -300,21 +300,21 @@ class Nemesis:
         effects.pop(number, None)
 
 
-def _nothing() -> None:
+def _no_undo() -> None:
     """There is nothing to undo."""
 
 
-def _start_again(process: Process) -> None:
+def _ensure_started(process: Process) -> None:
     if not process.is_up:
         process.start()
 
 
-def _put_right(process: Process) -> None:
-    process.spare()
-    process.disk.slowness.clear()
+def _repair(process: Process) -> None:
+    process.disarm_failpoint()
+    process.disk.slowdowns.clear()
     process.disk.next_write_fails = False
     process.disk.next_write_stalls_s = 0.0
     process.set_clock_rate(1.0)
-    if process.condition is Condition.PAUSED:
+    if process.state is ProcessState.PAUSED:
         process.resume()
-    _start_again(process)
+    _ensure_started(process)

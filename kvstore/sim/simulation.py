@@ -21,29 +21,29 @@ from typing import Final
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
 from kvstore.sim.engine.events import Event, LeadershipChanged, PhaseBegan
-from kvstore.sim.engine.network import Weather
-from kvstore.sim.faults import DAMAGES, Fault, FaultKind, draw_damages, draw_plan
+from kvstore.sim.engine.network import LinkFault
+from kvstore.sim.faults import CORRUPTIONS, Fault, FaultKind, draw_corruptions, draw_plan
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.workloads.clients import PREFIX, Client, probe, worker
-from kvstore.sim.workloads.locks import TTL_S, Holder
+from kvstore.sim.workloads.locks import TTL_S, LeaseHolder
 from kvstore.sim.world import World, WorldConfig
 from kvstore.state.validation import Limits
 
 __all__ = ["Report", "Simulation", "SimulationConfig"]
 
-_LEASES_CHANCE: Final = 0.25
+_READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5
 _COMPACTIONS_CHANCE: Final = 0.5
-_LEASES_END_CHANCE: Final = 0.5
-_DAMAGES_CHANCE: Final = 0.6
+_LEASE_EXPIRY_CHANCE: Final = 0.5
+_CORRUPTION_CHANCE: Final = 0.6
 _CLOCK_DRIFT: Final = 0.1
 """That of two clocks where leases are used: as much as the configuration of the nodes allows for."""
 
-_HOLDERS: Final = 2
+_LEASE_HOLDERS: Final = 2
 """So many of the clients."""
 
-_OUTSIDE: Final = -1
+_MINORITY_FAULT: Final = -1
 """The number of the weather that keeps a core apart."""
 
 
@@ -57,8 +57,8 @@ class SimulationConfig:
     clients: int
     keys: int
     think_s: float
-    core_only: bool = False
-    outlives_leases: bool = True
+    heal_majority_only: bool = False
+    await_lease_expiry: bool = True
     """Whether the run goes on until all leases have ended."""
 
     @classmethod
@@ -72,16 +72,16 @@ class SimulationConfig:
         changes_members = FaultKind.MEMBERSHIP in kinds and (len(kinds) == 1 or rng.random() < 0.3)
         if not changes_members:
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.MEMBERSHIP)
-        damages = tuple(kind for kind in kinds if kind in DAMAGES and not changes_members)
-        damages_only = damages == kinds
-        kinds = tuple(kind for kind in kinds if kind not in DAMAGES)
+        corruptions = tuple(kind for kind in kinds if kind in CORRUPTIONS and not changes_members)
+        corruptions_only = corruptions == kinds
+        kinds = tuple(kind for kind in kinds if kind not in CORRUPTIONS)
         world = _draw_world(rng, rng.choice(list(nodes)), changes_members=changes_members)
-        if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _LEASES_CHANCE:  # noqa: S311
+        if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _READ_LEASE_CHANCE:  # noqa: S311
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
             world = replace(world, lease_ms=_lease_ms(world), clock_drift=_CLOCK_DRIFT)
-        chance = Random(f"{seed} retention")  # noqa: S311
-        if world.inline_commits and chance.random() < _SHORT_LOG_CHANCE:
-            world = replace(world, log_slots_max=chance.choice((32, 48, 96)))
+        option_rng = Random(f"{seed} retention")  # noqa: S311
+        if world.inline_commits and option_rng.random() < _SHORT_LOG_CHANCE:
+            world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
         if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
             world = replace(world, history_s=2 * world.election_timeout_s)
         safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0)
@@ -101,23 +101,25 @@ class SimulationConfig:
             safety_s=safety_s,
             clients=clients,
             keys=rng.choice((2, 5, 12)),
-            think_s=(clients - _HOLDERS) * safety_s / rng.choice((350.0, 500.0, 750.0)),
-            core_only=world.inline_commits and not changes_members and rng.random() < 0.3,
-            outlives_leases=Random(f"{seed} end").random() < _LEASES_END_CHANCE,  # noqa: S311
+            think_s=(clients - _LEASE_HOLDERS) * safety_s / rng.choice((350.0, 500.0, 750.0)),
+            heal_majority_only=world.inline_commits and not changes_members and rng.random() < 0.3,
+            await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
         )
-        chance = Random(f"{seed} damages")  # noqa: S311
-        if not damages or not (damages_only or (world.inline_commits and chance.random() < _DAMAGES_CHANCE)):
+        option_rng = Random(f"{seed} damages")  # noqa: S311
+        if not corruptions or not (
+            corruptions_only or (world.inline_commits and option_rng.random() < _CORRUPTION_CHANCE)
+        ):
             return config
-        plan += draw_damages(
-            chance,
+        plan += draw_corruptions(
+            option_rng,
             nodes=node_ids,
-            kinds=damages,
+            kinds=corruptions,
             first_number=len(plan) + 1,
             end_s=safety_s,
             timeout_s=world.election_timeout_s,
         )
         # Whose log was damaged needs every other node to vote again: none may stay away in the end.
-        return replace(config, world=replace(world, inline_commits=True), plan=plan, core_only=False)
+        return replace(config, world=replace(world, inline_commits=True), plan=plan, heal_majority_only=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -126,16 +128,16 @@ class Report:
 
     seed: int
     nodes: int
-    core: tuple[NodeId, ...]
+    healed_nodes: tuple[NodeId, ...]
     """Who had to go on after the heal: all nodes, or a core."""
     events: int
     counts: dict[str, int]
     operations: int
-    answered: int
+    completed: int
     decided: int
     leader_changes: int
     faults: dict[FaultKind, int]
-    checked: dict[str, int]
+    checks: dict[str, int]
     simulated_s: float
     lease_ms: int
     """0: reads asked a quorum."""
@@ -146,13 +148,13 @@ class Report:
 
 
 @dataclass(slots=True)
-class _Leaders:
+class _LeaderHistory:
     """Listens for ballots that come to lead; ``newest_at``: when the last one did."""
 
     ballots: list[Ballot] = field(default_factory=lambda: [ZERO_BALLOT])
     newest_at: float = 0.0
 
-    def hear(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         if isinstance(event, LeadershipChanged) and event.role is Role.LEADER and event.ballot not in self.ballots:
             self.ballots.append(event.ballot)
             self.newest_at = event.at
@@ -170,14 +172,14 @@ class Simulation:
         self.world = World(seed, self.config.world)
         self.trace = self.world.trace
         self.nemesis = Nemesis(self.world, self.config.plan)
-        self.core: tuple[NodeId, ...] = ()
+        self.healed_nodes: tuple[NodeId, ...] = ()
         """Empty before the heal."""
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
         self._probes: list[Client] = []
-        self._leaders = _Leaders()
-        self.trace.subscribe(self._leaders.hear)
-        self._begun = False
+        self._leaders = _LeaderHistory()
+        self.trace.subscribe(self._leaders.on_event)
+        self._started = False
         self._healed_at = 0.0
         self._recovered_s: float | None = None
         self._has_ended = False
@@ -190,10 +192,10 @@ class Simulation:
 
     def step(self) -> bool:
         """The next happening takes place, or the next phase begins; False once the run has ended. Raises LawBroken."""
-        if not self._begun:
-            self._begin()
+        if not self._started:
+            self._start()
             return True
-        if not self.core:
+        if not self.healed_nodes:
             if self._next_at() > self.config.safety_s:
                 self.world.scheduler.now = self.config.safety_s
                 self._heal()
@@ -204,34 +206,36 @@ class Simulation:
             return False
         if self._recovered_s is None and self._has_recovered():
             self._recovered_s = self.world.scheduler.now - self._healed_at
-            self.world.ledger.checked["liveness"] += 1
+            self.world.tracker.checks["Liveness"] += 1
             for watcher in self.world.watchers:
-                watcher.stay_s = TTL_S / 4
+                watcher.reconnect_s = TTL_S / 4
             return True
-        if self._recovered_s is not None and self._are_leases_over() and self._has_recovered():
+        if self._recovered_s is not None and self._leases_done() and self._has_recovered():
             self._has_ended = True
             self.world.check_histories()
             self.world.end()
             return False
-        with self.world.judged():
-            self._judge_progress()
+        with self.world.reporting_violations():
+            self._check_progress()
         self.world.step()
         return True
 
-    def _are_leases_over(self) -> bool:
-        return not (self.config.outlives_leases and self.world.states.leases.living)
+    def _leases_done(self) -> bool:
+        return not (self.config.await_lease_expiry and self.world.states.leases.active)
 
-    def _judge_progress(self) -> None:
+    def _check_progress(self) -> None:
         """Within its bound the core recovers, and then leases end: the newest leader has begun each anew, for once."""
         bounds, next_at = self.config.world, self._next_at()
         leases_until = self._healed_at
         if self._recovered_s is not None:
             since = max(self._leaders.newest_at, self._healed_at + self._recovered_s)
             leases_until = since + bounds.lease_bound_s(TTL_S)
-            if (living := self.world.states.leases.living) and next_at > leases_until:
-                self.world.ledger.broken("leases", f"since {since:.6f} s nobody has renewed leases {list(living)}")
+            if (active := self.world.states.leases.active) and next_at > leases_until:
+                self.world.tracker.fail(
+                    "Lease lifetime", f"since {since:.6f} s nobody has renewed leases {list(active)}"
+                )
         if next_at > leases_until + bounds.liveness_bound_s:
-            self.world.ledger.broken("liveness", self._what_is_missing())
+            self.world.tracker.fail("Liveness", self._describe_stall())
 
     def report(self) -> Report:
         """Of a run that has ended."""
@@ -241,15 +245,15 @@ class Simulation:
         return Report(
             seed=self.seed,
             nodes=self.config.world.nodes,
-            core=self.core,
+            healed_nodes=self.healed_nodes,
             events=sum(counts.get(name, 0) for name in ("MessageDelivered", "CommitPersisted", "TimerFired")),
             counts=counts,
             operations=len(self.world.history().operations) + len(self.world.serializable),
-            answered=sum(client.answered for client in workers) + len(self.world.serializable),
+            completed=sum(client.completed for client in workers) + len(self.world.serializable),
             decided=self.world.consensus.decided_end,
             leader_changes=self._leaders.changes,
             faults=self.nemesis.fired,
-            checked=self.world.ledger.checked,
+            checks=self.world.tracker.checks,
             simulated_s=self.world.scheduler.now,
             lease_ms=self.config.world.lease_ms,
             lease_reads=self.world.consensus.leases.reads,
@@ -258,13 +262,13 @@ class Simulation:
 
     # Phases
 
-    def _begin(self) -> None:
-        self._begun = True
+    def _start(self) -> None:
+        self._started = True
         self.trace.emit(PhaseBegan(0.0, "safety"))
         self.world.start()
-        self.nemesis.begin()
+        self.nemesis.start()
         timeout_s = self.config.world.election_timeout_s
-        for number in range(1, self.config.clients - _HOLDERS + 1):
+        for number in range(1, self.config.clients - _LEASE_HOLDERS + 1):
             client = self.world.client(f"client{number}")
             self._workers.append(client)
             client.run(
@@ -276,19 +280,19 @@ class Simulation:
                     timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
                 )
             )
-        for number in range(1, _HOLDERS + 1):
-            holder = Holder(
+        for number in range(1, _LEASE_HOLDERS + 1):
+            holder = LeaseHolder(
                 number,
                 self.world.client,
                 self.world.lock,
                 keys=self.config.keys,
-                lasts_s=self.config.world.lease_lasts_s(TTL_S),
+                lifetime_s=self.config.world.lease_lifetime_s(TTL_S),
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             self._workers += holder.clients
             holder.run()
         for number, (key, range_end) in enumerate(((PREFIX, prefix_end(PREFIX)), (PREFIX + b"0", b"")), 1):
-            self.world.watcher(f"watcher{number}", key, range_end, stay_s=2 * timeout_s).connect()
+            self.world.watcher(f"watcher{number}", key, range_end, reconnect_s=2 * timeout_s).connect()
 
     def _heal(self) -> None:
         self._healed_at = self.world.scheduler.now
@@ -296,72 +300,80 @@ class Simulation:
         for client in self._workers:
             client.stopping = True
         for watcher in self.world.watchers:
-            watcher.nodes, watcher.stay_s = self._concerned, self.config.world.election_timeout_s / 4
+            watcher.nodes, watcher.reconnect_s = self._healed_members, self.config.world.election_timeout_s / 4
         nodes = self.world.node_ids
-        if self.config.core_only:
-            left_out = self._rng.random() < 0.5 and len(nodes) > 2
-            leader = self.world.leader() if left_out else None  # others may still be asking it
+        if self.config.heal_majority_only:
+            exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
+            leader = self.world.leader() if exclude_leader else None  # others may still be asking it
             candidates = [node_id for node_id in nodes if node_id != leader]
             size = self._rng.randint(len(nodes) // 2 + 1, len(candidates))
-            self.core = tuple(sorted(self._rng.sample(candidates, size)))
+            self.healed_nodes = tuple(sorted(self._rng.sample(candidates, size)))
         else:
-            self.core = nodes
-        outside = tuple(node_id for node_id in nodes if node_id not in self.core)
-        with self.world.judged():
-            self.nemesis.end_all()
-            self._keep_apart(outside)
-            for node_id in self.core:
+            self.healed_nodes = nodes
+        minority = tuple(node_id for node_id in nodes if node_id not in self.healed_nodes)
+        with self.world.reporting_violations():
+            self.nemesis.stop()
+            self._isolate_minority(minority)
+            for node_id in self.healed_nodes:
                 client = self.world.client(f"probe{node_id}")
                 self._probes.append(client)
                 client.run(probe(client, node_id, timeout_s=self.config.world.election_timeout_s))
 
-    def _keep_apart(self, outside: tuple[NodeId, ...]) -> None:
+    def _isolate_minority(self, minority: tuple[NodeId, ...]) -> None:
         """Whoever does not belong to the core stays away from it, each in its own way."""
-        for node_id in outside:
+        for node_id in minority:
             process = self.world.processes[node_id]
-            way = self._rng.choice(("down", "paused", "deaf", "mute", "cut off"))
-            if way == "down":
+            mode = self._rng.choice(("down", "paused", "deaf", "mute", "cut off"))
+            if mode == "down":
                 process.kill("outside the core", power_lost=self._rng.random() < 0.5)
-            elif way == "paused":
+            elif mode == "paused":
                 process.pause()
-            for member in self.core:
-                if way != "mute":
-                    self.world.network.lay(_OUTSIDE, member, node_id, Weather(cut=True))
-                if way != "deaf":
-                    self.world.network.lay(_OUTSIDE, node_id, member, Weather(cut=True))
+            for member in self.healed_nodes:
+                if mode != "mute":
+                    self.world.network.add_fault(_MINORITY_FAULT, member, node_id, LinkFault(cut=True))
+                if mode != "deaf":
+                    self.world.network.add_fault(_MINORITY_FAULT, node_id, member, LinkFault(cut=True))
 
     def _has_recovered(self) -> bool:
-        concerned = self._concerned()
+        members = self._healed_members()
         return (
-            all(client.done for client, node_id in zip(self._probes, self.core, strict=True) if node_id in concerned)
-            and self.world.caught_up(concerned)
-            and all(self.world.processes[node_id].owed == 0 for node_id in concerned)
+            all(
+                client.done
+                for client, node_id in zip(self._probes, self.healed_nodes, strict=True)
+                if node_id in members
+            )
+            and self.world.caught_up(members)
+            and all(self.world.processes[node_id].pending_requests == 0 for node_id in members)
             and not self._watchers_behind()
-            and not any(node_id in concerned for node_id in self.world.consensus.amnesia.forgetful)
+            and not any(node_id in members for node_id in self.world.consensus.recovery.recovering)
         )
 
     def _watchers_behind(self) -> list[str]:
-        revision = max(self.world.processes[node_id].store.revision for node_id in self._concerned())
-        return [watcher.name for watcher in self.world.watchers if watcher.told < revision]
+        revision = max(self.world.processes[node_id].store.revision for node_id in self._healed_members())
+        return [watcher.name for watcher in self.world.watchers if watcher.revision < revision]
 
-    def _concerned(self) -> tuple[NodeId, ...]:
+    def _healed_members(self) -> tuple[NodeId, ...]:
         """Who must take part: who belongs to the core and, by now, to the cluster."""
         members = self.world.consensus.members()
-        return tuple(node_id for node_id in self.core if node_id in members)
+        return tuple(node_id for node_id in self.healed_nodes if node_id in members)
 
-    def _what_is_missing(self) -> str:
+    def _describe_stall(self) -> str:
         states = ", ".join(
-            f"node {node_id} {process.condition.value}"
+            f"node {node_id} {process.state.value}"
             + (f" {process.status()} applied_end={self.world.states.applied_end(node_id)}" if process.is_up else "")
             for node_id, process in self.world.processes.items()
         )
         waiting = [client.name for client in self._probes if not client.done]
-        owed = {node_id: process.owed for node_id, process in self.world.processes.items() if process.owed}
+        pending = {
+            node_id: process.pending_requests
+            for node_id, process in self.world.processes.items()
+            if process.pending_requests
+        }
         consensus = self.world.consensus
         return (
-            f"{self.config.world.liveness_bound_s:g} s after the heal: core {self.core}, unanswered {waiting}, "
-            f"without a vote since their logs were damaged: {self.world.consensus.amnesia.forgetful}, "
-            f"requests that nobody settled: {owed}, watchers behind: {self._watchers_behind()}, "
+            f"{self.config.world.liveness_bound_s:g} s after the heal: core {self.healed_nodes}, unanswered {waiting}, "
+            f"without a vote since their logs were damaged: {self.world.consensus.recovery.recovering}, "
+            f"requests that nobody settled: {pending}, watchers behind: {self._watchers_behind()}, "
             f"chosen below {consensus.chosen_end}, decided below {consensus.decided_end}; {states}"
         )
 

@@ -15,17 +15,17 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
 from kvstore.replica.config import APPLY_WORK_MAX, ReplicaConfig
 from kvstore.replica.maintenance import HistoryRetention
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.checkers.invariants import Broken, LawBroken, Ledger
-from kvstore.sim.checkers.leases import LockBooks
-from kvstore.sim.checkers.post_run import Hindsight
-from kvstore.sim.checkers.state import StateJudge
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
+from kvstore.sim.checkers.leases import LockChecker
+from kvstore.sim.checkers.post_run import PostRunChecker
+from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
-from kvstore.sim.engine.network import Network, Weather
+from kvstore.sim.engine.network import LinkFault, Network
 from kvstore.sim.engine.node import ProcessSettings
-from kvstore.sim.engine.process import Condition, Process
-from kvstore.sim.engine.scheduler import Scheduler, wander
+from kvstore.sim.engine.process import Process, ProcessState
+from kvstore.sim.engine.scheduler import Scheduler, vary_clock_rate
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import History, Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
@@ -34,7 +34,7 @@ from kvstore.state.validation import Limits
 
 __all__ = ["World", "WorldConfig"]
 
-_BY_HAND: Final = 0
+_MANUAL_FAULT: Final = 0
 """The number under which weather made by hand is kept; faults of a plan count from 1."""
 
 
@@ -81,7 +81,7 @@ class WorldConfig:
         """
         return (4 * 2 * self.election_timeout_s + self.lease_ms / 1000) / (1 - self.clock_drift / 2)
 
-    def lease_lasts_s(self, ttl_s: int) -> float:
+    def lease_lifetime_s(self, ttl_s: int) -> float:
         """How long a leader lets a lease live that nobody renews, by its clock."""
         return ttl_s / (1 - self.clock_drift_max)
 
@@ -90,7 +90,7 @@ class WorldConfig:
 
         By the slowest clock, and an election timeout for the slot that ends it.
         """
-        return self.lease_lasts_s(ttl_s) / (1 - self.clock_drift / 2) + self.election_timeout_s
+        return self.lease_lifetime_s(ttl_s) / (1 - self.clock_drift / 2) + self.election_timeout_s
 
 
 class World:
@@ -101,22 +101,22 @@ class World:
         self.config = config
         self.scheduler = Scheduler()
         self.trace = Trace()
-        self.ledger = Ledger()
+        self.tracker = InvariantTracker()
         self.recorder = Recorder()
         self.node_ids = tuple(NodeId(n) for n in range(1, config.nodes + 1))
         addresses = {node_id: f"node{node_id}:2380" for node_id in self.node_ids}
         voters = self.node_ids[: config.voters]
-        first = Configuration(epoch=1, voters=voters, addresses=addresses, lease_ms=config.lease_ms)
-        self.consensus = ConsensusJudge(
-            self.ledger,
+        initial = Configuration(epoch=1, voters=voters, addresses=addresses, lease_ms=config.lease_ms)
+        self.consensus = ConsensusChecker(
+            self.tracker,
             self.node_ids,
-            first,
+            initial,
             alpha=config.alpha,
             inflight_slots_max=config.inflight_slots_max,
-            ran_s=lambda node_id: self.processes[node_id].clock.ran_s,
+            elapsed_s=lambda node_id: self.processes[node_id].clock.elapsed_s,
         )
-        self.states = StateJudge(
-            self.ledger, self.node_ids, self.consensus, config.limits, read_clocks=self._read_clocks
+        self.states = StateChecker(
+            self.tracker, self.node_ids, self.consensus, config.limits, read_clocks=self._read_clocks
         )
         self.network = Network(
             self.node_ids,
@@ -125,8 +125,8 @@ class World:
             trace=self.trace,
             latency_s=config.latency_s,
             is_up=lambda node_id: self.processes[node_id].is_up,
-            deliver=lambda wire: self.processes[wire.to].deliver(wire),
-            greet=lambda one, other: self.processes[one].greets(self.processes[other]),
+            deliver=lambda packet: self.processes[packet.to].deliver(packet),
+            shake_hands=lambda one, other: self.processes[one].shake_hands(self.processes[other]),
             link_up=lambda node_id, peer: self.processes[node_id].link_up(peer),
             link_lost=lambda node_id, peer: self.processes[node_id].link_lost(peer),
         )
@@ -135,7 +135,7 @@ class World:
             node_id: Process(
                 node_id,
                 settings=settings,
-                first=first,
+                initial=initial,
                 scheduler=self.scheduler,
                 network=self.network,
                 disk=SimulatedDisk(
@@ -145,12 +145,12 @@ class World:
                     scheduler=self.scheduler,
                     rng=self.rng(f"disk {node_id}"),
                     trace=self.trace,
-                    judge=self.consensus,
+                    checker=self.consensus,
                     commit_s=config.commit_s,
                 ),
                 state_file=StateFile(self.rng(f"state file {node_id}"), checkpoint_chance=config.checkpoint_chance),
                 consensus=self.consensus,
-                state_judge=self.states,
+                state_checker=self.states,
                 trace=self.trace,
                 rng=self.rng(f"process {node_id}"),
                 watch_rng=self.rng(f"watch desk {node_id}"),
@@ -162,10 +162,10 @@ class World:
         self.clients: list[Client] = []
         self.serializable: list[SerializableRead] = []
         self.watchers: list[Watcher] = []
-        self.lock = LockBooks(self.ledger, trusts_clocks=bool(config.clock_drift))
+        self.lock = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
         self._snapshot_rng = self.rng("snapshots")
         self._calls = 0
-        self._epochs = first.epoch
+        self._epochs = initial.epoch
         self._addresses = addresses
 
     def rng(self, purpose: str) -> Random:
@@ -176,17 +176,17 @@ class World:
 
     def start(self) -> None:
         """All nodes start, in a world without faults."""
-        drift, each_s = self.config.clock_drift / 2, self.config.election_timeout_s
-        with self.judged():
+        drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
+        with self.reporting_violations():
             for node_id, process in self.processes.items():
                 process.start()
                 if drift:
                     rng = self.rng(f"clock {node_id}")
-                    wander(self.scheduler, rng, process.set_clock_rate, drift=drift, each_s=each_s)
+                    vary_clock_rate(self.scheduler, rng, process.set_clock_rate, drift=drift, period_s=period_s)
 
     def step(self) -> bool:
         """The next happening; False where nothing is left to happen."""
-        with self.judged():
+        with self.reporting_violations():
             return self.scheduler.step()
 
     def run_for(self, seconds: float) -> None:
@@ -195,7 +195,7 @@ class World:
     def run_until(self, done: Callable[[], bool], *, within_s: float) -> bool:
         """Runs until ``done``, looked at after every happening; False where the time was over first."""
         end = self.scheduler.now + within_s
-        with self.judged():
+        with self.reporting_violations():
             while not done():
                 next_at = self.scheduler.next_at
                 if next_at is None or next_at > end:
@@ -205,11 +205,11 @@ class World:
         return True
 
     def crash(self, node_id: int, *, power_lost: bool = False) -> None:
-        with self.judged():
-            self.processes[NodeId(node_id)].kill("by hand", power_lost=power_lost)
+        with self.reporting_violations():
+            self.processes[NodeId(node_id)].kill("manual", power_lost=power_lost)
 
     def restart(self, node_id: int) -> None:
-        with self.judged():
+        with self.reporting_violations():
             self.processes[NodeId(node_id)].start()
 
     def reconfigure(
@@ -230,12 +230,12 @@ class World:
         self.processes[NodeId(node_id)].pause()
 
     def resume(self, node_id: int) -> None:
-        with self.judged():
+        with self.reporting_violations():
             self.processes[NodeId(node_id)].resume()
 
     def cut(self, sender: int, to: int) -> None:
         """What ``sender`` sends no longer reaches ``to``; the other direction is another matter."""
-        self.network.lay(_BY_HAND, NodeId(sender), NodeId(to), Weather(cut=True))
+        self.network.add_fault(_MANUAL_FAULT, NodeId(sender), NodeId(to), LinkFault(cut=True))
 
     def cut_both(self, one: int, other: int) -> None:
         self.cut(one, other)
@@ -256,18 +256,18 @@ class World:
                         for to in other:
                             self.cut(sender, to)
 
-    def connect_only(self, lanes: Iterable[tuple[int, int]]) -> None:
+    def connect_only(self, links: Iterable[tuple[int, int]]) -> None:
         """Of all lanes (sender, to) exactly these are not cut by hand."""
         self.heal()
-        kept = dict.fromkeys(lanes)
-        for sender, to in self.network.lanes:
-            if (sender, to) not in kept:
+        connected = dict.fromkeys(links)
+        for sender, to in self.network.links:
+            if (sender, to) not in connected:
                 self.cut(sender, to)
 
     def heal(self) -> None:
         """Takes back what was cut by hand."""
-        with self.judged():
-            self.network.clear(_BY_HAND)
+        with self.reporting_violations():
+            self.network.clear(_MANUAL_FAULT)
 
     # Clients
 
@@ -289,19 +289,19 @@ class World:
         self.clients.append(client)
         return client
 
-    def watcher(self, name: str, key: bytes, range_end: bytes = b"", *, stay_s: float) -> Watcher:
+    def watcher(self, name: str, key: bytes, range_end: bytes = b"", *, reconnect_s: float) -> Watcher:
         """A client that watches, from its ``connect`` on."""
         watcher = Watcher(
             name,
             key=key,
             range_end=range_end,
             nodes=lambda: self.node_ids,
-            visit=lambda node_id, act: self.processes[node_id].visit(act),
+            call_server=lambda node_id, action: self.processes[node_id].call_watch_server(action),
             scheduler=self.scheduler,
-            ledger=self.ledger,
+            tracker=self.tracker,
             rng=self.rng(f"watcher {name}"),
             latency_s=self.config.latency_s,
-            stay_s=stay_s,
+            reconnect_s=reconnect_s,
             compacts=self.config.history_s is not None,
         )
         self.watchers.append(watcher)
@@ -328,7 +328,7 @@ class World:
         """By which leases last: those of the nodes, or the true one where theirs keep within a bound."""
         if self.config.clock_drift:
             return dict.fromkeys(self.node_ids, self.scheduler.now)
-        return {node_id: process.clock.passed_s for node_id, process in self.processes.items()}
+        return {node_id: process.clock.elapsed_with_jumps_s for node_id, process in self.processes.items()}
 
     # Looking
 
@@ -341,7 +341,7 @@ class World:
         return [
             node_id
             for node_id, process in self.processes.items()
-            if process.condition is Condition.RUNNING and process.status().role is Role.LEADER
+            if process.state is ProcessState.RUNNING and process.status().role is Role.LEADER
         ]
 
     def leader(self) -> NodeId | None:
@@ -352,7 +352,7 @@ class World:
         """Whether each of ``nodes`` runs and has applied all that is chosen anywhere."""
         end = self.consensus.chosen_end
         return end == self.consensus.decided_end and all(
-            self.processes[node_id].condition is Condition.RUNNING and self.states.applied_end(node_id) == end
+            self.processes[node_id].state is ProcessState.RUNNING and self.states.applied_end(node_id) == end
             for node_id in nodes
         )
 
@@ -363,41 +363,41 @@ class World:
 
     def check_histories(self) -> None:
         """What shows only in the end (``kvstore.sim.checkers.post_run``). Raises LawBroken."""
-        with self.judged():
-            hindsight = Hindsight(self.ledger, self.consensus, self.states)
-            hindsight.check_history(self.history())
-            hindsight.check_serializable(self.serializable)
-            hindsight.check_watchers(self.watchers)
-            hindsight.check_lock(self.lock)
+        with self.reporting_violations():
+            checker = PostRunChecker(self.tracker, self.consensus, self.states)
+            checker.check_history(self.history())
+            checker.check_serializable(self.serializable)
+            checker.check_watchers(self.watchers)
+            checker.check_lock(self.lock)
 
     @contextmanager
-    def judged(self) -> Iterator[None]:
+    def reporting_violations(self) -> Iterator[None]:
         """What is broken within becomes a LawBroken, with the seed and the last events."""
         try:
             yield
-        except Broken as broken:
-            raise self._law_broken(broken.law, broken.detail) from broken
-        except LawBroken:
+        except CheckFailed as failure:
+            raise self._violation(failure.invariant, failure.detail) from failure
+        except InvariantViolation:
             raise
         except Exception as error:  # whatever it is, it would have ended the process
-            raise self._law_broken("invariants", f"{type(error).__name__}: {error}") from error
+            raise self._violation("Assertions", f"{type(error).__name__}: {error}") from error
 
     def end(self) -> None:
         """Nothing happens in it any more. Coroutines that were simply left would complain."""
         for process in self.processes.values():
-            process.end_services()
+            process.cancel_tasks()
 
-    def _law_broken(self, law: str, detail: str) -> LawBroken:
+    def _violation(self, invariant: str, detail: str) -> InvariantViolation:
         with suppress(Exception):  # whatever is wrong is known already
             self.end()
-        return LawBroken(law, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.last)
+        return InvariantViolation(invariant, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.recent)
 
 
 def _settings(config: WorldConfig) -> ProcessSettings:
-    nobody = NodeId(1)  # each process fills its own number in
+    placeholder_id = NodeId(1)  # each process fills its own number in
     return ProcessSettings(
         paxos=PaxosConfig(
-            node_id=nobody,
+            node_id=placeholder_id,
             heartbeat_s=config.heartbeat_s,
             election_timeout_s=config.election_timeout_s,
             alpha=config.alpha,
@@ -407,7 +407,7 @@ def _settings(config: WorldConfig) -> ProcessSettings:
             clock_drift_max=config.clock_drift_max,
         ),
         replica=ReplicaConfig(
-            node_id=nobody,
+            node_id=placeholder_id,
             incarnation=1,
             retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,

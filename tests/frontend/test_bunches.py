@@ -7,7 +7,7 @@ from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 
 from kvstore.frontend.admission import Share, Stock
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 from tests.frontend.fronts import Fronted, fronted
 from tests.net.http2.peer import HEADERS, Peer
 from tests.state.helpers import entry, get, put
@@ -46,7 +46,7 @@ async def client_of(served: Fronted):
 
 
 def puts_proposed(served: Fronted) -> list[bytes]:
-    return [one.put.key for one in requests_of(served.replica.proposed)]
+    return [one.put.key for one in expand_entries(served.replica.proposed)]
 
 
 def test_puts_and_gets_of_one_breath_share_a_write_and_a_confirmation():

@@ -18,7 +18,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.api import ApiError, Method
 from kvstore.frontend import MESSAGE_BYTES_MAX, Front
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.frontend.fronts import Fronted, fronted, refusal
@@ -237,7 +237,7 @@ def test_one_request_too_many_is_refused_and_the_others_are_answered():
             served.replica.go.set()
             await asyncio.gather(*taken)
             await still_answers(served)
-            assert sum(1 for _ in requests_of(served.replica.proposed)) == 3
+            assert sum(1 for _ in expand_entries(served.replica.proposed)) == 3
 
     asyncio.run(story())
 

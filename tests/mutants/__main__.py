@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.mutants.catalogue import MUTANTS, recorded, remember
-from tests.mutants.hunt import fails_unmutated, hunt
+from tests.mutants.catalogue import MUTANTS, load_seeds, save_seed
+from tests.mutants.hunt import fails_unmutated, find_seed
 from tests.mutants.mutant import ROOT, Mutant
 
 
@@ -37,7 +37,7 @@ def main() -> int:
     selected = [
         mutant
         for mutant in MUTANTS
-        if any(words in mutant.about for words in options.words or [""])
+        if any(words in mutant.description for words in options.words or [""])
         and options.only in (None, "scripted" if mutant.test else "seeded")
     ]
     if not selected:
@@ -47,9 +47,9 @@ def main() -> int:
         outcome = _check(mutant, options)
         failures += not outcome.ok
         if outcome.seed is not None:
-            remember(mutant, outcome.seed)
+            save_seed(mutant, outcome.seed)
         if outcome.text:
-            print(f"{'ok  ' if outcome.ok else 'FAIL'} {mutant.about}: {outcome.text}", flush=True)
+            print(f"{'ok  ' if outcome.ok else 'FAIL'} {mutant.description}: {outcome.text}", flush=True)
     print(f"{len(selected) - failures} of {len(selected)} {'apply' if options.applies else 'caught'}")
     return 1 if failures else 0
 
@@ -64,16 +64,16 @@ def _check(mutant: Mutant, options: argparse.Namespace) -> _Outcome:
     if options.find_test or mutant.test:
         return _check_tests(mutant, options.find_test or [mutant.test])
     seeds = range(options.first_seed, options.first_seed + options.seeds)
-    caught = hunt(mutant, recorded().get(mutant.about), seeds)
+    caught = find_seed(mutant, load_seeds().get(mutant.description), seeds)
     if caught is None:
         return _Outcome(False, f"survives; continue with --first-seed {seeds.stop}, or use --find-test")
     if fails_unmutated(caught.seed):
         return _Outcome(False, f"seed {caught.seed} fails without the mutant too")
-    return _Outcome(True, caught.text if options.verbose else f"seed {caught.seed}, {caught.law}", caught.seed)
+    return _Outcome(True, caught.text if options.verbose else f"seed {caught.seed}, {caught.invariant}", caught.seed)
 
 
 def _check_tests(mutant: Mutant, tests: Sequence[str]) -> _Outcome:
-    with mutant.planted():
+    with mutant.activate():
         run = _PytestRun(tests)
     if not run.failed:
         return _Outcome(False, f"no test fails:\n{run.output.getvalue()}")

@@ -15,7 +15,7 @@ from tests.mutants.replication import REPLICATION
 from tests.mutants.restore import RESTORE
 from tests.mutants.watches import WATCHES
 
-__all__ = ["MUTANTS", "recorded", "remember"]
+__all__ = ["MUTANTS", "load_seeds", "save_seed"]
 
 MUTANTS: Final[tuple[Mutant, ...]] = (
     CONSENSUS + DURABILITY + DAMAGE + HEALING + REPLICATION + LEASES + WATCHES + HOLDERS + RESTORE
@@ -24,15 +24,15 @@ MUTANTS: Final[tuple[Mutant, ...]] = (
 _CAUGHT: Final = Path(__file__).with_name("caught.json")
 
 
-def recorded() -> dict[str, int]:
+def load_seeds() -> dict[str, int]:
     """Return the remembered seeds by mutant description."""
     return dict(json.loads(_CAUGHT.read_text()))
 
 
-def remember(mutant: Mutant, seed: int) -> None:
+def save_seed(mutant: Mutant, seed: int) -> None:
     """Save a seed atomically, and drop the entries of mutants that no longer need one."""
-    seeds = recorded() | {mutant.about: seed}
-    kept = {one.about: seeds[one.about] for one in MUTANTS if one.about in seeds and not one.test}
+    seeds = load_seeds() | {mutant.description: seed}
+    kept = {one.description: seeds[one.description] for one in MUTANTS if one.description in seeds and not one.test}
     temporary = _CAUGHT.with_suffix(".tmp")
     temporary.write_text(json.dumps(kept, indent=2) + "\n")
     temporary.replace(_CAUGHT)

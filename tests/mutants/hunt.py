@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from functools import cache
 from types import FrameType
 
-from kvstore.sim import LawBroken, Simulation
+from kvstore.sim import InvariantViolation, Simulation
 from tests.mutants.mutant import Mutant
 
-__all__ = ["SEEDS_MAX", "Catch", "fails_unmutated", "hunt"]
+__all__ = ["SEEDS_MAX", "Detection", "fails_unmutated", "find_seed"]
 
 SEEDS_MAX = 200
 """A mutant that survives so many is a hole in the checks."""
@@ -23,18 +23,18 @@ _STEP_S_MAX = 2.0
 
 
 @dataclass(frozen=True, slots=True)
-class Catch:
+class Detection:
     """The seed that caught a mutant and the law that it broke there; ``text`` says how."""
 
     seed: int
-    law: str
+    invariant: str
     text: str
 
 
-def hunt(mutant: Mutant, remembered: int | None, seeds: Iterable[int]) -> Catch | None:
+def find_seed(mutant: Mutant, saved_seed: int | None, seeds: Iterable[int]) -> Detection | None:
     """Try the remembered seed and then `seeds`; return the first catch, or None if the mutant survives."""
-    with mutant.planted():
-        candidates = seeds if remembered is None else dict.fromkeys((remembered, *seeds))
+    with mutant.activate():
+        candidates = seeds if saved_seed is None else dict.fromkeys((saved_seed, *seeds))
         return next(filter(None, map(_run, candidates)), None)
 
 
@@ -44,31 +44,31 @@ def fails_unmutated(seed: int) -> bool:
     return _run(seed) is not None
 
 
-class _Endless(BaseException):
+class _StepTimeout(BaseException):
     """Nothing in the code that is tested may take it for an error of its own."""
 
 
-def _run(seed: int) -> Catch | None:
+def _run(seed: int) -> Detection | None:
     simulation = Simulation(seed)
     try:
-        with _steps_that_end():
+        with _cpu_timer():
             for _ in range(_STEPS_MAX):
                 signal.setitimer(signal.ITIMER_VIRTUAL, _STEP_S_MAX)
                 if not simulation.step():
                     return None
-    except LawBroken as broken:
-        return Catch(seed, broken.law, str(broken))
-    except _Endless:
-        return Catch(seed, "liveness", f"a step that has not ended after {_STEP_S_MAX:g} s of processor time")
-    return Catch(seed, "liveness", f"no end after {_STEPS_MAX} steps")
+    except InvariantViolation as violation:
+        return Detection(seed, violation.invariant, str(violation))
+    except _StepTimeout:
+        return Detection(seed, "Liveness", f"a step that has not ended after {_STEP_S_MAX:g} s of processor time")
+    return Detection(seed, "Liveness", f"no end after {_STEPS_MAX} steps")
 
 
 @contextmanager
-def _steps_that_end() -> Iterator[None]:
+def _cpu_timer() -> Iterator[None]:
     """Whoever sets the virtual timer within is interrupted by it."""
 
     def interrupt(_number: int, _frame: FrameType | None) -> None:
-        raise _Endless
+        raise _StepTimeout
 
     before = signal.signal(signal.SIGVTALRM, interrupt)
     try:

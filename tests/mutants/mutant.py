@@ -29,21 +29,21 @@ class Edit:
     new: str
 
     @property
-    def place(self) -> str:
-        function = self.plain
+    def location(self) -> str:
+        function = self.target
         return f"{function.__module__.removeprefix('kvstore.')}.{function.__qualname__}"
 
     @property
-    def plain(self) -> FunctionType:
+    def target(self) -> FunctionType:
         function = self.function.fget if isinstance(self.function, property) else self.function
         function = inspect.unwrap(getattr(function, "__func__", function))
         assert isinstance(function, FunctionType), self.function
         return function
 
-    def applied(self, source: str) -> str:
+    def apply(self, source: str) -> str:
         """Raises ValueError where ``old`` does not occur exactly once."""
         if source.count(self.old) != 1:
-            raise ValueError(f"{self.place} has {source.count(self.old)} times {self.old!r}")
+            raise ValueError(f"{self.location} has {source.count(self.old)} times {self.old!r}")
         return source.replace(self.old, self.new)
 
 
@@ -55,12 +55,12 @@ class Mutant:
     simulation needs more than about ten seeds; without it the mutant must be caught by a seed.
     """
 
-    about: str
+    description: str
     edits: tuple[Edit, ...]
     test: str
 
-    def __init__(self, about: str, *edits: Edit, test: str = "") -> None:
-        object.__setattr__(self, "about", about)
+    def __init__(self, description: str, *edits: Edit, test: str = "") -> None:
+        object.__setattr__(self, "description", description)
         object.__setattr__(self, "edits", edits)
         object.__setattr__(self, "test", test)
 
@@ -70,27 +70,27 @@ class Mutant:
         Raises:
             ValueError: If an edit does not apply or uses an unknown name, or the named test does not exist.
         """
-        before = {edit: _names(edit.plain.__code__) for edit in self.edits}
-        with self.planted():
+        before = {edit: _names(edit.target.__code__) for edit in self.edits}
+        with self.activate():
             for edit, names in before.items():
                 # After a rename the mutant would be "caught" by a NameError or an AttributeError.
-                added = _names(edit.plain.__code__) - names
+                added = _names(edit.target.__code__) - names
                 if unknown := added - _known_names():
-                    raise ValueError(f"the edit of {edit.place} uses unknown names: {sorted(unknown)}")
+                    raise ValueError(f"the edit of {edit.location} uses unknown names: {sorted(unknown)}")
         if self.test:
             file, _, name = self.test.partition("[")[0].partition("::")
             if not (ROOT / file).is_file() or f"def {name}(" not in (ROOT / file).read_text():
                 raise ValueError(f"there is no test {self.test}")
 
     @contextmanager
-    def planted(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """The code under test is wrong within. Raises ValueError where it has changed since the mutant was made."""
-        of_function: dict[FunctionType, list[Edit]] = {}
+        by_function: dict[FunctionType, list[Edit]] = {}
         for edit in self.edits:
-            of_function.setdefault(edit.plain, []).append(edit)
-        with ExitStack() as exchanged:
-            for function, edits in of_function.items():
-                exchanged.enter_context(_exchanged(function, edits))
+            by_function.setdefault(edit.target, []).append(edit)
+        with ExitStack() as stack:
+            for function, edits in by_function.items():
+                stack.enter_context(_patch(function, edits))
             yield
 
 
@@ -104,25 +104,25 @@ def _known_names() -> set[str]:
 
 
 @contextmanager
-def _exchanged(function: FunctionType, edits: Iterable[Edit]) -> Iterator[None]:
+def _patch(function: FunctionType, edits: Iterable[Edit]) -> Iterator[None]:
     source = textwrap.dedent(inspect.getsource(function))
     for edit in edits:
-        source = edit.applied(source)
-    sound = function.__code__
-    function.__code__ = _compiled(source, function)
+        source = edit.apply(source)
+    original = function.__code__
+    function.__code__ = _compile(source, function)
     try:
         yield
     finally:
-        function.__code__ = sound
+        function.__code__ = original
 
 
-def _compiled(source: str, function: FunctionType) -> CodeType:
-    code = _find(compile(_within_its_class(source, function), inspect.getfile(function), "exec"), function.__name__)
+def _compile(source: str, function: FunctionType) -> CodeType:
+    code = _find(compile(_wrap_in_class(source, function), inspect.getfile(function), "exec"), function.__name__)
     assert code.co_freevars == function.__code__.co_freevars, f"{function.__qualname__}: the closure may not change"
     return code
 
 
-def _within_its_class(source: str, function: FunctionType) -> str:
+def _wrap_in_class(source: str, function: FunctionType) -> str:
     """So that names which the language mangles, and ``super()``, mean what they do in their own class."""
     owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
     if not owner or owner == "<locals>":

@@ -15,9 +15,9 @@ from kvstore.paxos.durability import AcceptRecord, DurableState, EffectiveConfig
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.checkers.invariants import Ledger
-from kvstore.sim.engine.state_file import WatchedPaxos
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.engine.state_file import InstrumentedPaxos
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 
 __all__ = ["TIMEOUT_S", "InFlight", "World", "cluster"]
@@ -89,13 +89,13 @@ class World:
         for node_id in (*self.first.members, *map(NodeId, spare)):
             config = PaxosConfig(node_id=node_id, **settings)  # type: ignore[arg-type]
             self.nodes[node_id] = Node(config, clock_rate=(rates or {}).get(node_id, 1.0))
-        self.checker = ConsensusJudge(
-            Ledger(),
+        self.checker = ConsensusChecker(
+            InvariantTracker(),
             self.nodes,
             self.first,
             alpha=config.alpha,
             inflight_slots_max=config.inflight_slots_max,
-            ran_s=self.clock,
+            elapsed_s=self.clock,
         )
         for node_id in self.nodes:
             self.restart(node_id)
@@ -123,7 +123,7 @@ class World:
     @property
     def amnesiacs(self) -> list[NodeId]:
         """Who has lost its log and may not vote yet."""
-        return sorted(self.checker.amnesia.forgetful)
+        return sorted(self.checker.recovery.recovering)
 
     def leaders(self) -> list[NodeId]:
         return [n for n in self.up if self.core(n).status().role is Role.LEADER]
@@ -157,13 +157,13 @@ class World:
             is_recovering=found.is_recovering,
         )
         node.reads_ready, node.reads_failed, node.log_reads = {}, [], []
-        self.checker.process_started(node_id, promised=found.promised, decided_end=end)
-        node.paxos = WatchedPaxos(
+        self.checker.on_start(node_id, promised=found.promised, decided_end=end)
+        node.paxos = InstrumentedPaxos(
             node.config,
             state,
             rng=Random(self.rng.random()),
             now=self.clock(node_id),
-            on_confirm=partial(self.checker.asks_to_confirm, node_id),
+            on_confirm=partial(self.checker.on_confirm_requested, node_id),
             on_effects=partial(self._perform, node_id),
         )
         self.drain(node_id)
@@ -181,8 +181,8 @@ class World:
         node = self.nodes[node_id]
         assert node.paxos is None
         node.disk.reset_log(node_id, now_s=int(self.now))
-        self.checker.amnesia.is_damaged(node_id)
-        self.checker.begins_log_anew(node_id)
+        self.checker.recovery.on_corruption(node_id)
+        self.checker.on_log_reset(node_id)
 
     def checkpoint(self, node_id: NodeId, *, applied_end: int | None = None) -> None:
         """The state machine becomes durable, as far as ``applied_end`` or as far as it is."""
@@ -231,7 +231,7 @@ class World:
 
     def receive(self, sender: int, to: int, message: Message) -> None:
         """Hand a message to a node directly, bypassing the network."""
-        self.checker.takes(NodeId(to), NodeId(sender), message)
+        self.checker.on_receive(NodeId(to), NodeId(sender), message)
         self.call(NodeId(to), lambda core: core.receive(NodeId(sender), message, self.clock(to)))
 
     def drop(self, index: int = 0) -> None:
@@ -248,7 +248,7 @@ class World:
         node.checkpoint_end = end
         node.log.truncate(first_slot=end)
         node.applied_end = end
-        self.checker.installs(target, end)
+        self.checker.on_snapshot_installed(target, end)
         configurations = self._stored_configurations(node)
         node.core.on_snapshot_installed(decided_end=end, configurations=configurations, now=self.clock(target))
         node.core.on_log_truncated(first_slot=end)
@@ -351,9 +351,9 @@ class World:
     def _perform(self, node_id: NodeId, effects: Effects) -> None:
         node = self.nodes[node_id]
         for decided in effects.decided:
-            self.checker.decides(node_id, decided)
+            self.checker.on_decide(node_id, decided)
         for ready in effects.reads_ready:
-            self.checker.read_is_ready(node_id, ready, decided_before=node.applied_end)
+            self.checker.on_read_ready(node_id, ready, decided_before=node.applied_end)
             node.reads_ready[ready.read_id] = ready.index
         node.applied_end = self.checker.decided_end_of(node_id)
         node.reads_failed += [failed.read_id for failed in effects.reads_failed]
@@ -374,13 +374,13 @@ class World:
 
     def _send(self, sender: NodeId, to: NodeId, message: Message) -> None:
         assert to != sender
-        self.checker.lets_out(sender, message)
+        self.checker.on_send(sender, message)
         self.wires.append(InFlight(sender, to, message))
 
     def _sync(self, node_id: NodeId) -> WriteId:
         """Make the oldest pending write durable without telling the core."""
         write = self.nodes[node_id].pending.popleft()
-        self.checker.durable(node_id, write)
+        self.checker.on_durable(node_id, write)
         self.nodes[node_id].log.append(write)
         return write.write_id
 

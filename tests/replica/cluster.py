@@ -33,9 +33,9 @@ from kvstore.replica.steps import (
     WriteFailed,
     WriteOutcome,
 )
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.checkers.invariants import Ledger
-from kvstore.sim.checkers.state import StateJudge
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
 from kvstore.sim.engine.network import Network
@@ -85,7 +85,7 @@ class Member(Process):
         super().__init__(
             node_id,
             settings=cluster.settings,
-            first=cluster.first,
+            initial=cluster.first,
             scheduler=cluster.scheduler,
             network=cast("Network", cluster),
             disk=SimulatedDisk(
@@ -95,12 +95,12 @@ class Member(Process):
                 scheduler=self._disk_events,
                 rng=rng,
                 trace=trace,
-                judge=cluster.consensus,
+                checker=cluster.consensus,
                 commit_s=0.0,
             ),
             state_file=self.state_file,
             consensus=cluster.consensus,
-            state_judge=cluster.states,
+            state_checker=cluster.states,
             trace=trace,
             rng=rng,
             watch_rng=rng,
@@ -131,7 +131,7 @@ class Member(Process):
         self.turns.append([])
         while not stalled and self._disk_events.step():
             pass
-        self._alive.run_turn(inline_commits=not stalled)
+        self._current.run_iteration(inline_commits=not stalled)
         while not stalled and self._disk_events.step():
             pass
         return self.turns[-1] or self.turns.pop()
@@ -179,7 +179,7 @@ class Member(Process):
 
     @property
     def log(self) -> MemoryAcceptorLog:
-        return self._alive.booted.log
+        return self._current.booted.log
 
     @property
     def connection(self) -> sqlite3.Connection:
@@ -236,16 +236,20 @@ class Cluster:
             limits=Limits(responses_per_session_max=answers_max),
             inline_commits=False,
         )
-        self.consensus = ConsensusJudge(
-            Ledger(),
+        self.consensus = ConsensusChecker(
+            InvariantTracker(),
             nodes,
             self.first,
             alpha=core.alpha,
             inflight_slots_max=core.inflight_slots_max,
-            ran_s=lambda _: self.now,
+            elapsed_s=lambda _: self.now,
         )
-        states = StateJudge(
-            Ledger(), nodes, self.consensus, self.settings.limits, read_clocks=lambda: dict.fromkeys(nodes, self.now)
+        states = StateChecker(
+            InvariantTracker(),
+            nodes,
+            self.consensus,
+            self.settings.limits,
+            read_clocks=lambda: dict.fromkeys(nodes, self.now),
         )
         self.states = states if check_state else Mock(spec=states)
         self.members = {node_id: Member(node_id, self) for node_id in nodes}
@@ -305,7 +309,7 @@ class Cluster:
 
     def receive(self, wire: Wire) -> None:
         """Hand a message to its receiver now, whatever is held or cut."""
-        self.consensus.takes(wire.to, wire.sender, wire.message)
+        self.consensus.on_receive(wire.to, wire.sender, wire.message)
         self[wire.to].replica.receive(wire.sender, wire.message, self.now)
 
     # The network interface that the simulator's nodes call

@@ -6,7 +6,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.replica.writes import Overloaded, Proposal, ReceivedForward, WritePipeline
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import SessionOpened
 from tests.replica.cluster import RETRY_S, Cluster, of_session, put
 
@@ -118,7 +118,7 @@ def test_forwards_have_the_same_limits(count: int, sizes: list[int]) -> None:
     waiting = writes(entries_max=4)
     waiting.submit(1, own(*range(1, count + 1)))
     forwards = list(waiting.take_forwards(0.0))
-    assert [len(list(requests_of(batch.entries))) for _, batch in forwards] == sizes
+    assert [len(list(expand_entries(batch.entries))) for _, batch in forwards] == sizes
     assert len({number for number, _ in forwards}) == len(sizes)
     assert waiting.queued_count == 0
 

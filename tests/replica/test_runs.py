@@ -6,7 +6,7 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.writes import Overloaded, Submission, WritePipeline, coalesce_puts
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult, Rejection
 from tests.replica.cluster import Cluster, of_session, put
 
@@ -119,4 +119,4 @@ def test_only_neighbours_are_joined() -> None:
     lengths = [len(entry.put_batch.keys) for entry in made]
     assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]
     assert made[4].unanswered_from == 4
-    assert list(requests_of(made)) == list(requests_of(entries))
+    assert list(expand_entries(made)) == list(expand_entries(entries))

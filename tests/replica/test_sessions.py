@@ -11,7 +11,7 @@ from kvstore.replica.maintenance import CounterSampler
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Respond, SessionResults
 from kvstore.replica.writes import WritePipeline
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, of_session
 
@@ -192,7 +192,7 @@ def test_requests_under_way_again_keep_their_order() -> None:
     list(waiting.take_forwards(0.0))
     waiting.submit(5, [of_session(5, 6, "k")])
     waiting.resend([proposal])
-    again = [entry.sequence for _, batch in waiting.take_forwards(2.0) for entry in requests_of(batch.entries)]
+    again = [entry.sequence for _, batch in waiting.take_forwards(2.0) for entry in expand_entries(batch.entries)]
     assert again == [1, 2, 3, 4, 5, 6]
     waiting.resend([proposal])
     assert waiting.queued_count == 6, "the proposal's entries are not its own any more"

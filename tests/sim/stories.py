@@ -10,11 +10,11 @@ from kvstore.sim.engine.events import Consistency, Reply
 from kvstore.sim.linearizability.model import Action, Put, Range
 from kvstore.sim.workloads.clients import Attempt, Script, outcome_of
 
-__all__ = ["Asked", "ask", "elect", "read", "started", "write"]
+__all__ = ["PendingRequest", "elect", "read", "send", "start_world", "write"]
 
 
 @dataclass
-class Asked:
+class PendingRequest:
     """A request on its way: ``replies`` has one reply once it came back."""
 
     replies: list[Reply] = field(default_factory=list)
@@ -25,7 +25,7 @@ class Asked:
         return reply
 
 
-def started(*, seed: int = 1, **settings: object) -> World:
+def start_world(*, seed: int = 1, **settings: object) -> World:
     """A world whose nodes have just been started."""
     world = World(seed, WorldConfig(**settings))  # type: ignore[arg-type]
     world.start()
@@ -35,18 +35,18 @@ def started(*, seed: int = 1, **settings: object) -> World:
 def elect(world: World) -> NodeId:
     """Waits for a leader that all members who run follow."""
 
-    def agreed() -> bool:
+    def has_leader() -> bool:
         leader = world.leader()
         members = [n for n in world.up if n in world.consensus.members()]
         return leader is not None and all(world.processes[n].status().leader == leader for n in members)
 
-    assert world.run_until(agreed, within_s=world.config.liveness_bound_s)
+    assert world.run_until(has_leader, within_s=world.config.liveness_bound_s)
     leader = world.leader()
     assert leader is not None
     return leader
 
 
-def ask(
+def send(
     world: World,
     node_id: NodeId,
     action: Action,
@@ -55,9 +55,9 @@ def ask(
     session: int = 0,
     sequence: int = 0,
     serializable: bool = False,
-) -> Asked:
+) -> PendingRequest:
     """Sends one request to one node and does not wait."""
-    asked = Asked()
+    request = PendingRequest()
     client = world.client(f"asker{len(world.clients) + 1}")
     consistency = Consistency.SERIALIZABLE if serializable else Consistency.LINEARIZABLE
 
@@ -65,25 +65,25 @@ def ask(
         operation = None if serializable else client.begin(action, session=session, sequence=sequence)
         reply = yield Attempt(node_id, action, timeout_s, session, sequence, consistency)
         assert reply is not None
-        asked.replies.append(reply)
+        request.replies.append(reply)
         if operation is not None:
             client.end(operation, outcome_of(reply))
 
     client.run(script())
-    return asked
+    return request
 
 
-def write(world: World, node_id: NodeId, key: bytes, value: bytes) -> Asked:
+def write(world: World, node_id: NodeId, key: bytes, value: bytes) -> PendingRequest:
     """A put that is waited for."""
-    asked = ask(world, node_id, Put(key, value))
-    assert world.run_until(lambda: bool(asked.replies), within_s=world.config.liveness_bound_s)
-    return asked
+    request = send(world, node_id, Put(key, value))
+    assert world.run_until(lambda: bool(request.replies), within_s=world.config.liveness_bound_s)
+    return request
 
 
 def read(world: World, node_id: NodeId, key: bytes, *, serializable: bool = False) -> bytes | None:
     """The value of a key, waited for."""
-    asked = ask(world, node_id, Range(key), serializable=serializable)
-    assert world.run_until(lambda: bool(asked.replies), within_s=world.config.liveness_bound_s)
-    reply = asked.reply
+    request = send(world, node_id, Range(key), serializable=serializable)
+    assert world.run_until(lambda: bool(request.replies), within_s=world.config.liveness_bound_s)
+    reply = request.reply
     assert isinstance(reply, RangeResponse), reply
     return reply.kvs[0].value if reply.kvs else None

@@ -11,4 +11,4 @@ from kvstore.sim import Simulation, SimulationConfig
 def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None:
     config = SimulationConfig.draw(seed, nodes=(3,))
     world = replace(config.world, apply_work_max=1 + seed % 3, backlog_bytes_max=4096)
-    assert Simulation(seed, replace(config, world=world)).run().answered > 0
+    assert Simulation(seed, replace(config, world=world)).run().completed > 0

@@ -22,7 +22,7 @@ def test_replicas_keep_the_same_rows(seed: int) -> None:
     timeout_s = config.world.election_timeout_s
     simulation = Simulation(seed, replace(config, world=replace(config.world, history_s=2 * timeout_s)))
     simulation.run()
-    stores = [simulation.world.processes[node_id].store for node_id in simulation.core]
+    stores = [simulation.world.processes[node_id].store for node_id in simulation.healed_nodes]
     ends = {store.applied_end for store in stores}
     same = [store for store in stores if store.applied_end == max(ends)]
     assert len(same) >= 2

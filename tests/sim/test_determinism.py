@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from kvstore.sim import LawBroken, Simulation, SimulationConfig
+from kvstore.sim import InvariantViolation, Simulation, SimulationConfig
 from kvstore.sim.engine import event_text
 
 _DIGEST = """
@@ -71,11 +71,11 @@ def test_a_broken_law_names_the_seed_and_tells_the_last_events(monkeypatch: pyte
     for _ in range(3000):
         simulation.step()
     simulation.world.consensus.chosen_end = type(simulation.world.consensus.chosen_end)(0)
-    with pytest.raises(LawBroken) as caught:
+    with pytest.raises(InvariantViolation) as caught:
         simulation.run()
     broken = caught.value
-    assert (broken.law, broken.seed) == ("L5", 7)
+    assert (broken.invariant, broken.seed) == ("Agreement", 7)
     assert broken.events
     text = str(broken)
-    assert text.startswith("seed 7 breaks L5 (")
+    assert text.startswith("seed 7 violates Agreement (")
     assert event_text(broken.events[-1]) in text

@@ -6,7 +6,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 from kvstore.paxos.types import NodeId
 from kvstore.sim import World
 from kvstore.sim.linearizability.model import Put, Range
-from tests.sim.stories import ask, started
+from tests.sim.stories import send, start_world
 
 _ELECTION_TIMEOUT_S = 0.5
 
@@ -21,7 +21,7 @@ def led(world: World, *, within_s: float) -> NodeId:
 @pytest.mark.parametrize(("nodes", "round_trip_s"), [(3, 0.25), (5, 0.5), (3, 1.0), (5, 2.5)])
 def test_a_cluster_finds_a_leader_at_any_distance_and_keeps_it(nodes: int, round_trip_s: float) -> None:
     """Within a few round trips, though the configured wait is over after a fifth of one."""
-    world = started(
+    world = start_world(
         nodes=nodes,
         latency_s=round_trip_s / 2,
         heartbeat_s=_ELECTION_TIMEOUT_S / 10,
@@ -39,12 +39,12 @@ def test_a_cluster_finds_a_leader_at_any_distance_and_keeps_it(nodes: int, round
 def test_far_nodes_write_read_and_elect_another_leader() -> None:
     """Writes and reads through every node are answered within some round trips; so is the loss of the leader."""
     round_trip_s = 1.0
-    world = started(latency_s=round_trip_s / 2, heartbeat_s=0.05, election_timeout_s=_ELECTION_TIMEOUT_S)
+    world = start_world(latency_s=round_trip_s / 2, heartbeat_s=0.05, election_timeout_s=_ELECTION_TIMEOUT_S)
     leader = led(world, within_s=10 * round_trip_s)
     world.run_for(4 * round_trip_s)
     for node_id in world.node_ids:
         for action, answer in ((Put(b"k", b"%d" % node_id), PutResponse), (Range(b"k"), RangeResponse)):
-            asked = ask(world, node_id, action)
+            asked = send(world, node_id, action)
             assert world.run_until(lambda: bool(asked.replies), within_s=20 * round_trip_s)  # noqa: B023
             assert isinstance(asked.reply, answer)
     world.crash(leader)

@@ -19,10 +19,10 @@ def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
 
 def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
     """Leaders are cut off while they hold a lease, grantors restart, and the members and lease duration change."""
-    kinds = (FaultKind.MEMBERSHIP, FaultKind.HANDOVER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
+    kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
     config = SimulationConfig.draw(seed, nodes=(3, 4, 5), kinds=kinds[:1])
     plan = tuple(
-        replace(fault, kind=kind, strikes_leader=kind is not FaultKind.RESTART_LOOP, hint_s=0.0)
+        replace(fault, kind=kind, targets_leader=kind is not FaultKind.RESTART_LOOP, detection_s=0.0)
         for fault, kind in zip(config.plan, cycle(kinds))
     )
     world = replace(
@@ -32,4 +32,4 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
         alpha=2,
         inflight_slots_max=2,
     )
-    assert Simulation(seed, replace(config, world=world, plan=plan)).run().checked["L14"] > 0
+    assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Clock independence"] > 0

@@ -13,4 +13,4 @@ _BLOCK = 10
 def test_seeds_keep_every_law(first: int) -> None:
     """A broken one raises."""
     for seed in range(first, first + _BLOCK):
-        assert Simulation(seed).run().checked["liveness"] == 1
+        assert Simulation(seed).run().checks["Liveness"] == 1

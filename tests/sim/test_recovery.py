@@ -17,12 +17,12 @@ def only_a_state_has_the_end(world: World) -> tuple[NodeId, Slot]:
     old = elect(world)
     write(world, old, b"k", b"before")
     assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)
-    world.processes[old].disk.slowness[_SLOW] = 1e6
+    world.processes[old].disk.slowdowns[_SLOW] = 1e6
     for number in range(10):
         assert isinstance(write(world, old, b"k", b"%d" % number).reply, PutResponse)
     world.processes[old].commit_state()
     world.crash(old)
-    world.processes[old].disk.slowness.clear()
+    world.processes[old].disk.slowdowns.clear()
     other, late = (n for n in world.node_ids if n != old)
     end = Slot(world.states.applied_end(old))
     assert max(world.states.applied_end(n) for n in (other, late)) < end

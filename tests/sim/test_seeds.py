@@ -20,16 +20,16 @@ def reports() -> list[Report]:
 @pytest.mark.slow
 def test_seeds_keep_every_law_and_every_law_is_looked_at(reports: list[Report]) -> None:
     """Nothing breaks, and no check is idle."""
-    for law in reports[0].checked:
-        if law != "invariants":  # asserted within the code under test, and counted nowhere
-            assert sum(report.checked[law] for report in reports) > 0, law
+    for law in reports[0].checks:
+        if law != "Assertions":  # asserted within the code under test, and counted nowhere
+            assert sum(report.checks[law] for report in reports) > 0, law
 
 
 @pytest.mark.slow
 def test_the_median_seed_is_eventful(reports: list[Report]) -> None:
     """Thousands of events, hundreds of operations that were answered, faults, and leaders that change."""
     assert statistics.median(report.events for report in reports) >= 3000
-    assert statistics.median(report.answered for report in reports) >= 200
+    assert statistics.median(report.completed for report in reports) >= 200
     assert statistics.median(sum(report.faults.values()) for report in reports) >= 10
     assert statistics.median(report.leader_changes for report in reports) >= 2
 
@@ -64,7 +64,7 @@ def test_every_kind_of_fault_strikes(reports: list[Report]) -> None:
     """Among a few dozen seeds each kind of fault comes up, and both forms of the liveness phase do."""
     for kind in FaultKind:
         assert sum(report.faults[kind] for report in reports) > 0, kind
-    assert {len(report.core) == report.nodes for report in reports} == {True, False}
+    assert {len(report.healed_nodes) == report.nodes for report in reports} == {True, False}
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """Nodes that were away until the others had cut their logs go on with somebody else's state."""
 
 from kvstore.sim import World
-from tests.sim.stories import elect, started, write
+from tests.sim.stories import elect, start_world, write
 
 _WRITES = 200
 
@@ -20,10 +20,10 @@ def far_behind(world: World) -> int:
 
 def test_a_log_begins_where_the_state_came_from_another_node_whatever_comes_between() -> None:
     """The node dies right after it has taken the state over, before it could cut its log: the next start does (L5)."""
-    world = started(log_slots_max=32)
+    world = start_world(log_slots_max=32)
     late = far_behind(world)
     process = world.processes[late]
-    process.kill_at("cut.before", 1, then=lambda: None)
+    process.kill_at("truncate.before", 1, then=lambda: None)
     assert world.run_until(lambda: not process.is_up, within_s=world.config.liveness_bound_s)
     assert world.trace.counts["SnapshotInstalled"] == 1
     end = world.states.applied_end(late)

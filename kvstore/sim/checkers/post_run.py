@@ -6,70 +6,70 @@ The decided logs are replayed by the checkers' model, which shares nothing with 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from kvstore.paxos.types import Slot, Value
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.checkers.invariants import Ledger
-from kvstore.sim.checkers.leases import LockBooks
-from kvstore.sim.checkers.state import StateJudge
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.checkers.leases import LockChecker
+from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, Opaque
 from kvstore.sim.linearizability.history import History
 from kvstore.sim.linearizability.linear_checker import check
 from kvstore.sim.linearizability.model import KeyValue, Model, Range, Response
 from kvstore.sim.workloads.actions import commands_of
 from kvstore.sim.workloads.clients import SerializableRead
-from kvstore.sim.workloads.watchers import Seen, Watcher
+from kvstore.sim.workloads.watchers import Watcher, WatchEvent
 
-__all__ = ["Hindsight"]
+__all__ = ["PostRunChecker"]
 
 
-class Hindsight:
+class PostRunChecker:
     """Knows what the judges were told until now."""
 
-    def __init__(self, ledger: Ledger, consensus: ConsensusJudge, states: StateJudge) -> None:
-        self._ledger = ledger
+    def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, states: StateChecker) -> None:
+        self._tracker = tracker
         self._states = states
-        self._logs = self._logged(consensus)
+        self._logs = self._decided_logs(consensus)
 
     def check_history(self, history: History) -> None:
         """Whether it is linearizable."""
         verdict = check(history, self._logs)
-        self._ledger.checked["linearizable"] += len(history.operations)
+        self._tracker.checks["Linearizability"] += len(history.operations)
         if not verdict.ok:
-            self._ledger.broken("linearizable", str(verdict))
+            self._tracker.fail("Linearizability", str(verdict))
 
     def check_serializable(self, reads: Sequence[SerializableRead]) -> None:
         """Whether each tells the whole truth at its revision."""
-        wanted = {read.response.revision: None for read in reads}
+        revisions = {read.response.revision: None for read in reads}
         found: dict[tuple[int, Range], Response] = {}
         actions = dict.fromkeys(read.action for read in reads)
-        for model, _ in self._replayed():
-            if model.revision in wanted:
+        for model, _ in self._replay():
+            if model.revision in revisions:
                 for action in actions:
                     found[model.revision, action] = model.apply(action).response
         for read in reads:
-            self._ledger.checked["linearizable"] += 1
+            self._tracker.checks["Linearizability"] += 1
             expected = found.get((read.response.revision, read.action))
             if expected is None or not read.response.matches(expected):
-                self._ledger.broken("linearizable", f"a serializable read got {read}; at that revision: {expected}")
+                self._tracker.fail("Linearizability", f"a serializable read got {read}; at that revision: {expected}")
 
     def check_watchers(self, watchers: Iterable[Watcher]) -> None:
         """Whether they have seen what happened, and each event once."""
-        happened = []
-        for model, changes in self._replayed():
+        events = []
+        for model, changes in self._replay():
             for key, before in changes:
                 after = model.get(key)
                 values = (one and one.value for one in (after, before))
-                happened.append(Seen(model.revision, key, *values))
+                events.append(WatchEvent(model.revision, key, *values))
         for watcher in watchers:
-            watcher.check(happened)
+            watcher.check(events)
 
-    def check_lock(self, lock: LockBooks) -> None:
+    def check_lock(self, lock: LockChecker) -> None:
         """Whether it was given to whom it belonged."""
-        for model, _ in self._replayed():
+        for model, _ in self._replay():
             lock.check(model)
-        if not self._states.leases.living:
+        if not self._states.leases.active:
             lock.check_end(model)
 
-    def _logged(self, consensus: ConsensusJudge) -> dict[Hashable, list[LoggedSlot]]:
+    def _decided_logs(self, consensus: ConsensusChecker) -> dict[Hashable, list[LoggedSlot]]:
         """What each replica ever decided, slot by slot."""
         logged: dict[Slot, list[tuple[Value, LoggedSlot]]] = {}
         applied_end = max(map(self._states.applied_end, consensus.logs))
@@ -91,20 +91,20 @@ class Hindsight:
         return commands_of(
             value,
             self._states.results.get(slot, []),
-            is_repeated=lambda index, entry: self._states.is_repeated(slot, index, entry),
-            is_internal=self._states.is_internal,
+            is_duplicate=lambda index, entry: self._states.is_duplicate(slot, index, entry),
+            is_node_session=self._states.is_node_session,
         )
 
-    def _replayed(self) -> Iterator[tuple[Model, tuple[tuple[bytes, KeyValue | None], ...]]]:
+    def _replay(self) -> Iterator[tuple[Model, tuple[tuple[bytes, KeyValue | None], ...]]]:
         """The model at its beginning and after each command, and what that changed."""
         model = Model()
         yield model, ()
         slots = {slot: commands for log in self._logs.values() for slot, commands in log}
-        answered: dict[tuple[int, int], None] = {}
+        applied: dict[tuple[int, int], None] = {}
         for slot in sorted(slots):
             for command in slots[slot]:
                 identity = (command.session, command.sequence)
-                if command.refused or isinstance(command.action, Opaque) or (command.session and identity in answered):
+                if command.refused or isinstance(command.action, Opaque) or (command.session and identity in applied):
                     continue
-                answered[identity] = None
+                applied[identity] = None
                 yield model, model.apply(command.action).changes

@@ -16,22 +16,22 @@ from dataclasses import dataclass, field
 from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.paxos.types import NodeId, Payload, ReadId, Slot, Value
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.checkers.invariants import Ledger
-from kvstore.sim.checkers.leases import LeaseBooks, Readings
-from kvstore.sim.workloads.actions import answers_of, requests_of
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
+from kvstore.sim.workloads.actions import expand_entries, expand_results
 from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened, SessionsExpired
 from kvstore.state.sessions import encode_result, logical_size
 from kvstore.state.validation import Limits
 
-__all__ = ["SessionBooks", "StateJudge"]
+__all__ = ["SessionModel", "StateChecker"]
 
 
-class _Fate(enum.Enum):
+class _Outcome(enum.Enum):
     """What becomes of an entry that belongs to a session."""
 
-    ANSWERED = "answered"
-    FORGOTTEN = "refused, as its answer may be forgotten"
+    COMPLETED = "answered"
+    EVICTED = "refused, as its answer may be forgotten"
     EXPIRED = "refused, as its session is gone"
 
 
@@ -41,19 +41,19 @@ class _Session:
     highest: int = 0
     floor: int = 0
     """Answers at or below need not be known any more, for whichever of the reasons."""
-    too_heavy: int = 0
+    size_floor: int = 0
     """Those at or below made the others too heavy to keep."""
-    weights: dict[int, int] = field(default_factory=dict)
+    sizes: dict[int, int] = field(default_factory=dict)
     """Of the answers above the floor, by sequence."""
 
 
-class SessionBooks:
+class SessionModel:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._sessions: dict[int, _Session] = {}
         self._newest = 0
 
-    def enter(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
+    def apply(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
         """The next decided request, and what came of it; says what is wrong with that, if anything is."""
         if entry.session:
             return self._request(slot, entry, result)
@@ -63,13 +63,13 @@ class SessionBooks:
             return self._expire(entry.expire_sessions.unused_since_slot, result)
         return None
 
-    def owes(self, session: int, sequence: int) -> bool:
+    def must_respond(self, session: int, sequence: int) -> bool:
         """Whether the node that sent the request, and still waits, must be told what came of it.
 
         It keeps within the session's window, and says only of what nobody waits for that it needs no answer.
         """
         known = self._sessions.get(session)
-        return known is not None and sequence > known.too_heavy
+        return known is not None and sequence > known.size_floor
 
     def _open(self, slot: int, result: CommandResult) -> str | None:
         if len(self._sessions) >= self._limits.sessions_max:
@@ -89,45 +89,45 @@ class SessionBooks:
         return f"{dropped} sessions were unused since slot {unused_since}"
 
     def _request(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
-        expected = self._fate(slot, entry, result)
-        if expected is _found(result):
+        expected = self._expected_outcome(slot, entry, result)
+        if expected is _actual_outcome(result):
             return None
         return f"request {entry.session, entry.sequence} must be {expected.value}: {self._sessions.get(entry.session)}"
 
-    def _fate(self, slot: int, entry: Entry, result: CommandResult) -> _Fate:
+    def _expected_outcome(self, slot: int, entry: Entry, result: CommandResult) -> _Outcome:
         session = self._sessions.get(entry.session)
         if session is None:
-            return _Fate.EXPIRED
+            return _Outcome.EXPIRED
         sequence = entry.sequence
         session.last_slot = slot
         session.floor = max(session.floor, min(entry.unanswered_from, sequence) - 1)
         if sequence <= session.floor:
-            return _Fate.FORGOTTEN
-        if sequence not in session.weights:
-            session.weights[sequence] = logical_size(result)
+            return _Outcome.EVICTED
+        if sequence not in session.sizes:
+            session.sizes[sequence] = logical_size(result)
             session.highest = max(session.highest, sequence)
             session.floor = max(session.floor, session.highest - self._limits.responses_per_session_max)
-            self._shed(session)
-        return _Fate.ANSWERED
+            self._evict_by_size(session)
+        return _Outcome.COMPLETED
 
-    def _shed(self, session: _Session) -> None:
+    def _evict_by_size(self, session: _Session) -> None:
         """The lowest of the answers that weigh something go first; the newest stays, whatever it weighs."""
-        for sequence in sorted(session.weights):
-            heavy = sum(w for s, w in session.weights.items() if s > session.floor)
-            if heavy <= self._limits.response_bytes_per_session_max or sequence == session.highest:
+        for sequence in sorted(session.sizes):
+            total_bytes = sum(w for s, w in session.sizes.items() if s > session.floor)
+            if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest:
                 break
-            if sequence > session.floor and session.weights[sequence]:
-                session.floor = session.too_heavy = sequence
-        session.weights = {s: w for s, w in session.weights.items() if s > session.floor}
+            if sequence > session.floor and session.sizes[sequence]:
+                session.floor = session.size_floor = sequence
+        session.sizes = {s: w for s, w in session.sizes.items() if s > session.floor}
 
 
-def _found(result: CommandResult) -> _Fate:
+def _actual_outcome(result: CommandResult) -> _Outcome:
     if isinstance(result, Rejection) and result.session_expired:
-        return _Fate.EXPIRED
-    return _Fate.FORGOTTEN if isinstance(result, Rejection) and result.outcome_unknown else _Fate.ANSWERED
+        return _Outcome.EXPIRED
+    return _Outcome.EVICTED if isinstance(result, Rejection) and result.outcome_unknown else _Outcome.COMPLETED
 
 
-EncodedAnswer = tuple[str, int, bytes]
+_EncodedResponse = tuple[str, int, bytes]
 
 
 @dataclass(slots=True)
@@ -142,166 +142,183 @@ class _Node:
     """Confirmations without an answer, numbered in the order in which they began anywhere."""
 
 
-class StateJudge:
+class StateChecker:
     def __init__(
         self,
-        ledger: Ledger,
+        tracker: InvariantTracker,
         nodes: Iterable[NodeId],
-        consensus: ConsensusJudge,
+        consensus: ConsensusChecker,
         limits: Limits = Limits(),  # noqa: B008 - frozen
         *,
-        read_clocks: Callable[[], Readings] = dict,
+        read_clocks: Callable[[], ClockReadings] = dict,
     ) -> None:
         """``read_clocks``: by which leases last (``kvstore.sim.checkers.leases``)."""
-        self._ledger = ledger
-        self._checked = ledger.checked
+        self._tracker = tracker
+        self._checks = tracker.checks
         self._consensus = consensus
         self._nodes = {node_id: _Node() for node_id in nodes}
         self._hashes: dict[int, tuple[bytes, NodeId]] = {}
-        self._answers: dict[tuple[int, int], tuple[Slot, EncodedAnswer]] = {}
-        self._given_up: dict[tuple[int, int], NodeId] = {}
+        self._responses: dict[tuple[int, int], tuple[Slot, _EncodedResponse]] = {}
+        self._cancelled: dict[tuple[int, int], NodeId] = {}
         """Requests of which a replica said that they are not and will not be proposed."""
-        self._books = SessionBooks(limits)
-        self.leases = LeaseBooks(ledger, read_clocks)
+        self._sessions = SessionModel(limits)
+        self.leases = LeaseChecker(tracker, read_clocks)
         self._renewals: dict[int, int] = {}
         """Renewals without an answer, by call: how many confirmations had begun when they came."""
         self._confirmations = 0
         self._confirmed = 0
         """The newest confirmation of anybody's leadership that was answered."""
-        self._internal: dict[int, None] = {}
-        self._of_clients: dict[int, None] = {}
-        self._first: dict[tuple[int, int], tuple[Slot, int]] = {}
+        self._node_sessions: dict[int, None] = {}
+        self._client_sessions: dict[int, None] = {}
+        self._first_positions: dict[tuple[int, int], tuple[Slot, int]] = {}
         self.results: dict[Slot, list[CommandResult]] = {}
         """What each request of each slot yielded, as the first replica that applied it says."""
-        self._encoded: dict[Slot, list[EncodedAnswer]] = {}
+        self._encoded: dict[Slot, list[_EncodedResponse]] = {}
 
     # The life of a process
 
-    def process_started(
+    def on_start(
         self,
         node_id: NodeId,
         *,
         applied_end: int,
         state_hash: bytes,
         power_lost: bool,
-        beyond: list[str],
-        too_many: Sequence[str] = (),
+        uncommitted_rows: list[str],
+        exceeded_limits: Sequence[str] = (),
     ) -> None:
         """A process found this state on its disk; ``beyond`` lists rows that its progress does not know of,
         ``too_many`` what it keeps more of than it may."""
         node = self._nodes[node_id]
-        self._checked["L9"] += 1
+        self._checks["Atomic apply"] += 1
         if applied_end != 0 and applied_end not in node.committed:
-            self._ledger.broken("L9", f"node {node_id} found a state at {applied_end} that it never committed")
+            self._tracker.fail("Atomic apply", f"node {node_id} found a state at {applied_end} that it never committed")
         if applied_end in node.committed and node.committed[applied_end] != state_hash:
-            self._ledger.broken("L9", f"node {node_id} found another state at {applied_end} than it committed")
+            self._tracker.fail("Atomic apply", f"node {node_id} found another state at {applied_end} than it committed")
         if not power_lost and applied_end != node.committed_end:
-            self._ledger.broken(
-                "L9", f"node {node_id} committed its state at {node.committed_end} and found it at {applied_end}"
+            self._tracker.fail(
+                "Atomic apply",
+                f"node {node_id} committed its state at {node.committed_end} and found it at {applied_end}",
             )
-        if beyond:
-            self._ledger.broken("L9", f"node {node_id} found a state at {applied_end} with rows beyond: {beyond}")
-        self._checked["L13"] += 1
-        if too_many:
-            self._ledger.broken("L13", f"node {node_id} found a state at {applied_end} with too many {too_many}")
+        if uncommitted_rows:
+            self._tracker.fail(
+                "Atomic apply", f"node {node_id} found a state at {applied_end} with rows beyond: {uncommitted_rows}"
+            )
+        self._checks["Bounded resources"] += 1
+        if exceeded_limits:
+            self._tracker.fail(
+                "Bounded resources", f"node {node_id} found a state at {applied_end} with too many {exceeded_limits}"
+            )
         node.applied_end = node.committed_end = applied_end
         node.reads.clear()
         node.confirming.clear()
 
-    def log_begins(self, node_id: NodeId, slot: Slot, *, applied_end: int) -> None:
+    def check_log_start(self, node_id: NodeId, slot: Slot, *, applied_end: int) -> None:
         """What a process finds: its log from ``slot`` on, and a state with all below ``applied_end``."""
-        self._checked["L10"] += 1
+        self._checks["Safe truncation"] += 1
         if slot > applied_end:
-            self._ledger.broken("L10", f"the log of node {node_id} begins at {slot}, its state ends at {applied_end}")
+            self._tracker.fail(
+                "Safe truncation", f"the log of node {node_id} begins at {slot}, its state ends at {applied_end}"
+            )
 
-    def installs(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_snapshot_installed(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
         """The state of another node took the place of this one's."""
         self._nodes[node_id].applied_end = applied_end
-        self.commits(node_id, applied_end=applied_end, state_hash=state_hash)
+        self.on_commit(node_id, applied_end=applied_end, state_hash=state_hash)
 
     # Applying
 
-    def applies(self, node_id: NodeId, slot: Slot, batch: CommandBatch | None, results: list[Result]) -> None:
+    def on_apply(self, node_id: NodeId, slot: Slot, batch: CommandBatch | None, results: list[Result]) -> None:
         node = self._nodes[node_id]
-        self._checked["L6"] += 1
+        self._checks["Apply order"] += 1
         if slot != node.applied_end:
-            self._ledger.broken("L6", f"node {node_id} applies slot {slot} instead of {node.applied_end}")
+            self._tracker.fail("Apply order", f"node {node_id} applies slot {slot} instead of {node.applied_end}")
         node.applied_end = slot + 1
         decided = self._consensus.logs[node_id].get(slot)
         if not _is_same(decided, batch):
-            self._ledger.broken("L6", f"node {node_id} applies in slot {slot} what it did not decide there: {batch}")
+            self._tracker.fail(
+                "Apply order", f"node {node_id} applies in slot {slot} what it did not decide there: {batch}"
+            )
         if batch is not None:
-            self._judge_answers(node_id, slot, batch, results)
+            self._check_responses(node_id, slot, batch, results)
 
-    def _judge_answers(self, node_id: NodeId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
-        answers = list(answers_of(results))
-        encoded = [encode_result(answer) for answer in answers]
+    def _check_responses(self, node_id: NodeId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
+        responses = list(expand_results(results))
+        encoded = [encode_result(response) for response in responses]
         known = self._encoded.get(slot)
-        self._checked["L8"] += 1
+        self._checks["Determinism"] += 1
         if known is not None:
             if known != encoded:
-                self._ledger.broken("L8", f"node {node_id} answers slot {slot} with {encoded}, others with {known}")
+                self._tracker.fail(
+                    "Determinism", f"node {node_id} answers slot {slot} with {encoded}, others with {known}"
+                )
             return
         self._encoded[slot] = encoded
-        self.results[slot] = answers
-        for index, (entry, result, answer) in enumerate(zip(requests_of(batch.entries), answers, encoded, strict=True)):
+        self.results[slot] = responses
+        for index, (entry, result, response) in enumerate(
+            zip(expand_entries(batch.entries), responses, encoded, strict=True)
+        ):
             if isinstance(result, SessionOpened) and entry.open_session.node_id:
-                self._internal[result.session] = None
-            if (entry.session, entry.sequence) not in self._answers:
-                self.leases.enter(NodeId(batch.origin.node_id), entry, result)
-            wrong = self._books.enter(slot, entry, result)
-            if wrong is not None:
-                self._ledger.broken("L12", f"slot {slot}: {wrong}; node {node_id} says {answer}")
+                self._node_sessions[result.session] = None
+            if (entry.session, entry.sequence) not in self._responses:
+                self.leases.on_apply(NodeId(batch.origin.node_id), entry, result)
+            error = self._sessions.apply(slot, entry, result)
+            if error is not None:
+                self._tracker.fail("Exactly once", f"slot {slot}: {error}; node {node_id} says {response}")
             if not entry.session:
                 continue
             identity = (entry.session, entry.sequence)
-            self._first.setdefault(identity, (slot, index))
-            if identity in self._given_up:
-                self._ledger.broken(
-                    "L12", f"node {self._given_up[identity]} said that {identity} was never proposed: slot {slot}"
+            self._first_positions.setdefault(identity, (slot, index))
+            if identity in self._cancelled:
+                self._tracker.fail(
+                    "Exactly once",
+                    f"node {self._cancelled[identity]} said that {identity} was never proposed: slot {slot}",
                 )
-            self._judge_session(slot, entry, result, answer)
+            self._check_same_response(slot, entry, result, response)
 
-    def is_internal(self, session: int) -> bool:
+    def is_node_session(self, session: int) -> bool:
         """Whether a node opened this session for the writes of clients that have none."""
-        return session in self._internal and session not in self._of_clients
+        return session in self._node_sessions and session not in self._client_sessions
 
-    def opens_for_client(self, session: int) -> None:
+    def on_client_session(self, session: int) -> None:
         """A node opened this session because a client had asked it to."""
-        self._of_clients[session] = None
+        self._client_sessions[session] = None
 
-    def is_repeated(self, slot: Slot, index: int, entry: Entry) -> bool:
+    def is_duplicate(self, slot: Slot, index: int, entry: Entry) -> bool:
         """Whether an earlier slot, or an earlier place in this one, has the same request."""
-        return self._first.get((entry.session, entry.sequence)) != (slot, index)
+        return self._first_positions.get((entry.session, entry.sequence)) != (slot, index)
 
-    def _judge_session(self, slot: Slot, entry: Entry, result: CommandResult, answer: EncodedAnswer) -> None:
+    def _check_same_response(self, slot: Slot, entry: Entry, result: CommandResult, response: _EncodedResponse) -> None:
         """The first answer, or none at all where the books allow that."""
-        self._checked["L12"] += 1
+        self._checks["Exactly once"] += 1
         if isinstance(result, Rejection) and (result.session_expired or result.outcome_unknown):
             return
         identity = (entry.session, entry.sequence)
-        first_slot, first = self._answers.setdefault(identity, (slot, answer))
-        if first != answer:
-            self._ledger.broken(
-                "L12", f"request {identity} was answered {first} in slot {first_slot} and {answer} in slot {slot}"
+        first_slot, first = self._responses.setdefault(identity, (slot, response))
+        if first != response:
+            self._tracker.fail(
+                "Exactly once",
+                f"request {identity} was answered {first} in slot {first_slot} and {response} in slot {slot}",
             )
 
-    def ends_turn(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_iteration_end(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
         """All slots of a turn are applied."""
-        self._checked["L8"] += 1
+        self._checks["Determinism"] += 1
         known, other = self._hashes.setdefault(applied_end, (state_hash, node_id))
         if known != state_hash:
-            self._ledger.broken(
-                "L8",
+            self._tracker.fail(
+                "Determinism",
                 f"the states of nodes {other} and {node_id} differ at {applied_end}: {known.hex()}, {state_hash.hex()}",
             )
 
-    def commits(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_commit(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
         """The turns since the last commit are in the database."""
         node = self._nodes[node_id]
-        self._checked["L9"] += 1
+        self._checks["Atomic apply"] += 1
         if applied_end != node.applied_end:
-            self._ledger.broken("L9", f"node {node_id} applied up to {node.applied_end}, committed {applied_end}")
+            self._tracker.fail(
+                "Atomic apply", f"node {node_id} applied up to {node.applied_end}, committed {applied_end}"
+            )
         node.committed[applied_end] = state_hash
         node.committed_end = applied_end
 
@@ -314,58 +331,66 @@ class StateJudge:
 
     # Clients
 
-    def read_arrives(self, node_id: NodeId, ticket: int) -> None:
+    def on_read_request(self, node_id: NodeId, request_id: int) -> None:
         """A linearizable read reached the node: it must see all that anyone has decided by now (L7)."""
-        self._nodes[node_id].reads[ticket] = (self._consensus.decided_end, self._confirmations)
+        self._nodes[node_id].reads[request_id] = (self._consensus.decided_end, self._confirmations)
 
-    def asks_to_confirm(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_confirm_requested(self, node_id: NodeId, read_id: ReadId) -> None:
         """A replica asks whether it still leads."""
         self._confirmations += 1
         self._nodes[node_id].confirming[read_id] = self._confirmations
 
-    def is_confirmed(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_confirmed(self, node_id: NodeId, read_id: ReadId) -> None:
         """It did lead after it had asked; whether that is so is for the judge of consensus to say."""
         self._confirmed = max(self._confirmed, self._nodes[node_id].confirming.pop(read_id))
 
-    def read_is_allowed(self, node_id: NodeId, ticket: int, *, applied_end: int) -> None:
-        demanded = self._nodes[node_id].reads.pop(ticket, None)
-        self._checked["L7"] += 1
-        if demanded is None:
-            self._ledger.broken("L7", f"node {node_id} allows the read {ticket}, which nobody asked for")
-        decided_end, confirmations = demanded
+    def on_read_allowed(self, node_id: NodeId, request_id: int, *, applied_end: int) -> None:
+        read = self._nodes[node_id].reads.pop(request_id, None)
+        self._checks["Linearizable reads"] += 1
+        if read is None:
+            self._tracker.fail(
+                "Linearizable reads", f"node {node_id} allows the read {request_id}, which nobody asked for"
+            )
+        decided_end, confirmations = read
         if applied_end < decided_end:
-            self._ledger.broken(
-                "L7", f"node {node_id} allows a read at {applied_end}; {decided_end} was decided when it came"
+            self._tracker.fail(
+                "Linearizable reads",
+                f"node {node_id} allows a read at {applied_end}; {decided_end} was decided when it came",
             )
         if self._confirmed <= confirmations:
-            self._ledger.broken("L7", f"node {node_id} allows a read; nobody asked who leads after it came")
-
-    def renewal_arrives(self, call: int, lease_id: int) -> None:
-        """A holder's wish that its lease goes on has reached a node."""
-        self._renewals[call] = self._confirmations
-        self.leases.is_asked(call, lease_id)
-
-    def renewal_is_answered(self, node_id: NodeId, call: int, *, lives: bool) -> None:
-        """Whoever says anything about a lease led after it was asked (L7)."""
-        if self._confirmed <= self._renewals.pop(call):
-            self._ledger.broken("leases", f"node {node_id} answers a renewal; nobody asked who leads after it came")
-        if lives:
-            self.leases.tells_that_it_lives(call)
-        else:
-            self.leases.tells_that_it_is_gone(call)
-
-    def leaves_in_doubt(self, node_id: NodeId, entry: Entry) -> None:
-        """The replica told a client who waits for this write that nobody knows what came of it."""
-        self._checked["L12"] += 1
-        if self._books.owes(entry.session, entry.sequence):
-            self._ledger.broken(
-                "L12", f"node {node_id} does not know what came of {(entry.session, entry.sequence)}; the session does"
+            self._tracker.fail(
+                "Linearizable reads", f"node {node_id} allows a read; nobody asked who leads after it came"
             )
 
-    def gives_up(self, node_id: NodeId, entry: Entry) -> None:
+    def on_renewal_request(self, call: int, lease_id: int) -> None:
+        """A holder's wish that its lease goes on has reached a node."""
+        self._renewals[call] = self._confirmations
+        self.leases.on_request(call, lease_id)
+
+    def on_renewal_response(self, node_id: NodeId, call: int, *, found: bool) -> None:
+        """Whoever says anything about a lease led after it was asked (L7)."""
+        if self._confirmed <= self._renewals.pop(call):
+            self._tracker.fail(
+                "Lease lifetime", f"node {node_id} answers a renewal; nobody asked who leads after it came"
+            )
+        if found:
+            self.leases.on_success(call)
+        else:
+            self.leases.on_not_found(call)
+
+    def on_unknown_outcome(self, node_id: NodeId, entry: Entry) -> None:
+        """The replica told a client who waits for this write that nobody knows what came of it."""
+        self._checks["Exactly once"] += 1
+        if self._sessions.must_respond(entry.session, entry.sequence):
+            self._tracker.fail(
+                "Exactly once",
+                f"node {node_id} does not know what came of {(entry.session, entry.sequence)}; the session does",
+            )
+
+    def on_write_cancelled(self, node_id: NodeId, entry: Entry) -> None:
         """The replica said that this write was certainly not proposed and never will be."""
         if entry.session:
-            self._given_up[entry.session, entry.sequence] = node_id
+            self._cancelled[entry.session, entry.sequence] = node_id
 
 
 def _is_same(decided: Value | None, batch: CommandBatch | None) -> bool:

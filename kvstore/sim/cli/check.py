@@ -24,7 +24,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from kvstore.sim import LAWS, FaultKind, Report
+from kvstore.sim import INVARIANTS, FaultKind, Report
 from kvstore.sim.cli.options import (
     EXIT_BROKEN,
     FAULTS,
@@ -63,7 +63,7 @@ def minimize(numbers: Sequence[int], fails: Callable[[tuple[int, ...]], bool]) -
     return kept
 
 
-_COUNTED_NOWHERE = ("invariants",)
+_COUNTED_NOWHERE = ("Assertions",)
 """Asserted within the code under test."""
 
 
@@ -88,7 +88,7 @@ class Tally:
 
     @property
     def checked(self) -> dict[str, int]:
-        return {law: sum(report.checked.get(law, 0) for report in self.reports) for law in LAWS}
+        return {law: sum(report.checks.get(law, 0) for report in self.reports) for law in INVARIANTS}
 
     @property
     def lease_seeds(self) -> int:
@@ -147,7 +147,7 @@ class Tally:
         laws = Table("law", "checks", "what it says", title="Laws", title_justify="left")
         laws.columns[1].justify = "right"
         for law, count in self.checked.items():
-            laws.add_row(law, "always" if law in _COUNTED_NOWHERE else f"{count:,}", LAWS[law])
+            laws.add_row(law, "always" if law in _COUNTED_NOWHERE else f"{count:,}", INVARIANTS[law])
         medians = Table("median seed", "", title="How eventful", title_justify="left")
         medians.columns[1].justify = "right"
         for name, value in self.medians().items():

@@ -21,7 +21,7 @@ import click
 from rich.table import Table
 
 from kvstore.paxos.types import NodeId
-from kvstore.sim import LawBroken, WorldConfig
+from kvstore.sim import InvariantViolation, WorldConfig
 from kvstore.sim.cli.director import Stage
 from kvstore.sim.cli.options import EXIT_BROKEN, in_order, plain_console, processes_by_default
 from kvstore.sim.workloads.clients import probe
@@ -185,7 +185,7 @@ def try_graph(job: tuple[Graph, int]) -> GraphResult:
             if not _is_answered(stage, "later", with_quorum):
                 mistake = f"progress ended: no second answer in {bound_s:g} s though {with_quorum} have a quorum"
         world.check_histories()
-    except LawBroken as broken:
+    except InvariantViolation as broken:
         mistake = str(broken)
     return GraphResult(graph, progress_s, bound_s, len(stage.recorder.led) - led, mistake)
 

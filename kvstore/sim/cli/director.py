@@ -18,11 +18,11 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Transfer
 from kvstore.paxos.types import Ballot, NodeId
 from kvstore.replica.replica import Replica
-from kvstore.sim import LawBroken, World, WorldConfig
+from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.labels import Kind
 from kvstore.sim.diagrams.recording import NEWS_S, Arrow, FaultSpan, Mark, MarkKind, Recorder
 from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded
-from kvstore.sim.engine.process import Condition, Process
+from kvstore.sim.engine.process import Process, ProcessState
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.linearizability.model import Action, Put, Response
 from kvstore.sim.workloads.actions import response_of
@@ -176,12 +176,12 @@ class Stage:
         config = self.world.config
         within_s = config.liveness_bound_s if timeouts is None else timeouts * config.election_timeout_s
         if not self.world.run_until(done, within_s=within_s):
-            raise LawBroken(
-                "liveness",
+            raise InvariantViolation(
+                "Liveness",
                 f"after {within_s:g} s it was not so: {what}",
                 seed=self.seed,
                 at=self.world.scheduler.now,
-                events=self.world.trace.last,
+                events=self.world.trace.recent,
             )
 
     def until_event(self, what: str, fits: Callable[[Event], bool]) -> None:
@@ -224,16 +224,16 @@ class Stage:
 
     def leads(self, node: int) -> bool:
         process = self.process(node)
-        return process.condition is Condition.RUNNING and process.status().role is Role.LEADER
+        return process.state is ProcessState.RUNNING and process.status().role is Role.LEADER
 
     def follows(self, node: int) -> bool:
         process = self.process(node)
-        return process.condition is Condition.RUNNING and process.status().role is Role.FOLLOWER
+        return process.state is ProcessState.RUNNING and process.status().role is Role.FOLLOWER
 
     def settled(self) -> bool:
         """Someone leads, all that run follow, and nobody has anything left to apply."""
         leader = self.world.leader()
-        running = [p for p in self.world.processes.values() if p.condition is Condition.RUNNING]
+        running = [p for p in self.world.processes.values() if p.state is ProcessState.RUNNING]
         return (
             leader is not None
             and all(p.status().leader == leader for p in running)

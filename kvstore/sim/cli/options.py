@@ -16,7 +16,7 @@ from typing import Final, TypeVar
 import click
 from rich.console import Console
 
-from kvstore.sim import FaultKind, LawBroken, Report, Simulation, SimulationConfig
+from kvstore.sim import FaultKind, InvariantViolation, Report, Simulation, SimulationConfig
 
 __all__ = [
     "EXIT_BROKEN",
@@ -116,8 +116,8 @@ def run_seed(job: tuple[int, tuple[int, ...], tuple[FaultKind, ...], tuple[int, 
     failure: Failure | None = None
     try:
         report = Simulation(seed, config_of(seed, nodes, kinds, plan)).run()
-    except LawBroken as broken:
-        failure = Failure(broken.law, broken.at, broken.detail, str(broken))
+    except InvariantViolation as broken:
+        failure = Failure(broken.invariant, broken.at, broken.detail, str(broken))
     return SeedResult(seed, report, failure, time.process_time() - began)
 
 

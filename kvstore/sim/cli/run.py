@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from kvstore.sim import LAWS, FaultKind, LawBroken
+from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli.director import HEADING, Stage, teaching_config
 from kvstore.sim.cli.options import EXIT_BROKEN, FAULTS, plain_console, version
 from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
@@ -67,7 +67,7 @@ class Outcome:
         if self.ok:
             checks = sum(self.checked.values())
             return f"all laws held ({checks} checks); every node has the same log and the same state"
-        return f"{self.law} is broken ({LAWS[self.law]}): {self.detail}"
+        return f"{self.law} is broken ({INVARIANTS[self.law]}): {self.detail}"
 
     def as_json(self) -> dict[str, object]:
         return {"ok": self.ok, "verdict": self.verdict, **asdict(self)}
@@ -75,11 +75,11 @@ class Outcome:
 
 def play(stage: Stage, acts: Callable[[Stage], None], *, story: list[str]) -> Outcome:
     """Plays to the end, or to the first law that is broken. ``story`` is where the stage's lines were put."""
-    broken: LawBroken | None = None
+    broken: InvariantViolation | None = None
     try:
         acts(stage)
         stage.world.check_histories()
-    except LawBroken as error:
+    except InvariantViolation as error:
         broken = error
     stage.story.finish()
     recorder, world = stage.recorder, stage.world
@@ -90,15 +90,15 @@ def play(stage: Stage, acts: Callable[[Stage], None], *, story: list[str]) -> Ou
         seed=stage.seed,
         story=tuple(story),
         log=_log(stage),
-        law=broken.law if broken else "",
+        law=broken.invariant if broken else "",
         detail=broken.detail if broken else "",
         last_events=str(broken) if broken else "",
         messages=dict(sorted(recorder.sent.items())),
         lost=dict(sorted(recorder.lost.items())),
         heartbeats_untold=stage.story.heartbeats_untold,
         faults=dict(sorted(faults.items())),
-        checked=dict(world.ledger.checked),
-        answered=sum(client.answered for client in world.clients),
+        checked=dict(world.tracker.checks),
+        answered=sum(client.completed for client in world.clients),
         leader_ballots=tuple(recorder.led),
         simulated_s=world.scheduler.now,
     )

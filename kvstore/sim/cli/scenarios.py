@@ -43,7 +43,7 @@ class Rounds:
         plan = _plan(rng, world.node_ids, self.kinds, end_s=self.rounds * round_s, timeout_s=timeout_s)
         nemesis = Nemesis(world, plan)
         world.start()
-        nemesis.begin()
+        nemesis.start()
         for number in range(1, self.rounds + 1):
             self._play(stage, number, rng)
             if self.kinds:
@@ -51,8 +51,8 @@ class Rounds:
         if self.kinds:
             world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
             stage.note("The faults are over; everything is put right.")
-            with world.judged():
-                nemesis.end_all()
+            with world.reporting_violations():
+                nemesis.stop()
         stage.until("all nodes have decided and applied everything", stage.settled)
 
     def _play(self, stage: Stage, number: int, rng: Random) -> None:

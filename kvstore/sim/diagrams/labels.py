@@ -35,7 +35,7 @@ from kvstore.replica.messages import (
     ReadIndexReply,
     StateDigest,
 )
-from kvstore.sim.engine.events import AboutLease, AnyMessage, Reply
+from kvstore.sim.engine.events import AnyMessage, LeaseOrLockRequest, Reply
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response
 
@@ -152,7 +152,7 @@ def value_words(value: Value) -> str:
             assert_never(value)
 
 
-def action_words(action: Action | AboutLease | None) -> str:
+def action_words(action: Action | LeaseOrLockRequest | None) -> str:
     match action:
         case None:
             return "open a session"

@@ -150,7 +150,7 @@ class Recorder:
             case events.CommitPersisted():
                 for record in event.write.records:
                     self._durable(event.at, event.node, record)
-            case events.CommitLost() | events.LogBegunAnew():
+            case events.CommitLost() | events.LogReset():
                 self._mark(event.at, event.node, MarkKind.WRITE_LOST, _loss_words(event))
             case events.SlotsApplied():
                 self._applied(event.at, event.node, event.start, event.end)
@@ -168,7 +168,7 @@ class Recorder:
                     )
             case events.ProcessCrashed():
                 self._landed[str(event.node)].clear()
-                why = "" if event.why == "by hand" else f" ({event.why})"
+                why = "" if event.reason == "manual" else f" ({event.reason})"
                 self._mark(event.at, event.node, MarkKind.CRASHED, f"crashes{why}")
             case events.ProcessPaused():
                 self._mark(event.at, event.node, MarkKind.PAUSED, "is paused")
@@ -358,9 +358,9 @@ _CAUSES: Final[dict[Role, tuple[type, ...]]] = {
 }
 
 
-def _loss_words(event: events.CommitLost | events.LogBegunAnew) -> str:
-    if isinstance(event, events.LogBegunAnew):
-        return f"begins another log: {event.why}"
+def _loss_words(event: events.CommitLost | events.LogReset) -> str:
+    if isinstance(event, events.LogReset):
+        return f"begins another log: {event.reason}"
     return f"loses what was not on disk yet: {', '.join(map(_record_words, event.write.records))}"
 
 

@@ -22,8 +22,8 @@ from typing import Final, NamedTuple
 
 from kvstore.paxos.durability import Write
 from kvstore.paxos.types import NodeId, Slot
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.engine.events import CommitLost, CommitPersisted, CommitStarted, LogBegunAnew, Trace
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.engine.events import CommitLost, CommitPersisted, CommitStarted, LogReset, Trace
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.high_water import HighWaterMark
@@ -31,68 +31,68 @@ from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHigh
 from kvstore.storage.meta import Meta
 from kvstore.storage.records import Row, build_rows
 
-__all__ = ["Medium", "SimulatedDisk"]
+__all__ = ["LogFiles", "SimulatedDisk"]
 
 _CHECKPOINT_COMMITS: Final = 64
-_COPIES_MAX: Final = 4
+_BACKUPS_MAX: Final = 4
 _MARKS_SYNCED_WITHIN_S: Final = 0.01
 
 
-class _Witness(MemoryHighWater):
+class _HighWaterFile(MemoryHighWater):
     """A mark is written at once and durable a little later: until then a loss of power may leave an older one."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__()
         self._scheduler = scheduler
-        self._written: deque[tuple[float, HighWaterMark]] = deque()
+        self._marks: deque[tuple[float, HighWaterMark]] = deque()
         """The newest durable mark and those behind it, with their times."""
 
     @property
     def durable_sequence(self) -> int:
         self._sync()
-        return self._written[0][1].sequence
+        return self._marks[0][1].sequence
 
     def write_durably(self, mark: HighWaterMark) -> None:
-        self._written.clear()
+        self._marks.clear()
         self.write(mark)
 
     def write(self, mark: HighWaterMark) -> None:
         self.mark = mark
-        self._written.append((self._scheduler.now, mark))
+        self._marks.append((self._scheduler.now, mark))
         self._sync()
 
     def lose_power(self, rng: Random) -> None:
         self._sync()
-        self.mark = rng.choice(self._written)[1]
+        self.mark = rng.choice(self._marks)[1]
 
     def _sync(self) -> None:
         until = self._scheduler.now - _MARKS_SYNCED_WITHIN_S
-        while len(self._written) > 1 and self._written[1][0] <= until:
-            self._written.popleft()
+        while len(self._marks) > 1 and self._marks[1][0] <= until:
+            self._marks.popleft()
 
 
-class _Copy(NamedTuple):
+class _Backup(NamedTuple):
     meta: Meta
     records: dict[int, Row]
     mark: HighWaterMark
 
     @property
-    def age(self) -> tuple[int, int]:
+    def version(self) -> tuple[int, int]:
         """Its incarnation and its last sequence: an older one has less."""
         return self.mark.incarnation, self.mark.sequence
 
 
-class Medium:
+class LogFiles:
     """Damage is done while no process has the log. Each kind returns False where it finds nothing to strike."""
 
     def __init__(self, node_id: NodeId, scheduler: Scheduler) -> None:
         self._node_id = node_id
         self._scheduler = scheduler
-        self._witness = _Witness(scheduler)
-        self._disk = MemoryDisk(high_water=self._witness)
+        self._high_water = _HighWaterFile(scheduler)
+        self._disk = MemoryDisk(high_water=self._high_water)
         self._wal: list[int] = []
         """Where each commit since the last checkpoint begins."""
-        self._copies: deque[_Copy] = deque(maxlen=_COPIES_MAX)
+        self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
         """One was made whenever a process had started."""
 
     @property
@@ -110,10 +110,10 @@ class Medium:
         """Raises StorageError where what lies here cannot be vouched for (L11)."""
         log = MemoryAcceptorLog.open(self._disk, node_id=self._node_id, rng=rng)
         self._wal.clear()
-        self._copies.append(self._copy())
+        self._backups.append(self._back_up())
         return log
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Nodes live fast here: what is a second elsewhere is a millisecond."""
         self._disk.reset_log(self._node_id, now_s=int(1000 * self._scheduler.now))
 
@@ -123,11 +123,11 @@ class Medium:
         if len(self._wal) >= _CHECKPOINT_COMMITS:
             self._wal.clear()
 
-    def cut(self, log: MemoryAcceptorLog, first_slot: Slot) -> None:
+    def truncate(self, log: MemoryAcceptorLog, first_slot: Slot) -> None:
         log.truncate(first_slot=first_slot)
         self._wal.clear()
 
-    def append_untold(self, write: Write) -> None:
+    def append_without_mark(self, write: Write) -> None:
         """The process has died, and its witness has not heard of this one."""
         end = next(reversed(self._disk.records.values()), self._meta.anchor)
         self._wal.append(end.sequence + 1)
@@ -135,14 +135,14 @@ class Medium:
         self._disk.records.update({row.sequence: row for row in rows})
 
     def lose_power(self, rng: Random) -> None:
-        self._witness.lose_power(rng)
+        self._high_water.lose_power(rng)
 
     # Damage
 
     def lose_file(self, rng: Random) -> bool:
         """The database or the witness is gone."""
         if rng.random() < 0.5:
-            self._witness.mark = None
+            self._high_water.mark = None
         else:
             self._disk.meta = None
             self._disk.records = {}
@@ -150,58 +150,58 @@ class Medium:
 
     def flip_bit(self, rng: Random) -> bool:
         """Of a record."""
-        if not (witnessed := self._witnessed()):
+        if not (sequences := self._marked_sequences()):
             return False
-        sequence = rng.choice(witnessed)
+        sequence = rng.choice(sequences)
         if self._is_in_wal(sequence):
             self._lose_from(sequence)
         else:
-            self._disk.records[sequence] = _flipped(self._disk.records[sequence], rng)
+            self._disk.records[sequence] = _flip_bit(self._disk.records[sequence], rng)
         return True
 
     def lose_tail(self, rng: Random) -> bool:
         """The log's file is shorter than it was."""
-        if not (witnessed := self._witnessed()):
+        if not (sequences := self._marked_sequences()):
             return False
-        self._lose_from(rng.choice(witnessed))
+        self._lose_from(rng.choice(sequences))
         return True
 
     def lose_synced(self, rng: Random) -> bool:
         """The drive had said that something was durable, and it is not, though what came later may be."""
-        if not (witnessed := self._witnessed()):
+        if not (sequences := self._marked_sequences()):
             return False
-        start = rng.randrange(len(witnessed))
-        if self._is_in_wal(witnessed[start]):
-            self._lose_from(witnessed[start])
+        start = rng.randrange(len(sequences))
+        if self._is_in_wal(sequences[start]):
+            self._lose_from(sequences[start])
         else:
-            for sequence in witnessed[start : start + rng.randint(1, 8)]:
+            for sequence in sequences[start : start + rng.randint(1, 8)]:
                 del self._disk.records[sequence]
         return True
 
-    def put_back_log(self, rng: Random) -> bool:
+    def roll_back_log(self, rng: Random) -> bool:
         """An older copy takes the place of the database; the witness is the newest."""
-        now = self._copy().age
-        if not (older := [copy for copy in self._copies if copy.age < now]):
+        now = self._back_up().version
+        if not (older := [backup for backup in self._backups if backup.version < now]):
             return False
-        self._put_back(rng.choice(older))
+        self._restore(rng.choice(older))
         return True
 
-    def put_back_all(self, rng: Random, *, seen: int) -> bool:
+    def roll_back_directory(self, rng: Random, *, peer_sequence: int) -> bool:
         """An older copy takes the place of database and witness. All others remember the sequence ``seen``: where one
         does not remember more than the copy has, nobody can tell."""
-        if not (older := [copy for copy in self._copies if copy.mark.sequence < seen]):
+        if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_sequence]):
             return False
-        copy = rng.choice(older)
-        self._put_back(copy)
-        self._witness.write_durably(copy.mark)
+        backup = rng.choice(older)
+        self._restore(backup)
+        self._high_water.write_durably(backup.mark)
         return True
 
-    def _put_back(self, copy: _Copy) -> None:
-        self._disk.meta, self._disk.records = copy.meta, dict(copy.records)
+    def _restore(self, backup: _Backup) -> None:
+        self._disk.meta, self._disk.records = backup.meta, dict(backup.records)
 
-    def _copy(self) -> _Copy:
-        assert self._witness.mark is not None, f"node {self._node_id} has no witness"
-        return _Copy(self._meta, dict(self._disk.records), self._witness.mark)
+    def _back_up(self) -> _Backup:
+        assert self._high_water.mark is not None, f"node {self._node_id} has no witness"
+        return _Backup(self._meta, dict(self._disk.records), self._high_water.mark)
 
     def _is_in_wal(self, sequence: int) -> bool:
         return bool(self._wal) and sequence >= self._wal[0]
@@ -212,9 +212,9 @@ class Medium:
         for lost in [known for known in self._disk.records if known >= first]:
             del self._disk.records[lost]
 
-    def _witnessed(self) -> list[int]:
+    def _marked_sequences(self) -> list[int]:
         """The records whose loss somebody could notice."""
-        mark = self._witness.mark
+        mark = self._high_water.mark
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 
     @property
@@ -223,15 +223,15 @@ class Medium:
         return self._disk.meta
 
 
-def _flipped(row: Row, rng: Random) -> Row:
+def _flip_bit(row: Row, rng: Random) -> Row:
     """One bit of what the checksum covers, or of the hash; not of the sequence, by which the row is found."""
     columns = [number for number, value in enumerate(row) if value is not None][1:]
     column = rng.choice(columns[-1:] if rng.random() < 0.5 else columns[:-1])
     value = row[column]
     assert value is not None
     if isinstance(value, bytes):
-        place = rng.randrange(len(value))
-        changed: object = value[:place] + bytes([value[place] ^ 1 << rng.randrange(8)]) + value[place + 1 :]
+        offset = rng.randrange(len(value))
+        changed: object = value[:offset] + bytes([value[offset] ^ 1 << rng.randrange(8)]) + value[offset + 1 :]
     else:
         changed = value ^ 1 << rng.randrange(max(1, value.bit_length()))
     return Row._make([*row[:column], changed, *row[column + 1 :]])
@@ -252,7 +252,7 @@ class SimulatedDisk:
         scheduler: Scheduler,
         rng: Random,
         trace: Trace,
-        judge: ConsensusJudge,
+        checker: ConsensusChecker,
         commit_s: float,
     ) -> None:
         self._node_id = node_id
@@ -261,35 +261,37 @@ class SimulatedDisk:
         self._scheduler = scheduler
         self._rng = rng
         self._trace = trace
-        self._judge = judge
+        self._checker = checker
         self._commit_s = commit_s
-        self._medium = Medium(node_id, scheduler)
+        self._files = LogFiles(node_id, scheduler)
         self._log: MemoryAcceptorLog | None = None
-        self._under_way: deque[tuple[Write, Callable[[], None]]] = deque()
+        self._pending: deque[tuple[Write, Callable[[], None]]] = deque()
         self._busy_until = 0.0
-        self.slowness: dict[int, float] = {}
+        self.slowdowns: dict[int, float] = {}
         """Faults at work, and by which factor each slows every write down; the strongest counts."""
         self.next_write_fails = False
         self.next_write_stalls_s = 0.0
-        self._refused = ""
+        self._stale_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
         """What a process finds when it starts, as the server opens it (``kvstore.bootstrap``)."""
         assert self._log is None, "the last process still has the log"
-        refused, self._refused = self._refused, ""
+        stale_reason, self._stale_reason = self._stale_reason, ""
         try:
-            if refused:
-                raise LogRollbackDetected(refused)
-            log = self._medium.open(self._rng)
+            if stale_reason:
+                raise LogRollbackDetected(stale_reason)
+            log = self._files.open(self._rng)
         except StorageError as error:
             if not error.is_corruption:
                 raise
-            self._trace.emit(LogBegunAnew(self._scheduler.now, self._node_id, str(error)))
-            self._judge.begins_log_anew(self._node_id)
-            self._medium.begin_anew()
-            log = self._medium.open(self._rng)
-        births = {node_id: bytes([node_id]) * 16 for node_id in self._peers} | {self._node_id: log.identity.storage_id}
-        log.store_cluster_info(cluster_id=_CLUSTER_ID, storage_ids=births, peers=self._peers, alpha=self._alpha)
+            self._trace.emit(LogReset(self._scheduler.now, self._node_id, str(error)))
+            self._checker.on_log_reset(self._node_id)
+            self._files.reset()
+            log = self._files.open(self._rng)
+        storage_ids = {node_id: bytes([node_id]) * 16 for node_id in self._peers} | {
+            self._node_id: log.identity.storage_id
+        }
+        log.store_cluster_info(cluster_id=_CLUSTER_ID, storage_ids=storage_ids, peers=self._peers, alpha=self._alpha)
         self._log = log
         return log
 
@@ -298,12 +300,12 @@ class SimulatedDisk:
         nobody knows what it holds then, and the process must end."""
         now = self._scheduler.now
         self._trace.emit(CommitStarted(now, self._node_id, write))
-        self._under_way.append((write, then))
+        self._pending.append((write, then))
         if self.next_write_fails:
             self.next_write_fails = False
             return False
-        slowness = max(self.slowness.values(), default=1.0)
-        delay_s = self._commit_s * self._rng.uniform(0.5, 1.5) * slowness + self.next_write_stalls_s
+        slowdown = max(self.slowdowns.values(), default=1.0)
+        delay_s = self._commit_s * self._rng.uniform(0.5, 1.5) * slowdown + self.next_write_stalls_s
         self.next_write_stalls_s = 0.0
         self._busy_until = max(self._busy_until, now) + delay_s
         log = self._log
@@ -313,64 +315,64 @@ class SimulatedDisk:
     @property
     def first_slot(self) -> Slot:
         """Where the log begins."""
-        return self._medium.first_slot
+        return self._files.first_slot
 
-    def cut(self, first_slot: Slot) -> None:
+    def truncate(self, first_slot: Slot) -> None:
         """The log begins at ``first_slot`` now, durably."""
         assert self._log is not None, "no process has the log"
-        self._medium.cut(self._log, first_slot)
+        self._files.truncate(self._log, first_slot)
 
     @property
     def pending(self) -> list[Write]:
         """The writes that have begun and are not durable yet."""
-        return [write for write, _ in self._under_way]
+        return [write for write, _ in self._pending]
 
     def drop_pending(self) -> None:
         """Discard all pending writes, so that none survives the crash that follows."""
-        self._under_way.clear()
+        self._pending.clear()
 
-    def lose_process(self, *, power_lost: bool = False) -> None:
+    def crash(self, *, power_lost: bool = False) -> None:
         """The process ends. Of the writes under way any part may have reached the disk, in any order: those before the
         first that is not whole are in the log."""
         now, has_gap = self._scheduler.now, False
-        for write, _ in self._under_way:
-            is_whole = self._rng.random() < 0.5
-            has_gap = has_gap or not is_whole
+        for write, _ in self._pending:
+            reached_disk = self._rng.random() < 0.5
+            has_gap = has_gap or not reached_disk
             if has_gap:
-                self._trace.emit(CommitLost(now, self._node_id, write, is_whole))
+                self._trace.emit(CommitLost(now, self._node_id, write, reached_disk))
                 continue
-            self._medium.append_untold(write)
+            self._files.append_without_mark(write)
             self._trace.emit(CommitPersisted(now, self._node_id, write, reported=False))
-            self._judge.durable(self._node_id, write)
+            self._checker.on_durable(self._node_id, write)
         if power_lost:
-            self._medium.lose_power(self._rng)
-        self._under_way.clear()
+            self._files.lose_power(self._rng)
+        self._pending.clear()
         self._busy_until = 0.0
         self._log = None
 
-    def damage(self, strike: Callable[[Medium, Random], bool], rng: Random) -> bool:
+    def corrupt(self, corruptor: Callable[[LogFiles, Random], bool], rng: Random) -> bool:
         """No process has the log, and what lies here is no longer what was written. False where that did not happen."""
         assert self._log is None, "a process has the log"
-        is_hit = strike(self._medium, rng)
-        if is_hit:
-            self._judge.amnesia.is_damaged(self._node_id)
-        return is_hit
+        corrupted = corruptor(self._files, rng)
+        if corrupted:
+            self._checker.recovery.on_corruption(self._node_id)
+        return corrupted
 
-    def is_refused(self, why: str) -> None:
+    def mark_stale(self, reason: str) -> None:
         """Other nodes have seen more of the log than is here: the next process begins another one."""
-        self._refused = why
+        self._stale_reason = reason
 
     def peer_sequence(self, node_id: NodeId) -> int:
         """The highest that another node has shown, as far as that is durable."""
-        return self._medium.peer_sequence(node_id)
+        return self._files.peer_sequence(node_id)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: Write) -> None:
-        if log is not self._log or not self._under_way:
+        if log is not self._log or not self._pending:
             return  # that process is gone
         assert log is not None
-        durable, then = self._under_way.popleft()
+        durable, then = self._pending.popleft()
         assert durable is write, "writes become durable in their order"
-        self._medium.append(log, write)
+        self._files.append(log, write)
         self._trace.emit(CommitPersisted(self._scheduler.now, self._node_id, write, reported=True))
-        self._judge.durable(self._node_id, write)
+        self._checker.on_durable(self._node_id, write)
         then()

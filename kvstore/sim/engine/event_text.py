@@ -44,7 +44,6 @@ from kvstore.replica.messages import (
     StateDigest,
 )
 from kvstore.sim.engine.events import (
-    AboutLease,
     AnyMessage,
     ClientCalled,
     ClientReturned,
@@ -56,9 +55,10 @@ from kvstore.sim.engine.events import (
     FaultBegan,
     FaultEnded,
     LeadershipChanged,
+    LeaseOrLockRequest,
     LinkLost,
     LinkUp,
-    LogBegunAnew,
+    LogReset,
     MessageDelivered,
     MessageDropped,
     MessageDuplicated,
@@ -75,15 +75,15 @@ from kvstore.sim.engine.events import (
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response
 
-__all__ = ["describe_action", "describe_message", "describe_value", "narrate"]
+__all__ = ["describe_action", "describe_message", "describe_value", "format_event"]
 
 
-def narrate(event: Event) -> str:
+def format_event(event: Event) -> str:
     """The event as one line that begins with its time."""
-    return f"{event.at:11.6f} {_what(event)}"
+    return f"{event.at:11.6f} {_describe_event(event)}"
 
 
-def _what(event: Event) -> str:
+def _describe_event(event: Event) -> str:
     match event:
         case MessageSent():
             causes = f" after {' '.join(f'#{cause}' for cause in event.causes)}" if event.causes else ""
@@ -100,10 +100,10 @@ def _what(event: Event) -> str:
             unreported = "" if event.reported else ", which nobody hears of"
             return f"{event.node} has write {event.write.write_id} on disk{unreported}"
         case CommitLost():
-            behind = ", which an earlier one did not reach the disk before" if event.is_whole else ""
+            behind = ", which an earlier one did not reach the disk before" if event.reached_disk else ""
             return f"{event.node} loses write {event.write.write_id}{behind}: {_write(event.write.records)}"
-        case LogBegunAnew():
-            return f"{event.node} begins another log: {event.why}"
+        case LogReset():
+            return f"{event.node} begins another log: {event.reason}"
         case TimerFired():
             return f"{event.node} timer"
         case Decided():
@@ -113,15 +113,15 @@ def _what(event: Event) -> str:
         case SnapshotInstalled():
             return f"{event.node} goes on from slot {event.end} with the state of node {event.source}"
         case LeadershipChanged():
-            whom = "nobody" if event.leader is None else f"node {event.leader}"
-            return f"{event.node} is {event.role.value} in ballot {event.ballot}, leader is {whom}"
+            leader = "nobody" if event.leader is None else f"node {event.leader}"
+            return f"{event.node} is {event.role.value} in ballot {event.ballot}, leader is {leader}"
         case ProcessStarted():
             return (
                 f"{event.node} starts, incarnation {event.incarnation}: promised {event.promised}, "
                 f"decided below {event.decided_end}"
             )
         case ProcessCrashed():
-            return f"{event.node} crashes ({event.why}); its state is at {event.applied_end}"
+            return f"{event.node} crashes ({event.reason}); its state is at {event.applied_end}"
         case ProcessPaused():
             return f"{event.node} is paused"
         case ProcessResumed():
@@ -135,9 +135,9 @@ def _what(event: Event) -> str:
         case FaultEnded():
             return f"fault {event.number} {event.kind} is over"
         case ClientCalled():
-            what = "open a session" if event.action is None else describe_action(event.action)
+            action = "open a session" if event.action is None else describe_action(event.action)
             session = f" ({event.session}, {event.sequence})" if event.session else ""
-            return f"{event.client} → {event.node} call {event.call}{session} {what} {event.consistency.value}"
+            return f"{event.client} → {event.node} call {event.call}{session} {action} {event.consistency.value}"
         case ClientReturned():
             return f"{event.client} ← {event.node} call {event.call} {_outcome(event.outcome)}"
         case PhaseBegan():
@@ -152,8 +152,8 @@ def describe_message(message: AnyMessage) -> str:
         case PreVote(suspicion):
             return f"Suspect {suspicion}"
         case PreVoteReply():
-            hears = "hears a leader" if message.has_live_leader else "hears no leader"
-            return f"SuspectReply {message.pre_vote_id}: {hears}, promised {message.promised}"
+            status = "hears a leader" if message.has_live_leader else "hears no leader"
+            return f"SuspectReply {message.pre_vote_id}: {status}, promised {message.promised}"
         case Prepare(ballot, from_slot):
             return f"Prepare {ballot} from slot {from_slot}"
         case Promise():
@@ -221,7 +221,7 @@ def describe_value(value: Value) -> str:
             assert_never(value)
 
 
-def describe_action(action: Action | AboutLease) -> str:
+def describe_action(action: Action | LeaseOrLockRequest) -> str:
     match action:
         case Put(key, value, lease):
             return f"put {key!r} {value!r}" + _with_lease(lease)

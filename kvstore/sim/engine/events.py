@@ -42,8 +42,7 @@ from kvstore.sim.linearizability.model import Action
 from kvstore.state.results import Result
 
 __all__ = [
-    "LOCK",
-    "AboutLease",
+    "LOCK_NAME",
     "AnyMessage",
     "Call",
     "ClientCalled",
@@ -58,9 +57,10 @@ __all__ = [
     "FaultBegan",
     "FaultEnded",
     "LeadershipChanged",
+    "LeaseOrLockRequest",
     "LinkLost",
     "LinkUp",
-    "LogBegunAnew",
+    "LogReset",
     "MessageDelivered",
     "MessageDropped",
     "MessageDuplicated",
@@ -77,10 +77,10 @@ __all__ = [
     "Trace",
 ]
 
-LOCK: Final = b"lock"
+LOCK_NAME: Final = b"lock"
 """The name of the one lock that clients compete for."""
 
-AboutLease = LeaseGrantRequest | LeaseKeepAliveRequest | LeaseRevokeRequest | LockRequest | UnlockRequest
+LeaseOrLockRequest = LeaseGrantRequest | LeaseKeepAliveRequest | LeaseRevokeRequest | LockRequest | UnlockRequest
 
 Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockResponse | Failed | Unknown
 """``Failed``: certainly not applied and never will be. ``Unknown``: whatever was asked may yet happen."""
@@ -94,7 +94,7 @@ class Call:
     client: str
     node: NodeId
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
-    answer: Callable[[Reply], None]
+    respond: Callable[[Reply], None]
 
 
 AnyMessage = Message | ReplicaMessage
@@ -184,16 +184,16 @@ class CommitLost:
     at: float
     node: NodeId
     write: Write
-    is_whole: bool
+    reached_disk: bool
 
 
 @dataclass(frozen=True, slots=True)
-class LogBegunAnew:
+class LogReset:
     """What the node found of its log cannot be vouched for, for the reason ``why``: it begins another one (L11)."""
 
     at: float
     node: NodeId
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +261,7 @@ class ProcessCrashed:
 
     at: float
     node: NodeId
-    why: str
+    reason: str
     applied_end: Slot
 
 
@@ -318,7 +318,7 @@ class ClientCalled:
     client: str
     call: int
     node: NodeId
-    action: Action | AboutLease | None
+    action: Action | LeaseOrLockRequest | None
     consistency: Consistency
     session: int
     sequence: int
@@ -351,7 +351,7 @@ Event = (
     | CommitStarted
     | CommitPersisted
     | CommitLost
-    | LogBegunAnew
+    | LogReset
     | TimerFired
     | Decided
     | SlotsApplied
@@ -371,14 +371,14 @@ Event = (
 )
 
 
-_REMEMBERED_MAX = 60
+_RECENT_EVENTS_MAX = 60
 
 
 class Trace:
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
         """Events so far, by the name of their type."""
-        self.last: deque[Event] = deque(maxlen=_REMEMBERED_MAX)
+        self.recent: deque[Event] = deque(maxlen=_RECENT_EVENTS_MAX)
         self._subscribers: list[Callable[[Event], None]] = []
 
     def subscribe(self, listener: Callable[[Event], None]) -> None:
@@ -388,6 +388,6 @@ class Trace:
     def emit(self, event: Event) -> None:
         name = type(event).__name__
         self.counts[name] = self.counts.get(name, 0) + 1
-        self.last.append(event)
+        self.recent.append(event)
         for listener in self._subscribers:
             listener(event)

@@ -8,10 +8,10 @@ from kvstore.paxos.types import NodeId
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Channel, Handshake, HandshakeContext, PeerHistory, verify_handshake
 
-__all__ = ["Greetings"]
+__all__ = ["Handshaker"]
 
 
-class Greetings:
+class Handshaker:
     """Those of the process that has ``log``."""
 
     def __init__(self, log: MemoryAcceptorLog) -> None:
@@ -21,7 +21,7 @@ class Greetings:
             store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
 
-    def introduction(self, to: NodeId) -> Handshake:
+    def create(self, to: NodeId) -> Handshake:
         identity = self._log.identity
         assert identity.cluster_id is not None, "all nodes of a world belong to one cluster"
         return Handshake(
@@ -35,20 +35,20 @@ class Greetings:
             channel=Channel.PROTOCOL,
         )
 
-    def hear(self, caller: Handshake) -> str | None:
+    def verify(self, peer: Handshake) -> str | None:
         """Why this process does not listen to ``caller``; None where it does."""
         identity = self._log.identity
         assert identity.cluster_id is not None
         expected = HandshakeContext(
             node_id=identity.node_id,
             cluster_id=identity.cluster_id,
-            members=(caller.node_id,),
-            storage_ids={caller.node_id: caller.storage_id},
-            incarnation_seen=self._memory.incarnation(caller.node_id),
-            log_sequence_seen=self._memory.log_sequence(caller.node_id),
+            members=(peer.node_id,),
+            storage_ids={peer.node_id: peer.storage_id},
+            incarnation_seen=self._memory.incarnation(peer.node_id),
+            log_sequence_seen=self._memory.log_sequence(peer.node_id),
         )
-        refused = verify_handshake(caller, expected)
-        if refused is not None:
-            return refused.reason
-        self._memory.record(caller)
+        rejection = verify_handshake(peer, expected)
+        if rejection is not None:
+            return rejection.reason
+        self._memory.record(peer)
         return None

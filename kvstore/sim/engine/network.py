@@ -35,23 +35,23 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.transport import handshake
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 
-__all__ = ["Connection", "InFlight", "Lane", "Network", "Weather"]
+__all__ = ["Connection", "Link", "LinkFault", "Network", "Packet"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Weather:
+class LinkFault:
     """What one fault does to one lane. Chances are from 0 to 1; ``reorder`` lets a message overtake others."""
 
     loss: float = 0.0
     duplicate: float = 0.0
     reorder: float = 0.0
     delay_s: float = 0.0
-    clogged: bool = False
+    stalled: bool = False
     cut: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class InFlight:
+class Packet:
     number: int
     sender: NodeId
     to: NodeId
@@ -61,29 +61,29 @@ class InFlight:
 
 
 @dataclass(slots=True)
-class Lane:
+class Link:
     """``weather`` by the fault that brought it; the rest sums it up."""
 
-    weather: dict[int, Weather] = field(default_factory=dict)
+    faults: dict[int, LinkFault] = field(default_factory=dict)
     loss: float = 0.0
     duplicate: float = 0.0
     reorder: float = 0.0
     delay_s: float = 0.0
-    clogged: bool = False
+    stalled: bool = False
     cut: bool = False
     last_arrival: dict[bool, float] = field(default_factory=dict)
     """Of the protocol's stream and of that for bulk."""
-    held: list[InFlight] = field(default_factory=list)
+    held: list[Packet] = field(default_factory=list)
     """What a clog holds back, in order."""
 
-    def sum_up(self) -> None:
-        all_of_it = self.weather.values()
-        self.loss = max((w.loss for w in all_of_it), default=0.0)
-        self.duplicate = max((w.duplicate for w in all_of_it), default=0.0)
-        self.reorder = max((w.reorder for w in all_of_it), default=0.0)
-        self.delay_s = sum(w.delay_s for w in all_of_it)
-        self.clogged = any(w.clogged for w in all_of_it)
-        self.cut = any(w.cut for w in all_of_it)
+    def combine_faults(self) -> None:
+        faults = self.faults.values()
+        self.loss = max((w.loss for w in faults), default=0.0)
+        self.duplicate = max((w.duplicate for w in faults), default=0.0)
+        self.reorder = max((w.reorder for w in faults), default=0.0)
+        self.delay_s = sum(w.delay_s for w in faults)
+        self.stalled = any(w.stalled for w in faults)
+        self.cut = any(w.cut for w in faults)
 
 
 @dataclass(slots=True)
@@ -92,11 +92,11 @@ class Connection:
 
     sender: NodeId
     to: NodeId
-    lane: handshake.Channel
+    channel: handshake.Channel
     up: bool = False
     number: int = 0
     stalled: bool = False
-    held: list[InFlight] = field(default_factory=list)
+    held: list[Packet] = field(default_factory=list)
     """Messages delayed by the stall, in order."""
 
 
@@ -113,8 +113,8 @@ class Network:
         trace: Trace,
         latency_s: float,
         is_up: Callable[[NodeId], bool],
-        deliver: Callable[[InFlight], bool],
-        greet: Callable[[NodeId, NodeId], bool],
+        deliver: Callable[[Packet], bool],
+        shake_hands: Callable[[NodeId, NodeId], bool],
         link_up: Callable[[NodeId, NodeId], None],
         link_lost: Callable[[NodeId, NodeId], None],
     ) -> None:
@@ -125,17 +125,17 @@ class Network:
         self._latency_s = latency_s
         self._is_up = is_up
         self._deliver = deliver
-        self._greet = greet
+        self._shake_hands = shake_hands
         self._link_up = link_up
         self._link_lost = link_lost
         self._link_states = {node: self._new_link_state(node) for node in nodes}
         self._redialing: set[tuple[NodeId, NodeId]] = set()
         self._next_number = 1
-        self.lanes = {(a, b): Lane() for a in nodes for b in nodes if a != b}
+        self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
         self._connections = {
-            (a, b, lane is handshake.Channel.BULK): Connection(a, b, lane)
-            for a, b in self.lanes
-            for lane in handshake.Channel
+            (a, b, link is handshake.Channel.BULK): Connection(a, b, link)
+            for a, b in self.links
+            for link in handshake.Channel
         }
 
     # Messages
@@ -144,53 +144,57 @@ class Network:
         now = self._scheduler.now
         number = self._take_number()
         self._trace.emit(MessageSent(now, number, sender, to, message, causes))
-        lane = self.lanes[sender, to]
+        link = self.links[sender, to]
         connection = self._connections[sender, to, isinstance(message, BULK_MESSAGES)]
-        wire = InFlight(number, sender, to, message, now, connection.number)
+        packet = Packet(number, sender, to, message, now, connection.number)
         if not connection.up:
-            self._drop(wire, DropCause.NOT_CONNECTED)
-        elif lane.cut:
-            self._drop(wire, DropCause.CUT)
-        elif lane.loss and self._rng.random() < lane.loss:
-            self._drop(wire, DropCause.LOSS)
+            self._drop(packet, DropCause.NOT_CONNECTED)
+        elif link.cut:
+            self._drop(packet, DropCause.CUT)
+        elif link.loss and self._rng.random() < link.loss:
+            self._drop(packet, DropCause.LOSS)
         else:
-            self._dispatch(lane, wire)
-            if lane.duplicate and self._rng.random() < lane.duplicate:
-                copy = InFlight(self._take_number(), sender, to, message, now, connection.number)
+            self._dispatch(link, packet)
+            if link.duplicate and self._rng.random() < link.duplicate:
+                copy = Packet(self._take_number(), sender, to, message, now, connection.number)
                 self._trace.emit(MessageDuplicated(now, number, copy.number, sender, to, message))
-                self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(lane, copy))
+                self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
-    def _dispatch(self, lane: Lane, wire: InFlight) -> None:
-        arrival = self._scheduler.now + self._latency() + lane.delay_s
-        if lane.reorder and self._rng.random() < lane.reorder:
+    def _dispatch(self, link: Link, packet: Packet) -> None:
+        arrival = self._scheduler.now + self._latency() + link.delay_s
+        if link.reorder and self._rng.random() < link.reorder:
             arrival += self._latency() * 20 * self._rng.random()
         else:
-            bulk = isinstance(wire.message, BULK_MESSAGES)
-            lane.last_arrival[bulk] = arrival = max(arrival, lane.last_arrival.get(bulk, 0.0))
-        self._scheduler.at(arrival, lambda: self._arrive(lane, wire))
+            bulk = isinstance(packet.message, BULK_MESSAGES)
+            link.last_arrival[bulk] = arrival = max(arrival, link.last_arrival.get(bulk, 0.0))
+        self._scheduler.at(arrival, lambda: self._arrive(link, packet))
 
-    def _arrive(self, lane: Lane, wire: InFlight) -> None:
-        connection = self._connections[wire.sender, wire.to, isinstance(wire.message, BULK_MESSAGES)]
-        if wire.connection != connection.number:
-            self._drop(wire, DropCause.RESET)
-        elif lane.cut:
-            self._drop(wire, DropCause.CUT)
-        elif not self._is_up(wire.to):
-            self._drop(wire, DropCause.NODE_DOWN)
+    def _arrive(self, link: Link, packet: Packet) -> None:
+        connection = self._connections[packet.sender, packet.to, isinstance(packet.message, BULK_MESSAGES)]
+        if packet.connection != connection.number:
+            self._drop(packet, DropCause.RESET)
+        elif link.cut:
+            self._drop(packet, DropCause.CUT)
+        elif not self._is_up(packet.to):
+            self._drop(packet, DropCause.NODE_DOWN)
         elif connection.stalled:
-            connection.held.append(wire)
-        elif lane.clogged:
-            lane.held.append(wire)
-        elif not self._deliver(wire):
-            self._drop(wire, DropCause.QUEUE_FULL)
+            connection.held.append(packet)
+        elif link.stalled:
+            link.held.append(packet)
+        elif not self._deliver(packet):
+            self._drop(packet, DropCause.QUEUE_FULL)
         else:
             self._trace.emit(
-                MessageDelivered(self._scheduler.now, wire.number, wire.sender, wire.to, wire.message, wire.sent_at)
+                MessageDelivered(
+                    self._scheduler.now, packet.number, packet.sender, packet.to, packet.message, packet.sent_at
+                )
             )
 
-    def _drop(self, wire: InFlight, cause: DropCause) -> None:
+    def _drop(self, packet: Packet, cause: DropCause) -> None:
         self._trace.emit(
-            MessageDropped(self._scheduler.now, wire.number, wire.sender, wire.to, wire.message, wire.sent_at, cause)
+            MessageDropped(
+                self._scheduler.now, packet.number, packet.sender, packet.to, packet.message, packet.sent_at, cause
+            )
         )
 
     def _latency(self) -> float:
@@ -202,26 +206,26 @@ class Network:
 
     # Weather
 
-    def lay(self, fault: int, sender: NodeId, to: NodeId, weather: Weather) -> None:
+    def add_fault(self, fault: int, sender: NodeId, to: NodeId, link_fault: LinkFault) -> None:
         """``fault`` does this to the lane from now on."""
-        lane = self.lanes[sender, to]
-        lane.weather[fault] = weather
-        lane.sum_up()
+        link = self.links[sender, to]
+        link.faults[fault] = link_fault
+        link.combine_faults()
 
     def clear(self, fault: int) -> None:
         """``fault`` is over on all lanes: what clogs held back arrives, and broken connections come back."""
-        for lane in self.lanes.values():
-            if lane.weather.pop(fault, None) is None:
+        for link in self.links.values():
+            if link.faults.pop(fault, None) is None:
                 continue
-            lane.sum_up()
-            if not lane.clogged:
-                held, lane.held = lane.held, []
-                for wire in held:
-                    self._dispatch(lane, wire)
+            link.combine_faults()
+            if not link.stalled:
+                held, link.held = link.held, []
+                for packet in held:
+                    self._dispatch(link, packet)
         self.reconnect()
 
     def clear_all(self) -> None:
-        for fault in dict.fromkeys(f for lane in self.lanes.values() for f in lane.weather):
+        for fault in dict.fromkeys(f for link in self.links.values() for f in link.faults):
             self.clear(fault)
 
     # Connections
@@ -238,11 +242,11 @@ class Network:
         """Return whether all four connections of a pair are up."""
         return all(connection.up for connection in self.connections(one, other))
 
-    def break_connection(self, one: NodeId, other: NodeId, *, hint_after_s: float | None) -> None:
+    def break_connection(self, one: NodeId, other: NodeId, *, detected_after_s: float | None) -> None:
         """Reset all four connections of a pair; see ``reset``."""
-        self.reset(self.connections(one, other), hint_after_s=hint_after_s)
+        self.reset(self.connections(one, other), detected_after_s=detected_after_s)
 
-    def reset(self, connections: Sequence[Connection], *, hint_after_s: float | None) -> None:
+    def reset(self, connections: Sequence[Connection], *, detected_after_s: float | None) -> None:
         """Break connections, losing the messages in flight.
 
         Args:
@@ -254,8 +258,8 @@ class Network:
             connection.number += 1
             connection.up = False
             self._end_stall(connection)
-        if hint_after_s is not None:
-            self._scheduler.after(hint_after_s, partial(self._report_reset, [(c, c.number) for c in connections]))
+        if detected_after_s is not None:
+            self._scheduler.after(detected_after_s, partial(self._report_reset, [(c, c.number) for c in connections]))
 
     def stall(self, connection: Connection, *, detected_after_s: float, duration_s: float = inf) -> None:
         """Stop delivery on a connection, or stall its next handshake if it is down. Neither end gets an error.
@@ -277,20 +281,20 @@ class Network:
                 self._end_stall(connection)
             else:
                 self._close_at_sender(connection)
-                self.reset([connection], hint_after_s=None)
+                self.reset([connection], detected_after_s=None)
 
         self._scheduler.after(min(duration_s, detected_after_s), end)
 
     def half_close(self, connection: Connection, *, detected_after_s: float) -> None:
         """Close a connection at its receiver only. The sender sees a black hole for ``detected_after_s``."""
-        self.reset([connection], hint_after_s=None)
+        self.reset([connection], detected_after_s=None)
         self._close_at_receiver(connection)
         self.stall(connection, detected_after_s=detected_after_s)
 
-    def process_ended(self, node: NodeId, *, hint_after_s: float | None) -> None:
+    def process_ended(self, node: NodeId, *, detected_after_s: float | None) -> None:
         for peer in self._nodes:
             if peer != node:
-                self.break_connection(node, peer, hint_after_s=hint_after_s)
+                self.break_connection(node, peer, detected_after_s=detected_after_s)
         self._link_states[node] = self._new_link_state(node)
 
     def reconnect(self) -> None:
@@ -304,8 +308,8 @@ class Network:
     def _end_stall(self, connection: Connection) -> None:
         connection.stalled = False
         held, connection.held = connection.held, []
-        for wire in held:
-            self._arrive(self.lanes[wire.sender, wire.to], wire)
+        for packet in held:
+            self._arrive(self.links[packet.sender, packet.to], packet)
         self._reconnect_soon(connection)
 
     def _report_reset(self, broken: list[tuple[Connection, int]]) -> None:
@@ -316,10 +320,10 @@ class Network:
             self._close_at_sender(connection)
 
     def _close_at_sender(self, connection: Connection) -> None:
-        self._link_states[connection.sender].closed(connection.to, Direction.OUTBOUND, connection.lane)
+        self._link_states[connection.sender].closed(connection.to, Direction.OUTBOUND, connection.channel)
 
     def _close_at_receiver(self, connection: Connection) -> None:
-        self._link_states[connection.to].closed(connection.sender, Direction.INBOUND, connection.lane)
+        self._link_states[connection.to].closed(connection.sender, Direction.INBOUND, connection.channel)
 
     def _reconnect_soon(self, connection: Connection) -> None:
         pair = min(connection.sender, connection.to), max(connection.sender, connection.to)
@@ -333,13 +337,13 @@ class Network:
         dialed = [c for c in self.connections(one, other) if not (c.up or c.stalled)]
         if not (dialed and self._is_up(one) and self._is_up(other)):
             return
-        if self.lanes[one, other].cut or self.lanes[other, one].cut:
+        if self.links[one, other].cut or self.links[other, one].cut:
             return  # `clear` tries again
-        if not self._greet(one, other):
+        if not self._shake_hands(one, other):
             return  # who was refused starts again
         for connection in dialed:
             self._close_at_sender(connection)
         for connection in dialed:
             connection.up = True
-            self._link_states[connection.to].opened(connection.sender, Direction.INBOUND, connection.lane)
-            self._link_states[connection.sender].opened(connection.to, Direction.OUTBOUND, connection.lane)
+            self._link_states[connection.to].opened(connection.sender, Direction.INBOUND, connection.channel)
+            self._link_states[connection.sender].opened(connection.to, Direction.OUTBOUND, connection.channel)

@@ -38,8 +38,8 @@ from kvstore.replica.steps import (
     Step,
     TruncateLog,
 )
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.checkers.state import StateJudge
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import (
     AnyMessage,
@@ -50,18 +50,18 @@ from kvstore.sim.engine.events import (
     TimerFired,
     Trace,
 )
-from kvstore.sim.engine.handshake import Greetings
-from kvstore.sim.engine.network import InFlight, Network
-from kvstore.sim.engine.scheduler import Clock, Scheduler, ServiceLoop
-from kvstore.sim.engine.services import Desk, Services
-from kvstore.sim.engine.state_file import StateFile, WatchedPaxos, WatchedStore, applied_end_of
-from kvstore.sim.faults import KillSwitch
-from kvstore.sim.workloads.watchers import WatchDesk
+from kvstore.sim.engine.handshake import Handshaker
+from kvstore.sim.engine.network import Network, Packet
+from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
+from kvstore.sim.engine.services import LockHandler, RequestHandler
+from kvstore.sim.engine.state_file import InstrumentedPaxos, InstrumentedStore, StateFile, applied_end_of
+from kvstore.sim.faults import Failpoint
+from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.results import Result
 from kvstore.state.validation import Limits
 from kvstore.storage.memory_log import MemoryAcceptorLog
 
-__all__ = ["Booted", "Ears", "Life", "ProcessSettings", "boot"]
+__all__ = ["Booted", "Ears", "Incarnation", "ProcessSettings", "boot"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,9 +78,9 @@ class ProcessSettings:
 class Ears:
     """Who hears of what the production objects do; ``within_turn`` may raise, and the process dies there."""
 
-    within_turn: Callable[[], None]
+    after_slot: Callable[[], None]
     on_apply: Callable[[int, CommandBatch | None, list[Result]], None]
-    on_turn: Callable[[int, bytes], None]
+    on_iteration_end: Callable[[int, bytes], None]
     on_commit: Callable[[int, bytes], None]
     on_confirm: Callable[[ReadId], None]
     on_effects: Callable[[Effects], None]
@@ -89,8 +89,8 @@ class Ears:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Booted:
     log: MemoryAcceptorLog
-    store: WatchedStore
-    paxos: WatchedPaxos
+    store: InstrumentedStore
+    paxos: InstrumentedPaxos
     replica: Replica
     recovered: DurableState
 
@@ -98,7 +98,7 @@ class Booted:
 def boot(
     *,
     settings: ProcessSettings,
-    first: Configuration,
+    initial: Configuration,
     disk: SimulatedDisk,
     state_file: StateFile,
     ears: Ears,
@@ -106,18 +106,20 @@ def boot(
     now: float,
 ) -> Booted:
     log = disk.open()
-    store = WatchedStore(
+    store = InstrumentedStore(
         state_file,
         settings.limits,
-        within_turn=ears.within_turn,
+        after_slot=ears.after_slot,
         on_apply=ears.on_apply,
-        on_turn=ears.on_turn,
+        on_iteration_end=ears.on_iteration_end,
         on_commit=ears.on_commit,
     )
-    built: list[tuple[WatchedPaxos, DurableState]] = []
+    built: list[tuple[InstrumentedPaxos, DurableState]] = []
 
-    def make_paxos(config: PaxosConfig, durable: DurableState, *, rng: Random, now: float) -> WatchedPaxos:
-        paxos = WatchedPaxos(config, durable, rng=rng, now=now, on_confirm=ears.on_confirm, on_effects=ears.on_effects)
+    def make_paxos(config: PaxosConfig, durable: DurableState, *, rng: Random, now: float) -> InstrumentedPaxos:
+        paxos = InstrumentedPaxos(
+            config, durable, rng=rng, now=now, on_confirm=ears.on_confirm, on_effects=ears.on_effects
+        )
         built.append((paxos, durable))
         return paxos
 
@@ -128,7 +130,7 @@ def boot(
         replica_config=settings.replica,
         rng=rng,
         now=now,
-        initial=first,
+        initial=initial,
         make_paxos=make_paxos,
     )
     ((paxos, recovered),) = built
@@ -144,26 +146,26 @@ class _Killed(BaseException):
     """The process dies at a named point."""
 
 
-class Life:
+class Incarnation:
     def __init__(
         self,
         node_id: NodeId,
         *,
         settings: ProcessSettings,
-        first: Configuration,
+        initial: Configuration,
         scheduler: Scheduler,
         clock: Clock,
         network: Network,
         disk: SimulatedDisk,
         state_file: StateFile,
         applied_end: Slot,
-        consensus: ConsensusJudge,
-        state_judge: StateJudge,
+        consensus: ConsensusChecker,
+        state_checker: StateChecker,
         trace: Trace,
         rng: Random,
         watch_rng: Random,
-        die: Callable[[str], None],
-        on_behind: Callable[[NodeId], None],
+        kill: Callable[[str], None],
+        fetch_snapshot: Callable[[NodeId], None],
         intercept: Callable[[Step], bool],
     ) -> None:
         """It begins with what the disk and the state file hold; nothing happens before ``wake``.
@@ -178,22 +180,22 @@ class Life:
         self._network = network
         self._disk = disk
         self._consensus = consensus
-        self._states = state_judge
+        self._states = state_checker
         self._trace = trace
-        self._die = die
-        self._on_behind = on_behind
+        self._kill = kill
+        self._fetch_snapshot = fetch_snapshot
         self._intercept = intercept
         self._applied_from = applied_end
         self.booted = booted = boot(
             settings=settings,
-            first=first,
+            initial=initial,
             disk=disk,
             state_file=state_file,
             ears=Ears(
-                within_turn=lambda: self._pass_point("apply.middle"),
-                on_apply=lambda slot, batch, results: state_judge.applies(node_id, Slot(slot), batch, results),
-                on_turn=self._on_turn_applied,
-                on_commit=lambda end, digest: state_judge.commits(node_id, applied_end=end, state_hash=digest),
+                after_slot=lambda: self._hit_failpoint("apply.middle"),
+                on_apply=lambda slot, batch, results: state_checker.on_apply(node_id, Slot(slot), batch, results),
+                on_iteration_end=self._on_applied,
+                on_commit=lambda end, digest: state_checker.on_commit(node_id, applied_end=end, state_hash=digest),
                 on_confirm=self._on_confirm,
                 on_effects=self._on_effects,
             ),
@@ -201,20 +203,20 @@ class Life:
             now=clock.now(),
         )
         self._replica = booted.replica
-        self.desk = Desk(node_id, booted.replica, booted.store, state_judge)
-        self.watch_desk = WatchDesk(node_id, booted.store, watch_rng)
-        loop = ServiceLoop(scheduler, clock, self.post)
-        self.services = Services(node_id, booted.store, self.desk, loop, self.post)
-        self.greetings = Greetings(booted.log)
-        self.kill_switch = KillSwitch()
+        self.handler = RequestHandler(node_id, booted.replica, booted.store, state_checker)
+        self.watch_server = WatchServer(node_id, booted.store, watch_rng)
+        loop = SimulatedEventLoop(scheduler, clock, self.post)
+        self.locks = LockHandler(node_id, booted.store, self.handler, loop, self.post)
+        self.handshaker = Handshaker(booted.log)
+        self.failpoint = Failpoint()
         self._ended = False
         self._paused = False
-        self._inbox: deque[InFlight | Callable[[float], None]] = deque()
+        self._inbox: deque[Packet | Callable[[float], None]] = deque()
         self._steps: Iterator[Step] | None = None
         self._continuation: Callable[[], None] | None = None
         self._blocked = False
-        self._turn_is_due = False
-        self._alarm = 0
+        self._iteration_scheduled = False
+        self._timer_id = 0
         self._causes: tuple[int, ...] = ()
 
     @property
@@ -222,15 +224,15 @@ class Life:
         return self._paused
 
     @property
-    def waiting(self) -> int:
+    def inbox_size(self) -> int:
         """How much is in the inbox."""
         return len(self._inbox)
 
-    def post(self, one: InFlight | Callable[[float], None]) -> None:
+    def post(self, item: Packet | Callable[[float], None]) -> None:
         """Something comes, and a turn will take it: a message, or what is to be done at a time of the clock."""
-        if isinstance(one, InFlight) and self._replica.is_redundant(one.message):
+        if isinstance(item, Packet) and self._replica.is_redundant(item.message):
             return
-        self._inbox.append(one)
+        self._inbox.append(item)
         self.wake()
 
     def pause(self) -> None:
@@ -242,12 +244,12 @@ class Life:
         if self._continuation is not None:
             continuation, self._continuation = self._continuation, None
             continuation()
-        self._turn_is_due = False
+        self._iteration_scheduled = False
         self.wake()
 
     def end(self) -> None:
         self._ended = True
-        self.services.end()
+        self.locks.end()
 
     def install(self, source: NodeId, content: bytes, now: float) -> None:
         """An input: the state of ``source``, which may be of use."""
@@ -256,65 +258,65 @@ class Life:
             return
         store.install(content)
         end = self._applied_from = Slot(store.applied_end)
-        self._consensus.installs(self._node_id, end)
-        self._states.installs(self._node_id, applied_end=end, state_hash=store.state_hash)
+        self._consensus.on_snapshot_installed(self._node_id, end)
+        self._states.on_snapshot_installed(self._node_id, applied_end=end, state_hash=store.state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self._node_id, source, end))
         self._replica.on_snapshot_installed(load_configurations(store), now)
 
     # The loop
 
-    def run_turn(self, *, inline_commits: bool) -> None:
+    def run_iteration(self, *, inline_commits: bool) -> None:
         """Run a turn now, for scripts that drive the node without the scheduler.
 
         Args:
             inline_commits: Whether the node blocks on disk writes from now on.
         """
         self._inline_commits = inline_commits
-        self._turn()
+        self._iterate()
 
     def wake(self) -> None:
         """A turn will take place soon, if one can."""
-        if self._turn_is_due or not self._can_turn:
+        if self._iteration_scheduled or not self._can_run:
             return
-        self._turn_is_due = True
-        self._scheduler.after(_WAKE_S, self._turn)
+        self._iteration_scheduled = True
+        self._scheduler.after(_WAKE_S, self._iterate)
 
     @property
-    def _can_turn(self) -> bool:
+    def _can_run(self) -> bool:
         return not (self._ended or self._paused or self._blocked)
 
-    def _set_alarm(self, deadline: float) -> None:
-        self._alarm += 1
-        alarm = self._alarm
+    def _set_timer(self, deadline: float) -> None:
+        self._timer_id += 1
+        timer_id = self._timer_id
         wait_s = self._clock.true_seconds_until(deadline)
-        self._scheduler.after(wait_s + _DEADLINE_SLACK_S, lambda: self._ring(alarm))
+        self._scheduler.after(wait_s + _DEADLINE_SLACK_S, lambda: self._on_timer(timer_id))
 
-    def _ring(self, alarm: int) -> None:
-        if alarm == self._alarm and not self._turn_is_due:
-            self._turn()
+    def _on_timer(self, timer_id: int) -> None:
+        if timer_id == self._timer_id and not self._iteration_scheduled:
+            self._iterate()
 
-    def _turn(self) -> None:
-        if not self._can_turn:
+    def _iterate(self) -> None:
+        if not self._can_run:
             return
-        self._turn_is_due = False
-        self._alarm += 1
+        self._iteration_scheduled = False
+        self._timer_id += 1
         now = self._clock.now()
         if not self._inbox:
             self._trace.emit(TimerFired(self._scheduler.now, self._node_id))
         causes: list[int] = []
         while self._inbox:
-            one = self._inbox.popleft()
-            if isinstance(one, InFlight):
-                causes.append(one.number)
-                self._consensus.takes(self._node_id, one.sender, one.message)
-                self._replica.receive(one.sender, one.message, now)
+            item = self._inbox.popleft()
+            if isinstance(item, Packet):
+                causes.append(item.number)
+                self._consensus.on_receive(self._node_id, item.sender, item.message)
+                self._replica.receive(item.sender, item.message, now)
             else:
-                one(now)
+                item(now)
         self._causes = tuple(causes)
         self._steps = self._replica.run_iteration(now)
-        self._go_on()
+        self._run_steps()
 
-    def _go_on(self) -> None:
+    def _run_steps(self) -> None:
         """Performs the turn's remaining steps, until it ends or waits for the disk."""
         assert self._steps is not None
         try:
@@ -326,14 +328,14 @@ class Life:
         except _Killed:
             return
         self._steps = None
-        self.watch_desk.turn_ended()
-        self.services.turn_ended()
+        self.watch_server.on_iteration_end()
+        self.locks.on_iteration_end()
         self.booted.paxos.check_invariants()
         deadline = self._replica.next_deadline()
         if self._inbox or deadline <= self._clock.now():
             self.wake()
         else:
-            self._set_alarm(deadline)
+            self._set_timer(deadline)
 
     def _perform(self, step: Step) -> None:
         match step:
@@ -344,37 +346,37 @@ class Life:
             case ReadLog(read):
                 entries = self.booted.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
                 self._send([self._replica.log_page(read, entries)])
-            case Respond(answers):
-                self._pass_point("apply.after")
-                for answer in answers:
-                    self.desk.perform(answer)
+            case Respond(responses):
+                self._hit_failpoint("apply.after")
+                for response in responses:
+                    self.handler.complete(response)
             case LeadershipStep(change):
                 self._trace.emit(
                     LeadershipChanged(self._scheduler.now, self._node_id, change.role, change.leader, change.ballot)
                 )
             case TruncateLog(first_slot):
-                self._pass_point("cut.before")
-                self._disk.cut(first_slot)
+                self._hit_failpoint("truncate.before")
+                self._disk.truncate(first_slot)
             case FetchSnapshot(source):
-                self._on_behind(source)
-            case StateQuarantined(why):
-                raise AssertionError(f"nobody damages states here: {why}")
+                self._fetch_snapshot(source)
+            case StateQuarantined(reason):
+                raise AssertionError(f"nobody damages states here: {reason}")
             case _:
                 assert_never(step)
 
     def _send(self, messages: Sequence[Envelope[AnyMessage]]) -> None:
-        self._pass_point("send.before")
+        self._hit_failpoint("send.before")
         for envelope in messages:
-            self._consensus.lets_out(self._node_id, envelope.message)
+            self._consensus.on_send(self._node_id, envelope.message)
             self._network.send(self._node_id, envelope.to, envelope.message, causes=self._causes)
-            self._pass_point("send.middle")
-        self._pass_point("send.after")
+            self._hit_failpoint("send.middle")
+        self._hit_failpoint("send.after")
 
     def _commit(self, write: Write) -> None:
-        self._pass_point("commit.before")
+        self._hit_failpoint("commit.before")
         self._blocked = self._inline_commits
         if not self._disk.commit(write, then=lambda: self._persisted(write)):
-            self._die("its disk failed")
+            self._kill("its disk failed")
 
     def _persisted(self, write: Write) -> None:
         if not self._blocked:
@@ -385,16 +387,16 @@ class Life:
             return
         self._blocked = False
         try:
-            self._pass_point("commit.after")
+            self._hit_failpoint("commit.after")
         except _Killed:
             return
         self._replica.on_persisted(write.write_id, self._clock.now())
-        self._go_on()
+        self._run_steps()
 
-    def _pass_point(self, point: str) -> None:
-        then = self.kill_switch.passes(point)
+    def _hit_failpoint(self, point: str) -> None:
+        then = self.failpoint.hit(point)
         if then is not None:
-            self._die(f"at {point}")
+            self._kill(f"at {point}")
             then()
             raise _Killed
 
@@ -403,18 +405,18 @@ class Life:
     def _on_effects(self, effects: Effects) -> None:
         decided_before = self._consensus.decided_end_of(self._node_id)
         for decided in effects.decided:
-            self._consensus.decides(self._node_id, decided)
+            self._consensus.on_decide(self._node_id, decided)
             self._trace.emit(Decided(self._scheduler.now, self._node_id, decided.slot, decided.value))
         for ready in effects.reads_ready:
-            self._consensus.read_is_ready(self._node_id, ready, decided_before=decided_before)
-            self._states.is_confirmed(self._node_id, ready.read_id)
+            self._consensus.on_read_ready(self._node_id, ready, decided_before=decided_before)
+            self._states.on_confirmed(self._node_id, ready.read_id)
 
     def _on_confirm(self, read_id: ReadId) -> None:
-        self._consensus.asks_to_confirm(self._node_id, read_id)
-        self._states.asks_to_confirm(self._node_id, read_id)
+        self._consensus.on_confirm_requested(self._node_id, read_id)
+        self._states.on_confirm_requested(self._node_id, read_id)
 
-    def _on_turn_applied(self, applied_end: int, state_hash: bytes) -> None:
-        self._states.ends_turn(self._node_id, applied_end=applied_end, state_hash=state_hash)
+    def _on_applied(self, applied_end: int, state_hash: bytes) -> None:
+        self._states.on_iteration_end(self._node_id, applied_end=applied_end, state_hash=state_hash)
         start, self._applied_from = self._applied_from, Slot(applied_end)
         if start < applied_end:
             self._trace.emit(SlotsApplied(self._scheduler.now, self._node_id, start, Slot(applied_end), state_hash))

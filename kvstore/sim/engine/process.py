@@ -18,8 +18,8 @@ from kvstore.paxos.effects import Status
 from kvstore.paxos.types import Configuration, NodeId, NotLeader, Slot, WindowFull
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
-from kvstore.sim.checkers.consensus import ConsensusJudge
-from kvstore.sim.checkers.state import StateJudge
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import (
     Call,
@@ -31,20 +31,20 @@ from kvstore.sim.engine.events import (
     ProcessStarted,
     Trace,
 )
-from kvstore.sim.engine.handshake import Greetings
-from kvstore.sim.engine.network import InFlight, Network
-from kvstore.sim.engine.node import Life, ProcessSettings
+from kvstore.sim.engine.handshake import Handshaker
+from kvstore.sim.engine.network import Network, Packet
+from kvstore.sim.engine.node import Incarnation, ProcessSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
-from kvstore.sim.engine.state_file import StateFile, WatchedStore
+from kvstore.sim.engine.state_file import InstrumentedStore, StateFile
 from kvstore.sim.linearizability.history import Failed, Unknown
-from kvstore.sim.workloads.watchers import WatchDesk
+from kvstore.sim.workloads.watchers import WatchServer
 
-__all__ = ["Condition", "Process"]
+__all__ = ["Process", "ProcessState"]
 
 _INBOX_MAX: Final = 2000
 
 
-class Condition(enum.Enum):
+class ProcessState(enum.Enum):
     RUNNING = "running"
     PAUSED = "paused"
     DOWN = "down"
@@ -56,13 +56,13 @@ class Process:
         node_id: NodeId,
         *,
         settings: ProcessSettings,
-        first: Configuration,
+        initial: Configuration,
         scheduler: Scheduler,
         network: Network,
         disk: SimulatedDisk,
         state_file: StateFile,
-        consensus: ConsensusJudge,
-        state_judge: StateJudge,
+        consensus: ConsensusChecker,
+        state_checker: StateChecker,
         trace: Trace,
         rng: Random,
         watch_rng: Random,
@@ -73,39 +73,39 @@ class Process:
         self.disk = disk
         self.clock = Clock(scheduler)
         self._settings = settings
-        self._first = first
+        self._initial = initial
         self._scheduler = scheduler
         self._network = network
         self._state_file = state_file
         self._consensus = consensus
-        self._states = state_judge
+        self._states = state_checker
         self._trace = trace
         self._rng = rng
         self._watch_rng = watch_rng
         self._fetch_snapshot = fetch_snapshot
         self._power_lost = False
-        self._life: Life | None = None
+        self._incarnation: Incarnation | None = None
 
     # The life of a process
 
     def start(self) -> None:
         """A new process finds what its disk holds."""
-        assert self.condition is Condition.DOWN, f"node {self.node_id} is {self.condition.value}"
-        self.clock.begin(self._rng.uniform(0.0, 1000.0))
-        applied_end, state_hash = self._state_file.look(self._settings.limits)
-        self._states.process_started(
+        assert self.state is ProcessState.DOWN, f"node {self.node_id} is {self.state.value}"
+        self.clock.reset(self._rng.uniform(0.0, 1000.0))
+        applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
+        self._states.on_start(
             self.node_id,
             applied_end=applied_end,
             state_hash=state_hash,
             power_lost=self._power_lost,
-            beyond=self._state_file.beyond_progress(),
-            too_many=self._state_file.too_many(self._settings.limits),
+            uncommitted_rows=self._state_file.uncommitted_rows(),
+            exceeded_limits=self._state_file.exceeded_limits(self._settings.limits),
         )
         self._power_lost = False
-        self._life = life = Life(
+        self._incarnation = incarnation = Incarnation(
             self.node_id,
             settings=self._settings,
-            first=self._first,
+            initial=self._initial,
             scheduler=self._scheduler,
             clock=self.clock,
             network=self._network,
@@ -113,79 +113,79 @@ class Process:
             state_file=self._state_file,
             applied_end=Slot(applied_end),
             consensus=self._consensus,
-            state_judge=self._states,
+            state_checker=self._states,
             trace=self._trace,
             rng=Random(self._rng.getrandbits(64)),  # noqa: S311  a seed, no secret
             watch_rng=self._watch_rng,
-            die=self.kill,
-            on_behind=lambda source: self._fetch_snapshot(self.node_id, source),
+            kill=self.kill,
+            fetch_snapshot=lambda source: self._fetch_snapshot(self.node_id, source),
             intercept=self.intercept,
         )
-        recovered = life.booted.recovered
-        self._states.log_begins(self.node_id, recovered.first_slot, applied_end=applied_end)
-        self._consensus.process_started(self.node_id, promised=recovered.promised, decided_end=recovered.decided_end)
+        recovered = incarnation.booted.recovered
+        self._states.check_log_start(self.node_id, recovered.first_slot, applied_end=applied_end)
+        self._consensus.on_start(self.node_id, promised=recovered.promised, decided_end=recovered.decided_end)
         self._trace.emit(
             ProcessStarted(
                 self._scheduler.now,
                 self.node_id,
-                life.booted.log.identity.incarnation,
+                incarnation.booted.log.identity.incarnation,
                 recovered.promised,
                 recovered.decided_end,
             )
         )
         self._network.reconnect()
-        life.wake()
+        incarnation.wake()
 
-    def kill(self, why: str, *, power_lost: bool = False) -> None:
+    def kill(self, reason: str, *, power_lost: bool = False) -> None:
         """The process is gone at once. With the power goes what the state's file had not synced; that may be all."""
-        life, self._life = self._life, None
-        if life is None:
+        incarnation, self._incarnation = self._incarnation, None
+        if incarnation is None:
             return
-        in_services = life.services.calls
-        life.end()
-        self.disk.lose_process(power_lost=power_lost)
+        lock_calls = incarnation.locks.calls
+        incarnation.end()
+        self.disk.crash(power_lost=power_lost)
         if power_lost:
             self._state_file.lose_power()
         else:
-            self._state_file.lose_process()
+            self._state_file.crash()
         self._power_lost = power_lost
-        applied_end, _ = self._state_file.look(self._settings.limits)
-        self._trace.emit(ProcessCrashed(self._scheduler.now, self.node_id, why, Slot(applied_end)))
-        self._network.process_ended(self.node_id, hint_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
+        applied_end, _ = self._state_file.read_progress(self._settings.limits)
+        self._trace.emit(ProcessCrashed(self._scheduler.now, self.node_id, reason, Slot(applied_end)))
+        self._network.process_ended(self.node_id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
         if not power_lost:  # else nobody is left to tell the clients
-            life.desk.process_ended()
-            for call in in_services:
-                call.answer(Unknown("the node's process ended"))
+            incarnation.handler.process_ended()
+            for call in lock_calls:
+                call.respond(Unknown("the node's process ended"))
 
     def intercept(self, _step: Step, /) -> bool:
         """Let a subclass observe a step before it is performed; returning True marks the step as handled."""
         return False
 
-    def end_services(self) -> None:
+    def cancel_tasks(self) -> None:
         """The run is over: nothing goes on in the background."""
-        if self._life is not None:
-            self._life.services.end()
+        if self._incarnation is not None:
+            self._incarnation.locks.end()
 
-    def kill_at(self, point: str, passages: int, *, then: Callable[[], None]) -> None:
+    def kill_at(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
         """The process dies at the ``passages``-th passage (from 1) of a point; ``then`` is called after that."""
-        self._alive.kill_switch.arm(point, passages, then)
+        self._current.failpoint.arm(point, hits, then)
 
-    def spare(self) -> None:
+    def disarm_failpoint(self) -> None:
         """Takes ``kill_at`` back."""
-        if self._life is not None:
-            self._life.kill_switch.disarm()
+        if self._incarnation is not None:
+            self._incarnation.failpoint.disarm()
 
     def pause(self) -> None:
         """SIGSTOP: nothing happens in it; what comes waits."""
-        if self._life is not None and not self._life.is_paused:
-            self._life.pause()
+        if self._incarnation is not None and not self._incarnation.is_paused:
+            self._incarnation.pause()
             self._trace.emit(ProcessPaused(self._scheduler.now, self.node_id))
 
     def resume(self) -> None:
         """SIGCONT."""
-        if self._life is not None and self._life.is_paused:
+        if self._incarnation is not None and self._incarnation.is_paused:
             self._trace.emit(ProcessResumed(self._scheduler.now, self.node_id))
-            self._life.resume()
+            self._incarnation.resume()
 
     def set_clock_rate(self, rate: float) -> None:
         self.clock.set_rate(rate)
@@ -196,68 +196,68 @@ class Process:
         self._clock_changed()
 
     def _clock_changed(self) -> None:
-        if self._life is not None:
-            self._life.wake()
+        if self._incarnation is not None:
+            self._incarnation.wake()
 
     # What a run looks at
 
     @property
-    def condition(self) -> Condition:
-        if self._life is None:
-            return Condition.DOWN
-        return Condition.PAUSED if self._life.is_paused else Condition.RUNNING
+    def state(self) -> ProcessState:
+        if self._incarnation is None:
+            return ProcessState.DOWN
+        return ProcessState.PAUSED if self._incarnation.is_paused else ProcessState.RUNNING
 
     @property
     def is_up(self) -> bool:
-        return self._life is not None
+        return self._incarnation is not None
 
     @property
     def replica(self) -> Replica:
-        return self._alive.booted.replica
+        return self._current.booted.replica
 
     @property
     def paxos(self) -> Paxos:
-        return self._alive.booted.paxos
+        return self._current.booted.paxos
 
     @property
-    def greetings(self) -> Greetings:
-        return self._alive.greetings
+    def handshaker(self) -> Handshaker:
+        return self._current.handshaker
 
     @property
-    def store(self) -> WatchedStore:
-        return self._alive.booted.store
+    def store(self) -> InstrumentedStore:
+        return self._current.booted.store
 
     @property
-    def _alive(self) -> Life:
-        assert self._life is not None, f"node {self.node_id} is down"
-        return self._life
+    def _current(self) -> Incarnation:
+        assert self._incarnation is not None, f"node {self.node_id} is down"
+        return self._incarnation
 
     def status(self) -> Status:
         return self.paxos.status()
 
     @property
-    def owed(self) -> int:
+    def pending_requests(self) -> int:
         """How many requests wait here that somebody has to settle."""
-        return 0 if self._life is None else self._life.desk.owed
+        return 0 if self._incarnation is None else self._incarnation.handler.pending_requests
 
     # Inputs
 
-    def deliver(self, wire: InFlight) -> bool:
+    def deliver(self, packet: Packet) -> bool:
         """A message reaches the inbox; False where that is full."""
-        life = self._alive
-        if life.waiting >= _INBOX_MAX:
+        incarnation = self._current
+        if incarnation.inbox_size >= _INBOX_MAX:
             return False
-        life.post(wire)
+        incarnation.post(packet)
         return True
 
-    def greets(self, other: "Process") -> bool:
+    def shake_hands(self, other: "Process") -> bool:
         """Whether the two listen to each other. Who is refused has an old log, and begins another one."""
-        for caller, host in ((self, other), (other, self)):
-            refused = host.greetings.hear(caller.greetings.introduction(host.node_id))
-            if refused is not None:
-                caller.kill(f"refused by node {host.node_id}")
-                caller.disk.is_refused(refused)
-                caller.start()
+        for dialer, listener in ((self, other), (other, self)):
+            rejection = listener.handshaker.verify(dialer.handshaker.create(listener.node_id))
+            if rejection is not None:
+                dialer.kill(f"refused by node {listener.node_id}")
+                dialer.disk.mark_stale(rejection)
+                dialer.start()
                 return False
         return True
 
@@ -273,8 +273,8 @@ class Process:
 
     def commit_state(self) -> None:
         """Everything applied is in the state's file: no end of the process takes it back."""
-        if self._life is not None:
-            self._life.booted.store.commit()
+        if self._incarnation is not None:
+            self._incarnation.booted.store.commit()
 
     def committed_state(self) -> bytes:
         """The whole state, as other nodes get it."""
@@ -283,11 +283,11 @@ class Process:
 
     def receive_snapshot(self, source: NodeId, content: bytes) -> None:
         """The state of ``source`` has come; the node goes on from it, unless it has caught up meanwhile."""
-        life = self._life
-        if life is not None:
-            life.post(lambda now: life.install(source, content, now))
+        incarnation = self._incarnation
+        if incarnation is not None:
+            incarnation.post(lambda now: incarnation.install(source, content, now))
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Asks the replica to hand its leadership over, if it leads."""
         self.inject(lambda replica, now: replica.transfer_leadership(now))
 
@@ -300,39 +300,41 @@ class Process:
 
         self.inject(propose)
 
-    def inject(self, act: Callable[[Replica, float], object]) -> None:
+    def inject(self, action: Callable[[Replica, float], object]) -> None:
         """``act`` is an input like any other: it takes place with the next turn."""
-        life = self._life
-        if life is not None:
-            replica = life.booted.replica
-            life.post(lambda now: _ignore(act(replica, now)))
+        incarnation = self._incarnation
+        if incarnation is not None:
+            replica = incarnation.booted.replica
+            incarnation.post(lambda now: _ignore(action(replica, now)))
 
     def call(self, call: Call) -> None:
         """A client's request arrives."""
-        life = self._life
-        if life is None:
-            call.answer(Failed("connection refused"))
+        incarnation = self._incarnation
+        if incarnation is None:
+            call.respond(Failed("connection refused"))
             return
-        desk, services, request = life.desk, life.services, call.request
+        handler, locks, request = incarnation.handler, incarnation.locks, call.request
         if isinstance(request, LockRequest | UnlockRequest):
-            life.post(lambda _now: services.start(call, request))
+            incarnation.post(lambda _now: locks.start(call, request))
             return
-        desk.arrives(call)
-        life.post(lambda _now: desk.take(call))
+        handler.register(call)
+        incarnation.post(lambda _now: handler.handle(call))
 
-    def visit(self, act: Callable[[WatchDesk], None]) -> None:
+    def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
         """A client that watches says something. Streams are served between turns; a paused process hears nothing."""
-        if self._life is not None and not self._life.is_paused:
-            desk = self._life.watch_desk
-            act(desk)
-            desk.work()
+        if self._incarnation is not None and not self._incarnation.is_paused:
+            server = self._incarnation.watch_server
+            action(server)
+            server.drain()
 
     def cancel(self, call: Call) -> None:
         """The client has stopped waiting, and says so."""
-        life = self._life
-        if life is not None:
-            waits_at = life.services if isinstance(call.request, LockRequest | UnlockRequest) else life.desk
-            life.post(lambda _now: waits_at.give_up(call))
+        incarnation = self._incarnation
+        if incarnation is not None:
+            handler = (
+                incarnation.locks if isinstance(call.request, LockRequest | UnlockRequest) else incarnation.handler
+            )
+            incarnation.post(lambda _now: handler.cancel(call))
 
 
 def _ignore(_result: object) -> None:

@@ -19,7 +19,7 @@ from contextvars import Context, copy_context
 from random import Random
 from typing import Any, cast
 
-__all__ = ["Clock", "Post", "Scheduler", "ServiceLoop", "wander"]
+__all__ = ["Clock", "Post", "Scheduler", "SimulatedEventLoop", "vary_clock_rate"]
 
 
 class Scheduler:
@@ -29,21 +29,21 @@ class Scheduler:
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._scheduled = 0
 
-    def at(self, time: float, happening: Callable[[], None]) -> None:
+    def at(self, time: float, callback: Callable[[], None]) -> None:
         """``happening`` takes place at ``time``, or now if that has passed. Nothing is ever taken back: what has lost
         its reason does nothing when its time comes."""
         self._scheduled += 1
-        heapq.heappush(self._queue, (max(time, self.now), self._scheduled, happening))
+        heapq.heappush(self._queue, (max(time, self.now), self._scheduled, callback))
 
-    def after(self, delay_s: float, happening: Callable[[], None]) -> None:
-        self.at(self.now + delay_s, happening)
+    def after(self, delay_s: float, callback: Callable[[], None]) -> None:
+        self.at(self.now + delay_s, callback)
 
     def step(self) -> bool:
         """The next happening takes place; False where none is left."""
         if not self._queue:
             return False
-        self.now, _, happening = heapq.heappop(self._queue)
-        happening()
+        self.now, _, callback = heapq.heappop(self._queue)
+        callback()
         return True
 
     @property
@@ -56,7 +56,7 @@ class Clock:
         self._scheduler = scheduler
         self._since = 0.0
         self._reading = 0.0
-        self._ran_s = 0.0
+        self._elapsed_s = 0.0
         self._jumped_s = 0.0
         self.rate = 1.0
         """How many of its seconds pass in a true one."""
@@ -65,42 +65,42 @@ class Clock:
         return self._reading + (self._scheduler.now - self._since) * self.rate
 
     @property
-    def ran_s(self) -> float:
+    def elapsed_s(self) -> float:
         """How many of its seconds have passed since the world began, whatever it reads: no process changes that."""
-        return self._ran_s + (self._scheduler.now - self._since) * self.rate
+        return self._elapsed_s + (self._scheduler.now - self._since) * self.rate
 
     @property
-    def passed_s(self) -> float:
+    def elapsed_with_jumps_s(self) -> float:
         """How many seconds have passed by its readings since the world began: with those that it jumped over."""
-        return self.ran_s + self._jumped_s
+        return self.elapsed_s + self._jumped_s
 
-    def begin(self, reading: float) -> None:
+    def reset(self, reading: float) -> None:
         """A new process: the clock reads ``reading``."""
-        self._ran_s = self.ran_s
+        self._elapsed_s = self.elapsed_s
         self._since, self._reading = self._scheduler.now, reading
 
     def set_rate(self, rate: float) -> None:
-        self.begin(self.now())
+        self.reset(self.now())
         self.rate = rate
 
     def jump(self, seconds: float) -> None:
         """Ahead only."""
         assert seconds >= 0, f"a monotonic clock does not go back by {seconds}"
         self._jumped_s += seconds
-        self.begin(self.now() + seconds)
+        self.reset(self.now() + seconds)
 
     def true_seconds_until(self, reading: float) -> float:
         """How long until it reads that, if its rate stays as it is."""
         return max(0.0, reading - self.now()) / self.rate
 
 
-def wander(
-    scheduler: Scheduler, rng: Random, set_rate: Callable[[float], None], *, drift: float, each_s: float
+def vary_clock_rate(
+    scheduler: Scheduler, rng: Random, set_rate: Callable[[float], None], *, drift: float, period_s: float
 ) -> None:
     """For ever: a clock keeps a rate for about ``each_s``, then another, ``drift`` from the true one at most."""
     set_rate(1.0 + drift * rng.choice((-1.0, 1.0, rng.uniform(-1.0, 1.0))))
-    again_s = each_s * rng.uniform(0.2, 2.0)
-    scheduler.after(again_s, lambda: wander(scheduler, rng, set_rate, drift=drift, each_s=each_s))
+    delay_s = period_s * rng.uniform(0.2, 2.0)
+    scheduler.after(delay_s, lambda: vary_clock_rate(scheduler, rng, set_rate, drift=drift, period_s=period_s))
 
 
 Post = Callable[[Callable[[float], None]], None]
@@ -128,7 +128,7 @@ class _Handle:
             self._context.run(self._callback, *self._args)
 
 
-class ServiceLoop:
+class SimulatedEventLoop:
     """``post``: something is to be done in the next turn, at a time of the node's clock."""
 
     def __init__(self, scheduler: Scheduler, clock: Clock, post: Post) -> None:
@@ -141,13 +141,13 @@ class ServiceLoop:
         """Until nothing is ready any more."""
         if not self._ready:
             return
-        around = asyncio._get_running_loop()  # noqa: SLF001  made for whoever implements a loop
+        outer_loop = asyncio._get_running_loop()  # noqa: SLF001  made for whoever implements a loop
         asyncio._set_running_loop(self._as_asyncio)  # noqa: SLF001
         try:
             while self._ready:
                 self._ready.popleft().run()
         finally:
-            asyncio._set_running_loop(around)  # noqa: SLF001
+            asyncio._set_running_loop(outer_loop)  # noqa: SLF001
 
     # What asyncio asks of a loop
 
@@ -178,11 +178,11 @@ class ServiceLoop:
     ) -> _Handle:
         handle = _Handle(callback, args, context)
 
-        def ring() -> None:
+        def fire() -> None:
             if not handle.cancelled():
                 self._post(lambda _now: self._ready.append(handle))
 
-        self._scheduler.after(self._clock.true_seconds_until(when), ring)
+        self._scheduler.after(self._clock.true_seconds_until(when), fire)
         return handle
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:

@@ -24,9 +24,9 @@ from kvstore.state.store import Store
 from kvstore.state.validation import Limits
 from kvstore.state.work import Work
 
-__all__ = ["StateFile", "WatchedPaxos", "WatchedStore", "applied_end_of"]
+__all__ = ["InstrumentedPaxos", "InstrumentedStore", "StateFile", "applied_end_of"]
 
-_COPIES_KEPT = 2
+_CHECKPOINTS_MAX = 2
 
 
 class StateFile:
@@ -34,29 +34,29 @@ class StateFile:
         self._rng = rng
         self._checkpoint_chance = checkpoint_chance
         self._connection = _open(None)
-        self._copies: list[bytes] = []
+        self._checkpoints: list[bytes] = []
 
     @property
     def connection(self) -> sqlite3.Connection:
         return self._connection
 
-    def committed(self) -> None:
+    def on_commit(self) -> None:
         """A turn was committed: maybe a checkpoint follows."""
         if self._rng.random() < self._checkpoint_chance:
-            self._copies.append(self._connection.serialize())
-            del self._copies[:-_COPIES_KEPT]
+            self._checkpoints.append(self._connection.serialize())
+            del self._checkpoints[:-_CHECKPOINTS_MAX]
 
-    def checkpointed(self) -> None:
+    def on_checkpoint(self) -> None:
         """All that was committed is durable: no loss of power goes back further."""
-        self._copies = [self._connection.serialize()] * _COPIES_KEPT
+        self._checkpoints = [self._connection.serialize()] * _CHECKPOINTS_MAX
 
     def replace(self, content: bytes) -> None:
         """Another node's state takes the place of this one, durably, and says so."""
         self._reopen(content)
         mark_installed(self._connection)
-        self.checkpointed()
+        self.on_checkpoint()
 
-    def lose_process(self) -> None:
+    def crash(self) -> None:
         """Another process will open the file: what was committed is there, a transaction in progress is not."""
         if self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
@@ -65,23 +65,25 @@ class StateFile:
     def lose_power(self) -> None:
         """The file is one of those that were ever safely on the disk."""
         if self._rng.random() < 0.3:
-            self.lose_process()
+            self.crash()
         else:
-            survivors = [None, *self._copies] if len(self._copies) < _COPIES_KEPT else [*self._copies]
+            survivors = (
+                [None, *self._checkpoints] if len(self._checkpoints) < _CHECKPOINTS_MAX else [*self._checkpoints]
+            )
             self._reopen(self._rng.choice(survivors))
 
     def overwrite(self, content: bytes) -> None:
         """Replace the file with a copy while the node is down, as an operator would."""
         self._reopen(content)
 
-    def beyond_progress(self) -> list[str]:
+    def uncommitted_rows(self) -> list[str]:
         """What the file holds of turns that, by its own account, were never committed (L9)."""
         applied_end, rows_end, opened = self._connection.execute(
             "SELECT applied_end, rows_end, sessions_opened FROM progress"
         ).fetchone()
         return [
-            f"{what} {newest}"
-            for what, query, end in (
+            f"{label} {newest}"
+            for label, query, end in (
                 ("revisions row", "SELECT max(id) FROM revisions", rows_end),
                 ("session used in slot", "SELECT max(last_slot) FROM sessions", applied_end),
                 ("session", "SELECT max(id) FROM sessions", opened + 1),
@@ -89,11 +91,11 @@ class StateFile:
             if (newest := self._connection.execute(query).fetchone()[0]) is not None and newest >= end
         ]
 
-    def too_many(self, limits: Limits) -> list[str]:
+    def exceeded_limits(self, limits: Limits) -> list[str]:
         """What the file holds more of than the limits allow (L13), or of sessions that are gone."""
         return [
-            f"{what}: {found}"
-            for what, query, allowed in (
+            f"{label}: {found}"
+            for label, query, allowed in (
                 ("sessions", "SELECT count(*) FROM sessions", limits.sessions_max),
                 (
                     "answers of one session",
@@ -109,7 +111,7 @@ class StateFile:
             if (found := self._connection.execute(query).fetchone()[0]) is not None and found > allowed
         ]
 
-    def look(self, limits: Limits) -> tuple[int, bytes]:
+    def read_progress(self, limits: Limits) -> tuple[int, bytes]:
         """``applied_end`` and the state hash that a process would find."""
         store = Store(self._connection, limits)
         return store.applied_end, store.state_hash
@@ -136,7 +138,7 @@ def applied_end_of(content: bytes) -> int:
         connection.close()
 
 
-class WatchedPaxos(Paxos):
+class InstrumentedPaxos(Paxos):
     def __init__(
         self,
         config: PaxosConfig,
@@ -189,7 +191,7 @@ class WatchedPaxos(Paxos):
             del self._unresolved[proposal_id]
 
 
-class WatchedStore(Store):
+class InstrumentedStore(Store):
     """``within_turn`` may raise: the process dies within the transaction."""
 
     def __init__(
@@ -197,15 +199,15 @@ class WatchedStore(Store):
         file: StateFile,
         limits: Limits,
         *,
-        within_turn: Callable[[], None],
+        after_slot: Callable[[], None],
         on_apply: Callable[[int, CommandBatch | None, list[Result]], None],
-        on_turn: Callable[[int, bytes], None],
+        on_iteration_end: Callable[[int, bytes], None],
         on_commit: Callable[[int, bytes], None],
     ) -> None:
         self._file = file
-        self._within_turn = within_turn
+        self._after_slot = after_slot
         self._on_apply = on_apply
-        self._on_turn = on_turn
+        self._on_iteration_end = on_iteration_end
         self._on_commit = on_commit
         super().__init__(file.connection, limits)
 
@@ -214,12 +216,12 @@ class WatchedStore(Store):
     ) -> Work[list[Result]]:
         results = yield from super().apply_in_steps(slot, batch, configuration=configuration)
         self._on_apply(slot, batch, results)
-        self._within_turn()
+        self._after_slot()
         return results
 
     def checkpoint(self) -> None:
         super().checkpoint()
-        self._file.checkpointed()
+        self._file.on_checkpoint()
 
     def install(self, content: bytes) -> None:
         """Goes on with another node's state."""
@@ -229,11 +231,11 @@ class WatchedStore(Store):
 
     def end_iteration(self) -> None:
         super().end_iteration()
-        self._on_turn(self.applied_end, self.state_hash)
+        self._on_iteration_end(self.applied_end, self.state_hash)
 
     def commit(self) -> None:
         super().commit()
         if self.is_applying:
             return
         self._on_commit(self.applied_end, self.state_hash)
-        self._file.committed()
+        self._file.on_commit()

@@ -24,7 +24,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.etcd.rpc_pb2 import KeyValue as WireKeyValue
 
 from kvstore.paxos.types import Payload, Value
-from kvstore.sim.engine.events import LOCK, Reply
+from kvstore.sim.engine.events import LOCK_NAME, Reply
 from kvstore.sim.linearizability.decided_log import Command, Opaque
 from kvstore.sim.linearizability.model import (
     Action,
@@ -39,24 +39,32 @@ from kvstore.sim.linearizability.model import (
 )
 from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, Rejection, Result
 
-__all__ = ["answers_of", "commands_of", "entry_of", "range_request", "range_response", "requests_of", "response_of"]
+__all__ = [
+    "commands_of",
+    "entry_of",
+    "expand_entries",
+    "expand_results",
+    "range_request",
+    "range_response",
+    "response_of",
+]
 
 
-def requests_of(entries: Iterable[Entry]) -> Iterator[Entry]:
+def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
     for entry in entries:
         if not entry.HasField("put_batch"):
             yield entry
             continue
-        for place, (key, value) in enumerate(zip(entry.put_batch.keys, entry.put_batch.values, strict=True)):
+        for offset, (key, value) in enumerate(zip(entry.put_batch.keys, entry.put_batch.values, strict=True)):
             yield Entry(
                 session=entry.session,
-                sequence=entry.sequence + place,
-                unanswered_from=0 if place else entry.unanswered_from,
+                sequence=entry.sequence + offset,
+                unanswered_from=0 if offset else entry.unanswered_from,
                 put=PutRequest(key=key, value=value),
             )
 
 
-def answers_of(results: Iterable[Result]) -> Iterator[CommandResult]:
+def expand_results(results: Iterable[Result]) -> Iterator[CommandResult]:
     for result in results:
         if isinstance(result, PutBatchResult):
             yield from result.results()
@@ -73,13 +81,13 @@ _TARGETS: Final = {
 _NAMES: Final = {target: name for name, target in _TARGETS.items()}
 
 
-def entry_of(action: Write, *, session: int, sequence: int, looks_back: bool = True) -> Entry:
+def entry_of(action: Write, *, session: int, sequence: int, prev_kv: bool = True) -> Entry:
     """The entry that asks for ``action`` and, unless it is a put that does not look back, for what was there before."""
     match action:
-        case Put(key, value, lease=0) if session and not looks_back:
+        case Put(key, value, lease=0) if session and not prev_kv:
             return Entry(session=session, sequence=sequence, put_batch=PutBatch(keys=[key], values=[value]))
         case Put(key, value, lease):
-            put = PutRequest(key=key, value=value, lease=lease, prev_kv=looks_back)
+            put = PutRequest(key=key, value=value, lease=lease, prev_kv=prev_kv)
             return Entry(session=session, sequence=sequence, put=put)
         case Delete(key, range_end):
             request = DeleteRangeRequest(key=key, range_end=range_end, prev_kv=True)
@@ -98,10 +106,10 @@ def range_response(response: RangeResponse) -> Response:
     return Response(response.header.revision, _entries(response.kvs), response.count)
 
 
-def response_of(result: Reply, *, looks_back: bool = True) -> Response | None:
+def response_of(result: Reply, *, prev_kv: bool = True) -> Response | None:
     """What a client learns from the result of its write; None if it is none of a write."""
     match result:
-        case PutResponse() if not looks_back and not result.HasField("prev_kv"):
+        case PutResponse() if not prev_kv and not result.HasField("prev_kv"):
             return Response(result.header.revision)
         case PutResponse():
             before = (result.prev_kv,) if result.HasField("prev_kv") else ()
@@ -109,7 +117,7 @@ def response_of(result: Reply, *, looks_back: bool = True) -> Response | None:
         case DeleteRangeResponse():
             return Response(result.header.revision, _entries(result.prev_kvs), result.deleted)
         case TxnResponse():
-            return Response(result.header.revision, _found(result), succeeded=result.succeeded)
+            return Response(result.header.revision, _previous_entries(result), succeeded=result.succeeded)
         case _:
             return None
 
@@ -118,8 +126,8 @@ def commands_of(
     value: Value,
     results: list[CommandResult],
     *,
-    is_repeated: Callable[[int, Entry], bool],
-    is_internal: Callable[[int], bool],
+    is_duplicate: Callable[[int, Entry], bool],
+    is_node_session: Callable[[int], bool],
 ) -> tuple[Command, ...]:
     """What a decided value asks of the store, request by request; ``results`` tell which were refused.
 
@@ -131,18 +139,18 @@ def commands_of(
         return (Command(Opaque(repr(value).encode())),)
     batch = CommandBatch.FromString(value.data)
     commands = []
-    for index, (entry, result) in enumerate(zip(requests_of(batch.entries), results, strict=True)):
-        session, sequence, refused = entry.session, entry.sequence, isinstance(result, Rejection)
+    for index, (entry, result) in enumerate(zip(expand_entries(batch.entries), results, strict=True)):
+        session, sequence, rejected = entry.session, entry.sequence, isinstance(result, Rejection)
         if isinstance(result, LeasesExpired):
             commands += [Command(EndLease(lease_id), asked=False) for lease_id in result.lease_ids]
-        elif not is_internal(session):
-            commands.append(Command(_action_of(entry), session, sequence, refused=refused))
-        elif refused or is_repeated(index, entry):
+        elif not is_node_session(session):
+            commands.append(Command(_action_of(entry), session, sequence, refused=rejected))
+        elif rejected or is_duplicate(index, entry):
             commands.append(Command(Opaque(entry.SerializeToString(deterministic=True))))
         else:
             action = _action_of(entry)
-            is_of_lock = isinstance(action, Write) and action.key.startswith(LOCK + b"/")
-            commands.append(Command(action, asked=not (is_of_lock or isinstance(action, EndLease))))
+            is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
+            commands.append(Command(action, asked=not (is_lock_key or isinstance(action, EndLease))))
     return tuple(commands)
 
 
@@ -170,8 +178,8 @@ def _txn(action: CompareAndSwap) -> TxnRequest:
         change = RequestOp(request_delete_range=DeleteRangeRequest(key=action.key, prev_kv=True))
     else:
         change = RequestOp(request_put=PutRequest(key=action.key, value=action.value, prev_kv=True))
-    look = RequestOp(request_range=RangeRequest(key=action.key))
-    return TxnRequest(compare=[compare], success=[change], failure=[look])
+    read = RequestOp(request_range=RangeRequest(key=action.key))
+    return TxnRequest(compare=[compare], success=[change], failure=[read])
 
 
 def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
@@ -181,7 +189,7 @@ def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
     return CompareAndSwap(compare.key, name, getattr(compare, name), value)  # type: ignore[arg-type]
 
 
-def _found(response: TxnResponse) -> tuple[KeyValue, ...]:
+def _previous_entries(response: TxnResponse) -> tuple[KeyValue, ...]:
     """What was there before, whichever branch told it."""
     (operation,) = response.responses
     match operation.WhichOneof("response"):
@@ -196,7 +204,5 @@ def _found(response: TxnResponse) -> tuple[KeyValue, ...]:
             raise AssertionError(f"a compare-and-swap was answered with {other}")
 
 
-def _entries(found: Iterable[WireKeyValue]) -> tuple[KeyValue, ...]:
-    return tuple(
-        KeyValue(one.key, one.value, one.create_revision, one.mod_revision, one.version, one.lease) for one in found
-    )
+def _entries(kvs: Iterable[WireKeyValue]) -> tuple[KeyValue, ...]:
+    return tuple(KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in kvs)

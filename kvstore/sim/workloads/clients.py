@@ -29,7 +29,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.paxos.types import NodeId
-from kvstore.sim.engine.events import AboutLease, Call, ClientCalled, ClientReturned, Consistency, Reply, Trace
+from kvstore.sim.engine.events import Call, ClientCalled, ClientReturned, Consistency, LeaseOrLockRequest, Reply, Trace
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
@@ -62,12 +62,12 @@ class Attempt:
     """``action`` None opens a session. Raises nothing: the script is sent a ``Reply``."""
 
     node: NodeId
-    action: Action | AboutLease | None
+    action: Action | LeaseOrLockRequest | None
     timeout_s: float
     session: int = 0
     sequence: int = 0
     consistency: Consistency = Consistency.LINEARIZABLE
-    looks_back: bool = True
+    prev_kv: bool = True
     """Whether a put asks what was there before it."""
 
 
@@ -93,10 +93,10 @@ class ClientLink:
         self.loss: dict[int, float] = {}
         """Faults at work, and how much each loses."""
 
-    def carry(self, what: Callable[[], None]) -> None:
+    def send(self, deliver: Callable[[], None]) -> None:
         if any(self._rng.random() < loss for loss in self.loss.values()):
             return
-        self._scheduler.after(self._latency_s * (0.5 + self._rng.random()), what)
+        self._scheduler.after(self._latency_s * (0.5 + self._rng.random()), deliver)
 
 
 @dataclass(slots=True)
@@ -116,7 +116,7 @@ class Client:
     serializable: list[SerializableRead]
     stopping: bool = False
     done: bool = False
-    answered: int = 0
+    completed: int = 0
     """Operations that got a response."""
     _script: Script | None = None
     _call: Call | None = None
@@ -129,20 +129,20 @@ class Client:
         return self.recorder.invoked(self.name, action, at=self.scheduler.now, session=session, sequence=sequence)
 
     def end(self, operation: int, outcome: Outcome) -> None:
-        self.answered += isinstance(outcome, Response)
+        self.completed += isinstance(outcome, Response)
         self.recorder.returned(operation, outcome, at=self.scheduler.now)
 
     def _advance(self, reply: Reply | None) -> None:
         assert self._script is not None
         try:
-            wanted = self._script.send(reply)
+            step = self._script.send(reply)
         except StopIteration:
             self.done = True
             return
-        if isinstance(wanted, Pause):
-            self.scheduler.after(wanted.seconds, lambda: self._advance(None))
+        if isinstance(step, Pause):
+            self.scheduler.after(step.seconds, lambda: self._advance(None))
         else:
-            self._attempt(wanted)
+            self._attempt(step)
 
     def _attempt(self, attempt: Attempt) -> None:
         call = Call(
@@ -150,7 +150,7 @@ class Client:
             self.name,
             attempt.node,
             _request(attempt),
-            lambda reply: self.link.carry(lambda: self._on_reply(call, attempt, reply)),
+            lambda reply: self.link.send(lambda: self._on_reply(call, attempt, reply)),
         )
         self._call = call
         self.trace.emit(
@@ -165,21 +165,21 @@ class Client:
                 attempt.sequence,
             )
         )
-        self.link.carry(lambda: self.deliver(call))
+        self.link.send(lambda: self.deliver(call))
         self.scheduler.after(attempt.timeout_s, lambda: self._on_timeout(call, attempt))
 
     def _on_reply(self, call: Call, attempt: Attempt, reply: Reply) -> None:
         if self._call is not call:
             return
         self._call = None
-        outcome = reply if isinstance(reply, _NO_OUTCOME) else outcome_of(reply, looks_back=attempt.looks_back)
+        outcome = reply if isinstance(reply, _NO_OUTCOME) else outcome_of(reply, prev_kv=attempt.prev_kv)
         self.trace.emit(ClientReturned(self.scheduler.now, self.name, call.number, attempt.node, outcome))
         self._advance(reply)
 
     def _on_timeout(self, call: Call, attempt: Attempt) -> None:
         if self._call is not call:
             return
-        self.link.carry(lambda: self.cancel(call))
+        self.link.send(lambda: self.cancel(call))
         self._on_reply(call, attempt, Unknown("timed out"))
 
 
@@ -217,7 +217,7 @@ class _Worker:
         self._session = 0
         self._sequence = 0
         self._values = 0
-        self._seen: dict[bytes, Response] = {}
+        self._last_reads: dict[bytes, Response] = {}
         """The last that was read of a key: what a compare-and-swap compares with."""
 
     def script(self) -> Script:
@@ -230,7 +230,7 @@ class _Worker:
                 if isinstance(reply, SessionOpened):
                     self._session, self._sequence = reply.session, 0
                 else:
-                    self._go_elsewhere()
+                    self._switch_node()
                 continue
             action = self._choose()
             if isinstance(action, Range):
@@ -240,31 +240,31 @@ class _Worker:
             else:
                 yield from self._write(action)
             if self._rng.random() < 0.1:
-                self._go_elsewhere()
+                self._switch_node()
 
     # What to do
 
     def _choose(self) -> Action:
         rng = self._rng
         key = PREFIX + b"%d" % rng.randrange(self._keys)
-        dice = rng.random()
-        if dice < 0.35:
+        draw = rng.random()
+        if draw < 0.35:
             return Put(key, self._value())
-        if dice < 0.60:
+        if draw < 0.60:
             return Range(key)
-        if dice < 0.66:
+        if draw < 0.66:
             return Range(PREFIX, prefix_end(PREFIX), limit=rng.choice((0, 0, 2)))
-        if dice < 0.74:
+        if draw < 0.74:
             return Delete(key)
-        if dice < 0.76:
+        if draw < 0.76:
             return Delete(PREFIX, prefix_end(PREFIX))
         return self._compare_and_swap(key)
 
     def _compare_and_swap(self, key: bytes) -> CompareAndSwap:
         """Against what was seen last, which often still holds."""
         value = None if self._rng.random() < 0.1 else self._value()
-        seen = self._seen.get(key)
-        entry = seen.entries[0] if seen is not None and seen.entries else None
+        last_read = self._last_reads.get(key)
+        entry = last_read.entries[0] if last_read is not None and last_read.entries else None
         compare = self._rng.choice(("mod_revision", "version", "value"))
         if entry is None:
             return CompareAndSwap(key, "create_revision", 0, value)
@@ -274,7 +274,7 @@ class _Worker:
         self._values += 1
         return f"{self._client.name}.{self._values}".encode()
 
-    def _go_elsewhere(self) -> None:
+    def _switch_node(self) -> None:
         self._node = self._rng.choice(self._client.nodes)
 
     # How
@@ -292,11 +292,11 @@ class _Worker:
                 else:
                     self._client.end(operation, response)
                 if not action.range_end:
-                    self._seen[action.key] = response
+                    self._last_reads[action.key] = response
                 return
             if operation is not None:
                 self._client.end(operation, reply if isinstance(reply, Failed) else Unknown(str(reply)))
-            self._go_elsewhere()
+            self._switch_node()
             if self._client.stopping or self._rng.random() < 0.3:
                 return
             yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)
@@ -310,7 +310,7 @@ class _Worker:
             if response is not None:
                 self._client.end(operation, response)
                 return
-            self._go_elsewhere()
+            self._switch_node()
             if not isinstance(reply, Failed):
                 self._client.end(operation, Unknown(str(reply)))
                 return
@@ -320,7 +320,7 @@ class _Worker:
     def _write_in_session(self, action: Write) -> Script:
         self._sequence += 1
         session, sequence = self._session, self._sequence
-        certainly_not = True
+        never_proposed = True
         operation = self._client.begin(action, session=session, sequence=sequence)
         for _ in range(_TRIES_MAX):
             attempt = self._write_attempt(action, session, sequence)
@@ -331,18 +331,18 @@ class _Worker:
                 if self._rng.random() < 0.1:
                     yield from self._repeat(action, session, sequence)
                 return
-            self._go_elsewhere()
-            certainly_not = certainly_not and isinstance(reply, Failed)
+            self._switch_node()
+            never_proposed = never_proposed and isinstance(reply, Failed)
             if isinstance(reply, Rejection):
                 self._client.end(operation, Unknown(reply.message))
                 self._session = 0
                 return
             yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)
-        self._client.end(operation, Failed("never taken") if certainly_not else Unknown("out of patience"))
+        self._client.end(operation, Failed("never taken") if never_proposed else Unknown("out of patience"))
 
     def _repeat(self, action: Write, session: int, sequence: int) -> Script:
         """Sends an answered request once more: the answer must be the same."""
-        self._go_elsewhere()
+        self._switch_node()
         operation = self._client.begin(action, session=session, sequence=sequence)
         attempt = self._write_attempt(action, session, sequence)
         reply = yield attempt
@@ -350,8 +350,8 @@ class _Worker:
 
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
         """Every second of a client's puts does not look back: a session keeps such answers apart from others."""
-        looks_back = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
-        return Attempt(self._node, action, self._timeout_s, session, sequence, looks_back=looks_back)
+        prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
+        return Attempt(self._node, action, self._timeout_s, session, sequence, prev_kv=prev_kv)
 
 
 def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest:
@@ -367,19 +367,19 @@ def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest |
         case LeaseKeepAliveRequest() | LockRequest() | UnlockRequest() as request:
             return request
         case action:
-            return entry_of(action, session=attempt.session, sequence=attempt.sequence, looks_back=attempt.looks_back)
+            return entry_of(action, session=attempt.session, sequence=attempt.sequence, prev_kv=attempt.prev_kv)
 
 
 def _response(reply: Reply | None, attempt: Attempt) -> Response | None:
     if reply is None or isinstance(reply, Failed | Unknown | RangeResponse):
         return None
-    return response_of(reply, looks_back=attempt.looks_back)
+    return response_of(reply, prev_kv=attempt.prev_kv)
 
 
-def outcome_of(reply: Reply, *, looks_back: bool = True) -> Outcome:
+def outcome_of(reply: Reply, *, prev_kv: bool = True) -> Outcome:
     """What a reply means for a history."""
     if isinstance(reply, RangeResponse):
         return range_response(reply)
     if isinstance(reply, Failed | Unknown):
         return reply
-    return response_of(reply, looks_back=looks_back) or Unknown(str(reply))
+    return response_of(reply, prev_kv=prev_kv) or Unknown(str(reply))

@@ -21,41 +21,41 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.paxos.types import NodeId
-from kvstore.sim.checkers.leases import LockBooks
-from kvstore.sim.engine.events import LOCK
+from kvstore.sim.checkers.leases import LockChecker
+from kvstore.sim.engine.events import LOCK_NAME
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
 from kvstore.sim.workloads.clients import PREFIX, Attempt, Client, Pause, Script, outcome_of
 
-__all__ = ["TTL_S", "Holder"]
+__all__ = ["TTL_S", "LeaseHolder"]
 
 TTL_S: Final = 2
 """The shortest that there is."""
-_IDS: Final = 3
+_LEASE_IDS: Final = 3
 """Each holder uses so many ids again and again, until one is spoilt."""
 
 
-class Holder:
+class LeaseHolder:
     """``client`` makes one of a name. ``lasts_s``: when a leader ends a lease that it renewed at 0."""
 
     def __init__(
         self,
         number: int,
         client: Callable[[str], Client],
-        lock: LockBooks,
+        lock: LockChecker,
         *,
         keys: int,
-        lasts_s: float,
+        lifetime_s: float,
         timeout_s: float,
     ) -> None:
         self._number = number
         self._owner = client(f"holder{number}")
-        self._keeper = client(f"keeper{number}")
-        self.clients = self._owner, self._keeper
+        self._renewer = client(f"keeper{number}")
+        self.clients = self._owner, self._renewer
         self._lock = lock
         self._rng = self._owner.rng
         self._keys = keys
-        self._lasts_s = lasts_s
+        self._lifetime_s = lifetime_s
         self._timeout_s = timeout_s
         self._first_id = 1000 * number
         self._lease = 0
@@ -65,20 +65,20 @@ class Holder:
         self._values = 0
 
     def run(self) -> None:
-        self._owner.run(self._own())
-        self._keeper.run(self._keep())
+        self._owner.run(self._use_leases())
+        self._renewer.run(self._keep_alive())
 
-    def _own(self) -> Script:
+    def _use_leases(self) -> Script:
         while True:
             yield Pause(self._rng.expovariate(4.0 / TTL_S))
             if self._owner.stopping:
                 return
-            wanted = LeaseGrantRequest(ID=self._first_id + self._rng.randrange(_IDS), TTL=TTL_S)
-            asked_at = self._owner.scheduler.now
-            reply = yield Attempt(self._any_node(self._owner), wanted, self._timeout_s)
+            request = LeaseGrantRequest(ID=self._first_id + self._rng.randrange(_LEASE_IDS), TTL=TTL_S)
+            requested_at = self._owner.scheduler.now
+            reply = yield Attempt(self._any_node(self._owner), request, self._timeout_s)
             if not isinstance(reply, LeaseGrantResponse):
                 continue
-            self._lease, self._renewed_at = reply.ID, asked_at
+            self._lease, self._renewed_at = reply.ID, requested_at
             for _ in range(self._rng.randint(1, 5)):
                 if self._lease:
                     yield from self._hold_lock() if self._rng.random() < 0.5 else self._put()
@@ -86,7 +86,7 @@ class Holder:
                 if self._owner.stopping:
                     return
             lease, self._lease = self._lease, 0
-            self._lock.is_let_go(self._owner.name)
+            self._lock.on_release(self._owner.name)
             if lease and self._rng.random() < 0.3:
                 revoked = yield Attempt(self._any_node(self._owner), LeaseRevokeRequest(ID=lease), self._timeout_s)
                 if isinstance(revoked, Unknown):
@@ -94,21 +94,21 @@ class Holder:
 
     def _hold_lock(self) -> Script:
         """Unless it takes too long to get it. Now and then it stays locked until the lease ends."""
-        wanted = LockRequest(name=LOCK, lease=self._lease)
-        told = yield Attempt(self._any_node(self._owner), wanted, TTL_S)
-        if not isinstance(told, LockResponse):
+        request = LockRequest(name=LOCK_NAME, lease=self._lease)
+        response = yield Attempt(self._any_node(self._owner), request, TTL_S)
+        if not isinstance(response, LockResponse):
             return
-        self._lock.is_taken(self._owner.name, told, now=self._owner.scheduler.now, until=self._renewed_at + TTL_S)
+        self._lock.on_acquire(self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + TTL_S)
         yield Pause(self._rng.expovariate(4.0 / TTL_S))
         if self._rng.random() < 0.7:
-            self._lock.is_let_go(self._owner.name)
-            unlocked = yield Attempt(self._any_node(self._owner), UnlockRequest(key=told.key), self._timeout_s)
+            self._lock.on_release(self._owner.name)
+            unlocked = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)
             if isinstance(unlocked, Unknown):
                 self._lease = 0
                 self._use_other_ids()
 
     def _use_other_ids(self) -> None:
-        self._first_id += _IDS
+        self._first_id += _LEASE_IDS
 
     def _put(self) -> Script:
         """A key of its own, or one that others use, too."""
@@ -122,26 +122,26 @@ class Holder:
         assert reply is not None, "an attempt has a reply"
         self._owner.end(operation, outcome_of(reply))
 
-    def _keep(self) -> Script:
+    def _keep_alive(self) -> Script:
         while True:
             yield Pause(self._until_renewal_s())
-            if self._keeper.stopping:
+            if self._renewer.stopping:
                 return
             if not self._lease:
                 continue
-            lease, asked_at = self._lease, self._keeper.scheduler.now
-            reply = yield Attempt(self._any_node(self._keeper), LeaseKeepAliveRequest(ID=lease), self._timeout_s)
+            lease, requested_at = self._lease, self._renewer.scheduler.now
+            reply = yield Attempt(self._any_node(self._renewer), LeaseKeepAliveRequest(ID=lease), self._timeout_s)
             if not isinstance(reply, LeaseKeepAliveResponse) or lease != self._lease:
                 continue
             if reply.TTL:
-                self._renewed_at = asked_at
-                self._lock.is_renewed(self._owner.name, now=self._keeper.scheduler.now, until=asked_at + TTL_S)
+                self._renewed_at = requested_at
+                self._lock.on_renew(self._owner.name, now=self._renewer.scheduler.now, until=requested_at + TTL_S)
             else:
                 self._lease = 0
 
     def _until_renewal_s(self) -> float:
-        rng, now = self._keeper.rng, self._keeper.scheduler.now
-        last_moment = self._renewed_at + self._lasts_s + rng.uniform(-0.005, 0.01)
+        rng, now = self._renewer.rng, self._renewer.scheduler.now
+        last_moment = self._renewed_at + self._lifetime_s + rng.uniform(-0.005, 0.01)
         if self._lease and last_moment > now and rng.random() < 0.5:
             return last_moment - now
         return rng.uniform(0.1, 0.6) * TTL_S

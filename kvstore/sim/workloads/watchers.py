@@ -19,25 +19,25 @@ from kvstore.api.backend import HeaderFields
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.hub import Hub, Stream
 from kvstore.paxos.types import NodeId
-from kvstore.sim.checkers.invariants import Ledger
+from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.state.store import Store
 
-__all__ = ["Seen", "WatchDesk", "Watcher"]
+__all__ = ["WatchEvent", "WatchServer", "Watcher"]
 
 _SLOW_CHANCE: Final = 0.1
 
 
-class Seen(NamedTuple):
+class WatchEvent(NamedTuple):
     """An event. ``value`` None: the key was deleted. ``before``: the value that it had, None if it had none."""
 
     revision: int
     key: bytes
     value: bytes | None
-    before: bytes | None
+    prev_value: bytes | None
 
 
-class WatchDesk:
+class WatchServer:
     """Lives as long as its process. Its limits are small, so that whatever happens at one of them does happen."""
 
     def __init__(self, node_id: NodeId, store: Store, rng: Random) -> None:
@@ -58,16 +58,16 @@ class WatchDesk:
     def header_fields(self) -> HeaderFields:
         return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
 
-    def turn_ended(self) -> None:
+    def on_iteration_end(self) -> None:
         self.hub.take_in()
-        self.work()
+        self.drain()
 
-    def work(self) -> None:
+    def drain(self) -> None:
         while self.hub.has_work:
             self.hub.step()
 
 
-Visit = Callable[[NodeId, Callable[[WatchDesk], None]], None]
+CallServer = Callable[[NodeId, Callable[[WatchServer], None]], None]
 """Does something at a node's desk, if the node runs."""
 
 
@@ -81,12 +81,12 @@ class Watcher:
         key: bytes,
         range_end: bytes,
         nodes: Callable[[], Sequence[NodeId]],
-        visit: Visit,
+        call_server: CallServer,
         scheduler: Scheduler,
-        ledger: Ledger,
+        tracker: InvariantTracker,
         rng: Random,
         latency_s: float,
-        stay_s: float,
+        reconnect_s: float,
         compacts: bool,
     ) -> None:
         """``nodes``: whom it may choose from. ``stay_s``: how long it stays with one at most.
@@ -95,37 +95,37 @@ class Watcher:
         """
         self.name = name
         self.nodes = nodes
-        self.stay_s = stay_s
-        self.told = 0
-        self.seen: list[Seen] = []
+        self.reconnect_s = reconnect_s
+        self.revision = 0
+        self.events: list[WatchEvent] = []
         self.missed: list[range] = []
         """Revisions that were compacted before it could see them."""
         self._request = WatchCreateRequest(
             key=key, range_end=range_end, prev_kv=True, fragment=rng.random() < 0.5, progress_notify=True
         )
-        self._visit = visit
+        self._call_server = call_server
         self._scheduler = scheduler
-        self._ledger = ledger
+        self._tracker = tracker
         self._rng = rng
         self._latency_s = latency_s
         self._compacts = compacts
         self._connection = 0
         self._node = NodeId(0)
         self._stream: Stream | None = None
-        self._part: list[Seen] = []
-        self._ended = False
+        self._fragments: list[WatchEvent] = []
+        self._canceled = False
 
     def connect(self) -> None:
         """To any node, from where it is."""
         self._connection += 1
         self._node = self._rng.choice(self.nodes())
-        self._part.clear()
-        self._ended = False
+        self._fragments.clear()
+        self._canceled = False
         connection = self._connection
-        self._send(lambda desk: self._open(connection, desk))
-        self._scheduler.after(self._rng.uniform(0.1, 1.0) * self.stay_s, self._leave)
+        self._send(lambda server: self._open(connection, server))
+        self._scheduler.after(self._rng.uniform(0.1, 1.0) * self.reconnect_s, self._reconnect)
 
-    def check(self, happened: Iterable[Seen]) -> None:
+    def check(self, all_events: Iterable[WatchEvent]) -> None:
         """Whether it has seen all of this that concerns it, and nothing else.
 
         Where history is compacted, an event may not know any more what was there before it.
@@ -133,70 +133,74 @@ class Watcher:
         key, end = self._request.key, self._request.range_end
         expected = [
             one
-            for one in happened
+            for one in all_events
             if (key <= one.key < end if end else one.key == key)
             and not any(one.revision in revisions for revisions in self.missed)
         ]
-        self._ledger.checked["watches"] += len(expected)
-        for number, (seen, event) in enumerate(zip(self.seen, expected, strict=False)):
-            if seen != event and not (self._compacts and seen == event._replace(before=None)):
-                self._ledger.broken("watches", f"{self.name} has seen {seen} as its event {number}; it was {event}")
-        if len(self.seen) != len(expected):
-            self._ledger.broken("watches", f"{self.name} has seen {len(self.seen)} events of {len(expected)}")
+        self._tracker.checks["Watch delivery"] += len(expected)
+        for number, (actual, event) in enumerate(zip(self.events, expected, strict=False)):
+            if actual != event and not (self._compacts and actual == event._replace(prev_value=None)):
+                self._tracker.fail(
+                    "Watch delivery", f"{self.name} has seen {actual} as its event {number}; it was {event}"
+                )
+        if len(self.events) != len(expected):
+            self._tracker.fail("Watch delivery", f"{self.name} has seen {len(self.events)} events of {len(expected)}")
 
-    def _leave(self) -> None:
+    def _reconnect(self) -> None:
         if (stream := self._stream) is not None:
-            self._send(lambda _desk: stream.close())
+            self._send(lambda _server: stream.close())
             self._stream = None
         self.connect()
 
-    def _open(self, connection: int, desk: WatchDesk) -> None:
+    def _open(self, connection: int, server: WatchServer) -> None:
         if connection != self._connection:
             return
-        self._stream = stream = desk.hub.open(
-            lambda responses: self._scheduler.after(self._latency_s, lambda: self._take(connection, responses))
+        self._stream = stream = server.hub.open(
+            lambda responses: self._scheduler.after(self._latency_s, lambda: self._receive(connection, responses))
         )
-        self._request.start_revision = self.told + 1
+        self._request.start_revision = self.revision + 1
         stream.create(self._request)
         stream.ask_progress()
         stream.ask()
 
-    def _take(self, connection: int, responses: Sequence[bytes]) -> None:
+    def _receive(self, connection: int, responses: Sequence[bytes]) -> None:
         stream = self._stream
         if connection != self._connection or stream is None:
             return
         for encoded in responses:
-            self._hear(WatchResponse.FromString(encoded))
-        pause_s = self._rng.random() * self.stay_s / 2 if self._rng.random() < _SLOW_CHANCE else 0.0
-        self._scheduler.after(pause_s, lambda: self._send(lambda _desk: stream.ask()))
+            self._on_response(WatchResponse.FromString(encoded))
+        pause_s = self._rng.random() * self.reconnect_s / 2 if self._rng.random() < _SLOW_CHANCE else 0.0
+        self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.ask()))
 
-    def _hear(self, response: WatchResponse) -> None:
-        if response.created or self._ended:
+    def _on_response(self, response: WatchResponse) -> None:
+        if response.created or self._canceled:
             return
         if response.canceled:
-            if response.compact_revision <= self.told + 1:
-                self._ledger.broken("watches", f"{self.name} knew all up to {self.told}, and was ended: {response}")
-            self.missed.append(range(self.told + 1, response.compact_revision))
-            self.told, self._ended = response.compact_revision - 1, True
+            if response.compact_revision <= self.revision + 1:
+                self._tracker.fail(
+                    "Watch delivery", f"{self.name} knew all up to {self.revision}, and was ended: {response}"
+                )
+            self.missed.append(range(self.revision + 1, response.compact_revision))
+            self.revision, self._canceled = response.compact_revision - 1, True
             return
-        self._part += map(_seen, response.events)
+        self._fragments += map(_decode_event, response.events)
         if response.fragment:
             return
-        part, self._part = self._part, []
+        events, self._fragments = self._fragments, []
         revision = response.header.revision
-        if revision < self.told or any(not self.told < event.revision <= revision for event in part):
-            self._ledger.broken(
-                "watches", f"{self.name} knew all up to {self.told}, and was told by {revision}: {part}"
+        if revision < self.revision or any(not self.revision < event.revision <= revision for event in events):
+            self._tracker.fail(
+                "Watch delivery", f"{self.name} knew all up to {self.revision}, and was told by {revision}: {events}"
             )
-        self.told = revision
-        self.seen += part
+        self.revision = revision
+        self.events += events
 
-    def _send(self, act: Callable[[WatchDesk], None]) -> None:
+    def _send(self, action: Callable[[WatchServer], None]) -> None:
         node = self._node
-        self._scheduler.after(self._latency_s, lambda: self._visit(node, act))
+        self._scheduler.after(self._latency_s, lambda: self._call_server(node, action))
 
 
-def _seen(event: Event) -> Seen:
+def _decode_event(event: Event) -> WatchEvent:
     value = None if event.type == Event.DELETE else event.kv.value
-    before = event.prev_kv.value if event.HasField("prev_kv") else None
-    return Seen(event.kv.mod_revision, event.kv.key, value, before)
+    prev_value = event.prev_kv.value if event.HasField("prev_kv") else None
+    return WatchEvent(event.kv.mod_revision, event.kv.key, value, prev_value)

@@ -2,7 +2,7 @@
 
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 
 __all__ = ["add_puts", "apart"]
 
@@ -12,7 +12,7 @@ def apart(batch: ClientBatch) -> ClientBatch:
     singles = ClientBatch()
     singles.CopyFrom(batch)
     del singles.entries[:]
-    singles.entries.extend(requests_of(batch.entries))
+    singles.entries.extend(expand_entries(batch.entries))
     singles.ClearField("gets")
     for number, key in zip(batch.gets.numbers, batch.gets.keys, strict=True):
         singles.reads.add(number=number).range.key = key

@@ -54,7 +54,7 @@ def test_only_the_ballot_that_holds_the_lease_can_release_it() -> None:
         world.receive(3, 2, candidacy)
         assert world.wires == []
         assert not world.persist(NodeId(2)), "it promised nothing"
-    world.checker.lets_out(NodeId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
+    world.checker.on_send(NodeId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
     candidacy = Prepare(Ballot(ballot.round + 1, NodeId(3)), Slot(0), ballot)
     world.receive(3, 2, candidacy)
     world.persist(NodeId(2))

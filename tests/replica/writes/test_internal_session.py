@@ -7,7 +7,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import WriteOutcome
 from kvstore.replica.writes import Overloaded
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult
 from tests.replica.cluster import Cluster, Member, Wire, put
 from tests.replica.writes.wires import forwards_of, lose_forwards, proposed
@@ -27,7 +27,7 @@ def test_the_first_write_opens_the_session_of_its_node() -> None:
     tickets += [follower.replica.write(put(f"l{number}")) for number in range(3)]
     cluster.settle()
     assert list(follower.results) == tickets
-    entries = [entry for batch in proposed(cluster) for entry in requests_of(batch.entries)]
+    entries = [entry for batch in proposed(cluster) for entry in expand_entries(batch.entries)]
     assert [entry.WhichOneof("command") for entry in entries] == ["open_session", *["put"] * 6]
     assert entries[0].open_session.node_id == follower.node_id
     assert [entry.session for entry in entries[1:]] == [1] * 6
@@ -72,7 +72,7 @@ def test_no_more_is_under_way_than_the_session_keeps_answers_for(count: int, und
     cluster.holds = lambda wire: isinstance(wire.message, Forward)
     tickets = [follower.replica.write(put(f"k{number}")) for number in range(count)]
     cluster.settle()
-    assert sum(len(list(requests_of(wire.message.batch.entries))) for wire in cluster.held) == under_way
+    assert sum(len(list(expand_entries(wire.message.batch.entries))) for wire in cluster.held) == under_way
     cluster.release()
     begun = cluster.now
     cluster.settle()
@@ -155,7 +155,7 @@ def test_a_run_waits_until_the_window_has_room_for_all_of_it() -> None:
     cluster.holds = lambda wire: isinstance(wire.message, Forward)
     tickets = [follower.replica.write(entry) for entry in (run("a", "b", "c"), run("d", "e"), put("f"))]
     cluster.settle()
-    assert sum(len(list(requests_of(wire.message.batch.entries))) for wire in cluster.held) == 3
+    assert sum(len(list(expand_entries(wire.message.batch.entries))) for wire in cluster.held) == 3
     assert follower.replica.next_deadline() > cluster.now, "nothing can go on before an answer comes"
     cluster.release()
     cluster.run_until(lambda: set(tickets) <= set(follower.results))

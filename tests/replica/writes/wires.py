@@ -5,7 +5,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import Payload
 from kvstore.replica.messages import Forward
-from kvstore.sim.workloads.actions import requests_of
+from kvstore.sim.workloads.actions import expand_entries
 from tests.replica.cluster import Cluster, Wire
 
 __all__ = ["forwards_of", "lose_forwards", "proposed", "times_proposed"]
@@ -18,14 +18,14 @@ def proposed(cluster: Cluster) -> list[CommandBatch]:
 
 
 def times_proposed(cluster: Cluster, key: str) -> int:
-    return sum(entry.put.key == key.encode() for batch in proposed(cluster) for entry in requests_of(batch.entries))
+    return sum(entry.put.key == key.encode() for batch in proposed(cluster) for entry in expand_entries(batch.entries))
 
 
 def forwards_of(cluster: Cluster, key: str) -> list[Wire]:
     return [
         wire
         for wire in cluster.messages(Forward)
-        if any(entry.put.key == key.encode() for entry in requests_of(wire.message.batch.entries))
+        if any(entry.put.key == key.encode() for entry in expand_entries(wire.message.batch.entries))
     ]
 
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.paxos.leader import PhaseOne
-from kvstore.sim import LAWS, FaultKind
+from kvstore.sim import INVARIANTS, FaultKind
 from kvstore.sim.cli.check import minimize
 from kvstore.sim.cli.options import in_order
 from tests.sim.cli.command import invoke, kv_sim
@@ -21,7 +21,7 @@ def test_seeds_that_break_nothing_end_with_0_and_the_tables() -> None:
     result = invoke("check", "--seeds", "3", "--jobs", "1")
     assert result.exit_code == 0, result.output
     assert "No law was broken." in result.output
-    for law in LAWS:
+    for law in INVARIANTS:
         assert re.search(rf"│ {law} ", result.output), law
     for kind in FaultKind:
         assert kind.value.replace(" ", "-") in result.output
@@ -49,17 +49,19 @@ def test_a_broken_law_stops_it_with_seed_law_last_events_and_the_command_that_re
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(PhaseOne, "_adopt", forget_to_adopt)
-    result = invoke("check", "--seeds", "100", "--jobs", "1", "--nodes", "3,5", "--faults", "crash,pause,loss,split")
+    result = invoke(
+        "check", "--seeds", "100", "--jobs", "1", "--nodes", "3,5", "--faults", "crash,pause,loss,partition"
+    )
     assert result.exit_code == 1
-    found = re.search(r"^seed (\d+) breaks (\w+) ", result.output, re.MULTILINE)
+    found = re.search(r"^seed (\d+) violates ([\w ]+) \(", result.output, re.MULTILINE)
     assert found, result.output
-    assert found[2] == "L4"
+    assert found[2] == "Value selection"
     assert "The last events:" in result.output
     command = shlex.split(result.output.rstrip().rpartition("It is replayed by: kv-sim ")[2])
     assert f"--from {found[1]} --seeds 1" in " ".join(command)
     again = invoke(*command)
     assert again.exit_code == 1
-    assert f"seed {found[1]} breaks L4 " in again.output
+    assert f"seed {found[1]} violates Value selection " in again.output
     monkeypatch.undo()
     assert invoke(*command).exit_code == 0
 
@@ -74,7 +76,7 @@ def test_minimize_leaves_few_faults_that_still_break_it(monkeypatch: pytest.Monk
     assert len(kept.split(",")) <= 5
     again = invoke(*command)
     assert again.exit_code == 1
-    assert " breaks L4 " in again.output
+    assert " violates Value selection " in again.output
 
 
 def test_faults_that_hardly_fired_fail_the_run_if_asked() -> None:

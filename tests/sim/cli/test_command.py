@@ -96,6 +96,6 @@ def test_a_broken_law_ends_the_story_with_status_1_and_says_how_to_repeat_it(mon
     monkeypatch.setattr(PhaseOne, "_adopt", forget_to_adopt)
     result = invoke("--scenario", "leader-crash")
     assert result.exit_code == 1
-    assert "L4 is broken" in result.output
+    assert "Value selection is broken" in result.output
     assert "It is replayed by: kv-sim run --scenario leader-crash --seed 31" in result.output
-    assert json.loads(invoke("--scenario", "leader-crash", "-o", "json").output)["law"] == "L4"
+    assert json.loads(invoke("--scenario", "leader-crash", "-o", "json").output)["law"] == "Value selection"

@@ -4,20 +4,21 @@
 transport's types come in here: a thin front of the server puts the registry on a wire.
 """
 
-from kvstore.api.backend import ConfiguredMember, HeaderFields, NodeStatus, ReplicaPort, SessionSink, StateCopy
+from kvstore.api.backend import Backend, ConfiguredMember, HeaderFields, NodeStatus, SessionSink, SnapshotData
 from kvstore.api.base import REQUEST_TIMEOUT_S, Context
 from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
-from kvstore.api.kv import TOGETHER_BYTES_MAX, TOGETHER_MAX, Bunch
+from kvstore.api.kv import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, BatchHandler
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.api.registry import Handler, Method, StreamHandler, all_methods, etcd_methods
 
 __all__ = [
+    "BATCH_BYTES_MAX",
+    "BATCH_REQUESTS_MAX",
     "ETCD_API_VERSION",
     "REQUEST_TIMEOUT_S",
-    "TOGETHER_BYTES_MAX",
-    "TOGETHER_MAX",
     "ApiError",
-    "Bunch",
+    "Backend",
+    "BatchHandler",
     "ConfiguredMember",
     "Context",
     "Handler",
@@ -26,9 +27,8 @@ __all__ = [
     "NoLeader",
     "NodeStatus",
     "NotReady",
-    "ReplicaPort",
     "SessionSink",
-    "StateCopy",
+    "SnapshotData",
     "StreamHandler",
     "TimedOut",
     "TooManyRequests",

@@ -16,7 +16,7 @@ from kvproto.session_pb2 import Leader
 from kvstore.api.errors import ApiError
 from kvstore.state import Result, Store
 
-__all__ = ["ConfiguredMember", "HeaderFields", "NodeStatus", "ReplicaPort", "SessionSink", "StateCopy", "StatePort"]
+__all__ = ["Backend", "ConfiguredMember", "HeaderFields", "NodeStatus", "SessionSink", "SnapshotData", "StateBackend"]
 
 SessionSink = Callable[[Sequence[tuple[int, Result]]], None]
 """Is called with the answers to a session's requests, as (sequence, result), once for all answers of a turn.
@@ -54,7 +54,7 @@ class ConfiguredMember:
     is_learner: bool = False
 
 
-class StateCopy(Protocol):
+class SnapshotData(Protocol):
     """A whole SQLite file that holds the replica's state as of one commit."""
 
     @property
@@ -65,7 +65,7 @@ class StateCopy(Protocol):
         ...
 
 
-class StatePort(Protocol):
+class StateBackend(Protocol):
     """A node's state, and what the headers of its responses say of the node."""
 
     @property
@@ -78,7 +78,7 @@ class StatePort(Protocol):
         ...
 
 
-class ReplicaPort(StatePort, Protocol):
+class Backend(StateBackend, Protocol):
     """What the handlers of clients' requests can ask of the node."""
 
     async def write(self, entry: Entry) -> Message:
@@ -89,11 +89,11 @@ class ReplicaPort(StatePort, Protocol):
         """
         ...
 
-    async def write_run(self, entry: Entry) -> Sequence[int | ApiError]:
+    async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
         """The same for an entry with a run of puts: the revision of each, or why it was refused."""
         ...
 
-    async def linearizable(self) -> None:
+    async def read_barrier(self) -> None:
         """Returns once ``store`` may answer a linearizable read that began with this call (L7). Raises ApiError."""
         ...
 
@@ -127,7 +127,7 @@ class ReplicaPort(StatePort, Protocol):
         """Requests of an attached session. Waits while the replica has too much to do."""
         ...
 
-    def forget(self, session: int, sequence: int) -> bool:
+    def withdraw(self, session: int, sequence: int) -> bool:
         """Gives a submitted request up. True where it certainly was not proposed here, and never will be."""
         ...
 
@@ -135,11 +135,11 @@ class ReplicaPort(StatePort, Protocol):
         """Who leads, as far as this node knows, and where its clients connect, as far as that was published."""
         ...
 
-    def watch_leadership(self, changed: Callable[[], None]) -> Callable[[], None]:
+    def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
         """``changed`` is called whenever ``leader`` may have changed, until the returned function is."""
         ...
 
-    def watch_applied(self, changed: Callable[[], None]) -> Callable[[], None]:
+    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
         """``changed`` is called after each turn that applied something, until the returned function is.
 
         Before anyone is answered, and before anything is compacted for good. Must not wait.
@@ -158,7 +158,7 @@ class ReplicaPort(StatePort, Protocol):
         """The members of the newest configuration that was decided, by node id."""
         ...
 
-    def snapshot(self) -> AbstractAsyncContextManager[StateCopy]:
+    def snapshot(self) -> AbstractAsyncContextManager[SnapshotData]:
         """A copy of the local state, of a moment after this call; others write on meanwhile. Raises ApiError.
 
         It takes as much room on the disk as the state until the block ends.

@@ -28,19 +28,19 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 
-from kvstore.api.backend import ReplicaPort
+from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.state.errors import Code
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 __all__ = [
-    "LOOK_EVERY_S",
+    "DEADLINE_CHECK_S",
+    "NO_LEADER_DELAY_S",
     "REQUEST_TIMEOUT_S",
-    "VACANT_AFTER_S",
     "Context",
+    "Deadlines",
+    "NoLeaderMonitor",
     "Service",
-    "TimeLimits",
-    "Vacancy",
     "yield_to_requests",
 ]
 
@@ -61,7 +61,7 @@ class Context:
     timeout_s: float = math.inf
     metadata: Iterable[tuple[str, str | bytes]] = ()
     stopping: "asyncio.Future[None] | None" = None
-    has_room: Callable[[], bool] = lambda: True
+    has_capacity: Callable[[], bool] = lambda: True
 
     @property
     def cluster_id(self) -> int:
@@ -93,23 +93,23 @@ class Context:
         return _FAIL_FAST in self.metadata
 
 
-LOOK_EVERY_S: Final = 0.02
+DEADLINE_CHECK_S: Final = 0.02
 _BUSY_GRACE_S: Final = 2.0
 """Time for the calls that queued behind a long apply to complete after it."""
 
 T = TypeVar("T")
 
 
-class TimeLimits:
+class Deadlines:
     """Belongs to the event loop that it is first used in."""
 
     def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._is_busy = is_busy
         self._busy_until = 0.0
-        self._ends: dict[asyncio.Task[object], tuple[float, float]] = {}
-        self._looking = False
+        self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}
+        self._is_scheduled = False
 
-    async def wait(self, waiting: Awaitable[T], timeout_s: float, *, busy_s: float = 0.0) -> T:
+    async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_s: float = 0.0) -> T:
         """Raises TimeoutError when the time is up, or what ``waiting`` raised on being cancelled then.
 
         While ``is_busy`` returns True, and shortly afterwards, the limit is extended to ``busy_s``.
@@ -117,88 +117,94 @@ class TimeLimits:
         loop = asyncio.get_running_loop()
         task = asyncio.current_task(loop)
         assert task is not None, "a call is handled in a task"
-        assert task not in self._ends, "one limit at a time"
+        assert task not in self._deadlines, "one limit at a time"
         cancelling = task.cancelling()
         now = loop.time()
-        self._ends[task] = now + timeout_s, now + busy_s
-        if not self._looking:
-            self._looking = True
-            loop.call_later(LOOK_EVERY_S, self._look, loop)
+        self._deadlines[task] = now + timeout_s, now + busy_s
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
         try:
-            return await waiting
-        except BaseException as ended:
+            return await awaitable
+        except BaseException as error:
             # As asyncio.timeout does: this cancellation was ours, unless there is another one.
-            if task not in self._ends and task.uncancel() <= cancelling and isinstance(ended, asyncio.CancelledError):
+            if (
+                task not in self._deadlines
+                and task.uncancel() <= cancelling
+                and isinstance(error, asyncio.CancelledError)
+            ):
                 raise TimeoutError from None
             raise
         finally:
-            self._ends.pop(task, None)
+            self._deadlines.pop(task, None)
 
-    def _look(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _cancel_expired(self, loop: asyncio.AbstractEventLoop) -> None:
         """Cancels those whose time is up; they notice it by not being listed any more."""
         now = loop.time()
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
         extended = now < self._busy_until
-        for task in [task for task, ends in self._ends.items() if (max(ends) if extended else ends[0]) <= now]:
-            del self._ends[task]
+        for task in [
+            task for task, deadlines in self._deadlines.items() if (max(deadlines) if extended else deadlines[0]) <= now
+        ]:
+            del self._deadlines[task]
             task.cancel()
-        if self._ends:
-            loop.call_later(LOOK_EVERY_S, self._look, loop)
+        if self._deadlines:
+            loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
         else:
-            self._looking = False
+            self._is_scheduled = False
 
 
-VACANT_AFTER_S: Final = 0.5
+NO_LEADER_DELAY_S: Final = 0.5
 
 
-class Vacancy:
+class NoLeaderMonitor:
     """Belongs to the event loop that it is made in, and watches as long as ``port`` lives."""
 
-    def __init__(self, port: ReplicaPort, *, waits_for_election: bool = False) -> None:
+    def __init__(self, backend: Backend, *, waits_for_election: bool = False) -> None:
         """With `waits_for_election`, the delay is the node's election grace period instead of `VACANT_AFTER_S`."""
         self._waits_for_election = waits_for_election
-        self._port = port
+        self._backend = backend
         self._timer: asyncio.TimerHandle | None = None
         self._vacant = asyncio.Event()
-        self._told: dict[object, Callable[[], None]] = {}
-        port.watch_leadership(self._changed)
-        self._changed()
+        self._subscribers: dict[object, Callable[[], None]] = {}
+        backend.watch_leadership(self._on_leadership_change)
+        self._on_leadership_change()
 
     @property
-    def is_long(self) -> bool:
+    def is_leaderless(self) -> bool:
         return self._vacant.is_set()
 
     async def wait(self) -> None:
         """Returns once it is long, at once if it is."""
         await self._vacant.wait()
 
-    def tell(self, became_long: Callable[[], None]) -> Callable[[], None]:
+    def subscribe(self, callback: Callable[[], None]) -> Callable[[], None]:
         """``became_long`` is called each time, until the returned function is."""
         watcher = object()
-        self._told[watcher] = became_long
+        self._subscribers[watcher] = callback
 
         def stop() -> None:
-            self._told.pop(watcher, None)
+            self._subscribers.pop(watcher, None)
 
         return stop
 
-    def _changed(self) -> None:
-        status = self._port.status()
+    def _on_leadership_change(self) -> None:
+        status = self._backend.status()
         if status.leader is not None:
             self._vacant.clear()
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
         elif self._timer is None and not self._vacant.is_set():
-            delay_s = status.election_grace_s if self._waits_for_election else VACANT_AFTER_S
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._became_long)
+            delay_s = status.election_grace_s if self._waits_for_election else NO_LEADER_DELAY_S
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timeout)
 
-    def _became_long(self) -> None:
+    def _on_timeout(self) -> None:
         self._timer = None
         self._vacant.set()
-        for became_long in list(self._told.values()):
-            became_long()
+        for callback in list(self._subscribers.values()):
+            callback()
 
 
 REQUEST_TIMEOUT_S: Final = 7.0
@@ -208,8 +214,8 @@ _UNPACED_UNITS: Final = 64
 """A read this cheap costs about as much as handling any request, and does not use up the shared budget."""
 _YIELD_PASSES: Final = 16
 _YIELD_MAX_S: Final = 0.05
-_SWEPT_ROWS: Final = 1000
-_ANSWER_SHARE: Final = 0.95
+_GC_STEP_ROWS: Final = 1000
+_CLIENT_TIMEOUT_FRACTION: Final = 0.95
 """Of the client's time: the rest is for the way back."""
 
 
@@ -242,26 +248,26 @@ async def yield_to_requests() -> None:
 class Service:
     """Base of what clients see."""
 
-    def __init__(self, port: ReplicaPort, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
+        self._backend = backend
         self._request_timeout_s = request_timeout_s
-        self._time_limits = TimeLimits(is_busy=lambda: port.store.is_applying)
+        self._deadlines = Deadlines(is_busy=lambda: backend.store.is_applying)
         self._work_done = 0
         self._shared_read_units = 0
         self._has_large_read = False
         self._large_read_queue = asyncio.Lock()
         self._work_queue = asyncio.Lock()
-        self._vacancy: Vacancy | None = None
+        self._no_leader: NoLeaderMonitor | None = None
 
-    async def _admit(self, context: Context) -> None:
+    async def _check_call(self, context: Context) -> None:
         """Before anything else, so that a client which asked for it learns of a missing leader whatever it sent."""
-        if context.requires_leader and self._port.status().leader is None:
+        if context.requires_leader and self._backend.status().leader is None:
             await self._wait_for_election(context)
         if expected := context.cluster_id:
             self._check_cluster_id(expected)
 
     def _check_cluster_id(self, expected: int) -> None:
-        actual = self._port.header_fields().cluster_id
+        actual = self._backend.header_fields().cluster_id
         if expected != actual:
             raise ClusterIdMismatch(expected=expected, actual=actual)
 
@@ -271,14 +277,14 @@ class Service:
         Raises:
             NoLeader: If there is still none.
         """
-        wait_s = min(self._port.status().election_grace_s, context.timeout_s / 2)
+        wait_s = min(self._backend.status().election_grace_s, context.timeout_s / 2)
         if context.fails_fast or wait_s <= 0:
             raise NoLeader
         changed = asyncio.Event()
-        stop_watching = self._port.watch_leadership(changed.set)
+        stop_watching = self._backend.watch_leadership(changed.set)
         try:
             async with asyncio.timeout(wait_s):
-                while self._port.status().leader is None:
+                while self._backend.status().leader is None:
                     changed.clear()
                     await changed.wait()
         except TimeoutError:
@@ -287,46 +293,46 @@ class Service:
             stop_watching()
 
     async def _write(self, entry: Entry, context: Context) -> Message:
-        return await self._in_time(self._port.write(entry), context)
+        return await self._with_deadline(self._backend.write(entry), context)
 
-    async def _linearizable(self, context: Context) -> None:
-        await self._in_time(self._port.linearizable(), context)
+    async def _read_barrier(self, context: Context) -> None:
+        await self._with_deadline(self._backend.read_barrier(), context)
 
-    async def _in_time(self, waiting: Awaitable[T], context: Context) -> T:
+    async def _with_deadline(self, awaitable: Awaitable[T], context: Context) -> T:
         """Raises TimedOut a little before the client gives up, so that it still hears why."""
-        client_s = context.timeout_s * _ANSWER_SHARE
+        client_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
         try:
-            return await self._time_limits.wait(waiting, min(client_s, self._request_timeout_s), busy_s=client_s)
+            return await self._deadlines.wait(awaitable, min(client_s, self._request_timeout_s), busy_s=client_s)
         except TimeoutError:
             raise TimedOut from None
 
-    async def _while_led(self, waiting: Awaitable[T], context: Context) -> T:
+    async def _with_leader(self, awaitable: Awaitable[T], context: Context) -> T:
         """For streams, which wait without a limit: NoLeader once nobody has led for long, if the client wants that."""
         if not context.requires_leader:
-            return await waiting
-        task = asyncio.ensure_future(waiting)
-        was_led = True
+            return await awaitable
+        task = asyncio.ensure_future(awaitable)
+        has_leader = True
 
-        def give_up() -> None:
-            nonlocal was_led
-            was_led = False
+        def cancel() -> None:
+            nonlocal has_leader
+            has_leader = False
             task.cancel()
 
-        stop_telling = self._when_leaderless(give_up)
+        unsubscribe = self._on_no_leader(cancel)
         try:
             return await task
         except asyncio.CancelledError:
-            if was_led:
+            if has_leader:
                 raise
             raise NoLeader from None
         finally:
-            stop_telling()
+            unsubscribe()
 
-    def _when_leaderless(self, tell: Callable[[], None]) -> Callable[[], None]:
+    def _on_no_leader(self, callback: Callable[[], None]) -> Callable[[], None]:
         """``tell`` is called whenever nobody has led for long, until the returned function is."""
-        if self._vacancy is None:
-            self._vacancy = Vacancy(self._port, waits_for_election=True)
-        return self._vacancy.tell(tell)
+        if self._no_leader is None:
+            self._no_leader = NoLeaderMonitor(self._backend, waits_for_election=True)
+        return self._no_leader.subscribe(callback)
 
     async def _read(self, start: Callable[[], Work[T]]) -> T:
         """Run a read whose response may be large, with a bound on the memory of all such reads (Bounded resources).
@@ -387,22 +393,22 @@ class Service:
                 result: T = done.value
                 return result
 
-    async def _between_slots(self) -> None:
+    async def _wait_for_slot_boundary(self) -> None:
         """Wait until no slot is partly applied."""
-        while self._port.store.is_applying:  # noqa: ASYNC110  the gap between two long slots may last one iteration
+        while self._backend.store.is_applying:  # noqa: ASYNC110  the gap between two long slots may last one iteration
             await asyncio.sleep(0)
 
-    async def _sweep(self) -> None:
+    async def _collect_garbage(self) -> None:
         """Returns when nothing is left of what was compacted."""
 
         def steps() -> Work[None]:
-            while self._port.store.collect_garbage(rows_max=_SWEPT_ROWS):
-                yield _SWEPT_ROWS
+            while self._backend.store.collect_garbage(rows_max=_GC_STEP_ROWS):
+                yield _GC_STEP_ROWS
 
         await self._run(steps())
 
-    def _signed(self, response: ResponseT) -> ResponseT:
+    def _fill_header(self, response: ResponseT) -> ResponseT:
         """Fills the top-level header; its revision is there already. Nested ones have nothing but a revision."""
         header = response.header
-        header.cluster_id, header.member_id, header.raft_term = self._port.header_fields()
+        header.cluster_id, header.member_id, header.raft_term = self._backend.header_fields()
         return response

@@ -20,42 +20,42 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
 from kvstore.state.errors import Code
 
-__all__ = ["Cluster"]
+__all__ = ["ClusterService"]
 
 
-class MembersAreFixed(ApiError):
+class MembershipChangeUnsupported(ApiError):
     def __init__(self) -> None:
-        text = "kvstore: members cannot be changed yet: a cluster keeps those that it was formed of"
-        super().__init__(Code.UNIMPLEMENTED, text)
+        message = "kvstore: members cannot be changed yet: a cluster keeps those that it was formed of"
+        super().__init__(Code.UNIMPLEMENTED, message)
 
 
-class Cluster(Service):
+class ClusterService(Service):
     """``etcdserverpb.Cluster``."""
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
         """By node id. A member that has not published anything yet has no name: etcdctl calls it unstarted."""
-        await self._admit(context)
+        await self._check_call(context)
         if request.linearizable:
-            await self._linearizable(context)
-        store = self._port.store
+            await self._read_barrier(context)
+        store = self._backend.store
         published = {member.node_id: member for member in store.members()}
         response = MemberListResponse(
-            members=[_member(one, published.get(one.node_id)) for one in self._port.configuration()]
+            members=[_member(one, published.get(one.node_id)) for one in self._backend.configuration()]
         )
         response.header.revision = store.revision
-        return self._signed(response)
+        return self._fill_header(response)
 
     async def member_add(self, _request: MemberAddRequest, _context: Context) -> MemberAddResponse:
-        raise MembersAreFixed
+        raise MembershipChangeUnsupported
 
     async def member_remove(self, _request: MemberRemoveRequest, _context: Context) -> MemberRemoveResponse:
-        raise MembersAreFixed
+        raise MembershipChangeUnsupported
 
     async def member_update(self, _request: MemberUpdateRequest, _context: Context) -> MemberUpdateResponse:
-        raise MembersAreFixed
+        raise MembershipChangeUnsupported
 
     async def member_promote(self, _request: MemberPromoteRequest, _context: Context) -> MemberPromoteResponse:
-        raise MembersAreFixed
+        raise MembershipChangeUnsupported
 
 
 def _member(configured: ConfiguredMember, published: PublishMember | None) -> Member:

@@ -60,25 +60,25 @@ from kvproto.etcd.rpc_pb2 import (
     WatchResponse,
 )
 
-from kvstore.api.backend import ReplicaPort
+from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
-from kvstore.api.errors import ApiError, PossiblyLost, TooManyRequests
-from kvstore.api.kv import Kv
-from kvstore.api.lease import Leases
-from kvstore.api.watch import Watches
+from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
+from kvstore.api.kv import KvService
+from kvstore.api.lease import LeaseService
+from kvstore.api.watch import WatchService
 from kvstore.state.errors import Code
 
-__all__ = ["WAITING_MAX", "Elections", "KeyGone", "Locks", "WaitingLines", "follow", "line"]
+__all__ = ["WAITERS_MAX", "ElectionService", "KeyDeleted", "LockService", "WaitQueues", "_queue_range", "_watch_events"]
 
 
-async def follow(
-    watches: Watches, wanted: Sequence[WatchCreateRequest], context: Context
+async def _watch_events(
+    watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context
 ) -> AsyncGenerator[WatchResponse]:
     """Responses with events, until a watch has to end since its history was compacted. Raises ApiError."""
 
     async def requests() -> AsyncIterator[WatchRequest]:
-        for one in wanted:
-            yield WatchRequest(create_request=one)
+        for create in creates:
+            yield WatchRequest(create_request=create)
 
     async with aclosing(watches.watch(requests(), context)) as responses:
         async for encoded in responses:
@@ -91,20 +91,20 @@ async def follow(
                 yield response
 
 
-WAITING_MAX: Final = 1024
-_OWN_TTL_S: Final = 60
+WAITERS_MAX: Final = 1024
+_IMPLICIT_LEASE_TTL_S: Final = 60
 _RENEW_EVERY_S: Final = 20.0
-_LEAVE_RETRY_S: Final = 0.1
+_DEQUEUE_RETRY_S: Final = 0.1
 _NOPUT: Final = WatchCreateRequest.NOPUT
 
 
-class KeyGone(ApiError):
+class KeyDeleted(ApiError):
     def __init__(self, key: bytes) -> None:
-        text = f"kvstore: the key {key!r} is gone: its lease has ended, or somebody deleted it"
-        super().__init__(Code.FAILED_PRECONDITION, text)
+        message = f"kvstore: the key {key!r} is gone: its lease has ended, or somebody deleted it"
+        super().__init__(Code.FAILED_PRECONDITION, message)
 
 
-class _Place(NamedTuple):
+class _QueueEntry(NamedTuple):
     """``revision``: of the newest put. Another client that takes the place over with the same lease puts it anew."""
 
     key: LeaderKey
@@ -112,23 +112,23 @@ class _Place(NamedTuple):
     version: int
 
 
-def line(name: bytes) -> RangeRequest:
+def _queue_range(name: bytes) -> RangeRequest:
     """All keys of this line."""
     return RangeRequest(key=name + b"/", range_end=name + b"0")
 
 
-class WaitingLines(Service):
+class WaitQueues(Service):
     """Those who wait in a line through this node. It uses the other services as any client would."""
 
-    def __init__(self, port: ReplicaPort, kv: Kv, leases: Leases, watches: Watches) -> None:
-        super().__init__(port)
+    def __init__(self, backend: Backend, kv: KvService, leases: LeaseService, watches: WatchService) -> None:
+        super().__init__(backend)
         self._kv = kv
         self._leases = leases
         self._watches = watches
-        self._waiting = 0
-        self._untimed_kv = Kv(port, request_timeout_s=math.inf)
+        self._waiters = 0
+        self._untimed_kv = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
-        self._leaving: set[tuple[bytes, int, int]] = set()
+        self._pending_deletes: set[tuple[bytes, int, int]] = set()
         """Key, create revision and version of the places whose deletion is in flight."""
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
@@ -137,84 +137,86 @@ class WaitingLines(Service):
         A lease that stands in the line already keeps its place, and its key gets the value. Raises ApiError; then, and
         where the call is cancelled, the key is deleted as soon as the cluster accepts writes.
         """
-        await self._admit(context)
-        if self._waiting + len(self._cleanups) >= WAITING_MAX:
+        await self._check_call(context)
+        if self._waiters + len(self._cleanups) >= WAITERS_MAX:
             raise TooManyRequests
-        self._waiting += 1
+        self._waiters += 1
         try:
             if lease:
                 return await self._wait(name, lease, value, context)
-            return await self._wait_with_own_lease(name, value, context)
+            return await self._wait_with_implicit_lease(name, value, context)
         finally:
-            self._waiting -= 1
+            self._waiters -= 1
 
-    async def _wait_with_own_lease(
+    async def _wait_with_implicit_lease(
         self, name: bytes, value: bytes, context: Context
     ) -> tuple[LeaderKey, ResponseHeader]:
         """The lease begins anew when the wait is over; until then this node renews it."""
-        lease = (await self._leases.grant(LeaseGrantRequest(TTL=_OWN_TTL_S), context)).ID
-        keeping = asyncio.create_task(self._keep_alive(lease))
+        lease = (await self._leases.grant(LeaseGrantRequest(TTL=_IMPLICIT_LEASE_TTL_S), context)).ID
+        renewer = asyncio.create_task(self._keep_alive(lease))
         try:
             first = await self._wait(name, lease, value, context)
-            renewed = await self._in_time(self._port.keep_alive([lease]), context)
+            renewed = await self._with_deadline(self._backend.keep_alive([lease]), context)
             if renewed[lease] < 0:
-                raise KeyGone(first[0].key)
+                raise KeyDeleted(first[0].key)
         except BaseException:
             with suppress(ApiError):
                 await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context())
             raise
         finally:
-            keeping.cancel()
+            renewer.cancel()
         return first
 
     async def _keep_alive(self, lease: int) -> None:
         while True:
             await asyncio.sleep(_RENEW_EVERY_S)
             with suppress(ApiError):
-                await self._in_time(self._port.keep_alive([lease]), Context())
+                await self._with_deadline(self._backend.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         # The put may be applied after the call has ended, and only its response says what to delete then.
-        joining = asyncio.create_task(self._join(name, lease, value))
+        enqueue = asyncio.create_task(self._enqueue(name, lease, value))
         try:
-            place = await self._in_time(asyncio.shield(joining), context)
+            entry = await self._with_deadline(asyncio.shield(enqueue), context)
         except BaseException:
-            self._clean_up(self._undo_join(joining))
+            self._clean_up(self._undo_enqueue(enqueue))
             raise
         try:
             while True:
-                header, before = await self._look(place.key, context)
-                if before is None:
-                    return place.key, header
-                await self._until_deleted((before, place.key.key), after=header.revision, context=context)
+                header, predecessor = await self._find_predecessor(entry.key, context)
+                if predecessor is None:
+                    return entry.key, header
+                await self._wait_for_delete((predecessor, entry.key.key), after=header.revision, context=context)
         except BaseException:
             with suppress(ApiError):
-                await self._in_time(asyncio.shield(self._clean_up(self._leave(place))), Context())
+                await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry))), Context())
             raise
 
-    async def _join(self, name: bytes, lease: int, value: bytes) -> _Place:
+    async def _enqueue(self, name: bytes, lease: int, value: bytes) -> _QueueEntry:
         key = name + f"/{lease:x}".encode()
         put = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
-        joined = await self._untimed_kv.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), Context())
-        (kv,) = joined.responses[1].response_range.kvs
-        return _Place(LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision, kv.version)
+        response = await self._untimed_kv.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), Context())
+        (kv,) = response.responses[1].response_range.kvs
+        return _QueueEntry(
+            LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision, kv.version
+        )
 
-    async def _look(self, place: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
+    async def _find_predecessor(self, entry: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
         """The key right before this one, in one linearizable read with it. Raises KeyGone."""
-        before = line(place.name)
-        before.max_create_revision = place.rev - 1
-        before.sort_order, before.sort_target = RangeRequest.DESCEND, RangeRequest.CREATE
-        before.limit, before.keys_only = 1, True
-        both = await self._kv.txn(TxnRequest(success=[_range(RangeRequest(key=place.key)), _range(before)]), context)
-        own, older = (response.response_range.kvs for response in both.responses)
-        if not own or own[0].create_revision != place.rev:
-            raise KeyGone(place.key)
-        return both.header, older[0].key if older else None
+        query = _queue_range(entry.name)
+        query.max_create_revision = entry.rev - 1
+        query.sort_order, query.sort_target = RangeRequest.DESCEND, RangeRequest.CREATE
+        query.limit, query.keys_only = 1, True
+        result = await self._kv.txn(TxnRequest(success=[_range(RangeRequest(key=entry.key)), _range(query)]), context)
+        own, older = (response.response_range.kvs for response in result.responses)
+        if not own or own[0].create_revision != entry.rev:
+            raise KeyDeleted(entry.key)
+        return result.header, older[0].key if older else None
 
-    async def _until_deleted(self, keys: tuple[bytes, ...], *, after: int, context: Context) -> None:
+    async def _wait_for_delete(self, keys: tuple[bytes, ...], *, after: int, context: Context) -> None:
         """Returns once any of them may have been."""
-        wanted = [WatchCreateRequest(key=key, start_revision=after + 1, filters=[_NOPUT]) for key in keys]
-        async with aclosing(follow(self._watches, wanted, context)) as deletions:
+        creates = [WatchCreateRequest(key=key, start_revision=after + 1, filters=[_NOPUT]) for key in keys]
+        async with aclosing(_watch_events(self._watches, creates, context)) as deletions:
             await anext(deletions, None)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None]) -> asyncio.Task[None]:
@@ -224,146 +226,146 @@ class WaitingLines(Service):
         task.add_done_callback(self._cleanups.discard)
         return task
 
-    async def _undo_join(self, joining: asyncio.Task[_Place]) -> None:
+    async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry]) -> None:
         """Delete the key of an abandoned call if that call created it, or took it over from another abandoned call.
 
         Otherwise a retry with the same lease may have overtaken this put, and may be holding the lock.
         """
         with suppress(ApiError):
-            place = await joining
-            if place.version == 1 or (place.key.key, place.key.rev, place.version - 1) in self._leaving:
-                await self._leave(place)
+            entry = await enqueue
+            if entry.version == 1 or (entry.key.key, entry.key.rev, entry.version - 1) in self._pending_deletes:
+                await self._dequeue(entry)
 
-    async def _leave(self, place: _Place) -> None:
+    async def _dequeue(self, entry: _QueueEntry) -> None:
         """Unless somebody has taken it over."""
-        key = place.key.key
-        unchanged = Compare(target=Compare.MOD, key=key, mod_revision=place.revision)
+        key = entry.key.key
+        unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
-        leaving = (key, place.key.rev, place.version)
-        self._leaving.add(leaving)
+        pending_delete = (key, entry.key.rev, entry.version)
+        self._pending_deletes.add(pending_delete)
         try:
             with suppress(ApiError):  # if the node cannot write at all, the key ends with its lease
                 while True:
-                    with suppress(TooManyRequests, PossiblyLost):
-                        await self._port.write(Entry(txn=TxnRequest(compare=[unchanged], success=[delete])))
+                    with suppress(TooManyRequests, LeadershipLost):
+                        await self._backend.write(Entry(txn=TxnRequest(compare=[unchanged], success=[delete])))
                         return
-                    await asyncio.sleep(_LEAVE_RETRY_S)
+                    await asyncio.sleep(_DEQUEUE_RETRY_S)
         finally:
-            self._leaving.remove(leaving)
+            self._pending_deletes.remove(pending_delete)
 
 
 def _range(request: RangeRequest) -> RequestOp:
     return RequestOp(request_range=request)
 
 
-class Locks:
+class LockService:
     """``v3lockpb.Lock``."""
 
-    def __init__(self, kv: Kv, lines: WaitingLines) -> None:
+    def __init__(self, kv: KvService, queues: WaitQueues) -> None:
         self._kv = kv
-        self._lines = lines
+        self._queues = queues
 
     async def lock(self, request: LockRequest, context: Context) -> LockResponse:
         """Waits without a limit. Without a lease the lock ends by itself after a minute."""
-        held, header = await self._lines.wait(request.name, request.lease, b"", context)
-        return LockResponse(header=header, key=held.key)
+        owner, header = await self._queues.wait(request.name, request.lease, b"", context)
+        return LockResponse(header=header, key=owner.key)
 
     async def unlock(self, request: UnlockRequest, context: Context) -> UnlockResponse:
-        deleted = await self._kv.delete_range(DeleteRangeRequest(key=request.key), context)
-        return UnlockResponse(header=deleted.header)
+        response = await self._kv.delete_range(DeleteRangeRequest(key=request.key), context)
+        return UnlockResponse(header=response.header)
 
 
-class NoSuchLeader(ApiError):
+class ElectionNoLeader(ApiError):
     """Nobody stands in this election."""
 
     def __init__(self) -> None:
         super().__init__(Code.NOT_FOUND, "election: no leader")
 
 
-class NotLeader(ApiError):
+class ElectionNotLeader(ApiError):
     """This leadership has ended."""
 
     def __init__(self) -> None:
         super().__init__(Code.FAILED_PRECONDITION, "election: not leader")
 
 
-class LeaderMissing(ApiError):
+class LeaderKeyMissing(ApiError):
     def __init__(self) -> None:
         super().__init__(Code.INVALID_ARGUMENT, '"leader" field must be provided')
 
 
-class Elections:
+class ElectionService:
     """``v3electionpb.Election``."""
 
-    def __init__(self, kv: Kv, lines: WaitingLines, watches: Watches) -> None:
+    def __init__(self, kv: KvService, queues: WaitQueues, watches: WatchService) -> None:
         self._kv = kv
-        self._lines = lines
+        self._queues = queues
         self._watches = watches
 
     async def campaign(self, request: CampaignRequest, context: Context) -> CampaignResponse:
         """Waits without a limit until this candidate leads."""
-        leader, header = await self._lines.wait(request.name, request.lease, request.value, context)
+        leader, header = await self._queues.wait(request.name, request.lease, request.value, context)
         return CampaignResponse(header=header, leader=leader)
 
     async def proclaim(self, request: ProclaimRequest, context: Context) -> ProclaimResponse:
         """The leader has something new to say."""
         leader = request.leader
         put = PutRequest(key=leader.key, value=request.value, lease=leader.lease)
-        proclaimed = await self._if_leads(leader, RequestOp(request_put=put), context)
-        if not proclaimed.succeeded:
-            raise NotLeader
-        return ProclaimResponse(header=proclaimed.header)
+        response = await self._txn_if_leader(leader, RequestOp(request_put=put), context)
+        if not response.succeeded:
+            raise ElectionNotLeader
+        return ProclaimResponse(header=response.header)
 
     async def resign(self, request: ResignRequest, context: Context) -> ResignResponse:
         """No error if it leads no more."""
         delete = DeleteRangeRequest(key=request.leader.key)
-        resigned = await self._if_leads(request.leader, RequestOp(request_delete_range=delete), context)
-        return ResignResponse(header=resigned.header)
+        response = await self._txn_if_leader(request.leader, RequestOp(request_delete_range=delete), context)
+        return ResignResponse(header=response.header)
 
     async def leader(self, request: LeaderRequest, context: Context) -> LeaderResponse:
-        first = line(request.name)
-        first.sort_order, first.sort_target, first.limit = RangeRequest.ASCEND, RangeRequest.CREATE, 1
-        found = await self._kv.range(first, context)
-        if not found.kvs:
-            raise NoSuchLeader
-        return LeaderResponse(header=found.header, kv=found.kvs[0])
+        query = _queue_range(request.name)
+        query.sort_order, query.sort_target, query.limit = RangeRequest.ASCEND, RangeRequest.CREATE, 1
+        response = await self._kv.range(query, context)
+        if not response.kvs:
+            raise ElectionNoLeader
+        return LeaderResponse(header=response.header, kv=response.kvs[0])
 
     async def observe(self, requests: AsyncIterator[LeaderRequest], context: Context) -> AsyncIterator[LeaderResponse]:
         """Every proclamation of every leader from now on, the present one first. Of one request; it never ends."""
         request = await anext(requests, None)
         while request is not None:
-            async with aclosing(self._follow(request.name, context)) as proclamations:
+            async with aclosing(self._observe_until_compacted(request.name, context)) as proclamations:
                 async for proclamation in proclamations:
                     yield proclamation
 
-    async def _follow(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
+    async def _observe_until_compacted(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
         """Ends where the history was compacted before it was read."""
-        standing = await self._kv.range(line(name), context)
-        candidates = {kv.key: kv for kv in standing.kvs}
-        leader = _first(candidates)
+        initial = await self._kv.range(_queue_range(name), context)
+        candidates = {kv.key: kv for kv in initial.kvs}
+        leader = _oldest(candidates)
         if leader is not None:
-            yield LeaderResponse(header=standing.header, kv=leader)
-        wanted = WatchCreateRequest(start_revision=standing.header.revision + 1)
-        wanted.key, wanted.range_end = line(name).key, line(name).range_end
-        async with aclosing(follow(self._watches, [wanted], context)) as news:
-            async for response in news:
+            yield LeaderResponse(header=initial.header, kv=leader)
+        create = WatchCreateRequest(start_revision=initial.header.revision + 1)
+        create.key, create.range_end = _queue_range(name).key, _queue_range(name).range_end
+        async with aclosing(_watch_events(self._watches, [create], context)) as responses:
+            async for response in responses:
                 for revision, changes in groupby(response.events, key=lambda event: event.kv.mod_revision):
                     for event in changes:
                         if event.type == Event.PUT:
                             candidates[event.kv.key] = event.kv
                         else:
                             candidates.pop(event.kv.key, None)
-                    before, leader = leader, _first(candidates)
-                    if leader is not None and leader != before:
+                    previous, leader = leader, _oldest(candidates)
+                    if leader is not None and leader != previous:
                         response.header.revision = revision
                         yield LeaderResponse(header=response.header, kv=leader)
 
-    async def _if_leads(self, leader: LeaderKey, then: RequestOp, context: Context) -> TxnResponse:
+    async def _txn_if_leader(self, leader: LeaderKey, operation: RequestOp, context: Context) -> TxnResponse:
         if not leader.key:
-            raise LeaderMissing
-        lasts = Compare(target=Compare.CREATE, key=leader.key, create_revision=leader.rev)
-        return await self._kv.txn(TxnRequest(compare=[lasts], success=[then]), context)
+            raise LeaderKeyMissing
+        key_exists = Compare(target=Compare.CREATE, key=leader.key, create_revision=leader.rev)
+        return await self._kv.txn(TxnRequest(compare=[key_exists], success=[operation]), context)
 
 
-def _first(candidates: Mapping[bytes, KeyValue]) -> KeyValue | None:
+def _oldest(candidates: Mapping[bytes, KeyValue]) -> KeyValue | None:
     return min(candidates.values(), key=lambda kv: kv.create_revision, default=None)

@@ -10,11 +10,11 @@ from kvstore.state.errors import Code, RequestRejected
 __all__ = [
     "ApiError",
     "ClusterIdMismatch",
-    "LeaderNotMoved",
+    "LeaderTransferTimedOut",
+    "LeadershipLost",
     "NoLeader",
     "NotProposed",
     "NotReady",
-    "PossiblyLost",
     "Quarantined",
     "SnapshotFailed",
     "TimedOut",
@@ -25,15 +25,15 @@ __all__ = [
 class ApiError(Exception):
     """The one exception that handlers raise. ``code`` and ``text`` are what the client sees."""
 
-    def __init__(self, code: Code, text: str) -> None:
-        super().__init__(text)
+    def __init__(self, code: Code, message: str) -> None:
+        super().__init__(message)
         self.code = code
-        self.text = text
+        self.message = message
 
     @classmethod
-    def of(cls, refused: RequestRejected) -> "ApiError":
+    def from_rejection(cls, error: RequestRejected) -> "ApiError":
         """The refusal of the state machine, as clients see it."""
-        return cls(refused.code, refused.message)
+        return cls(error.code, error.message)
 
 
 class TimedOut(ApiError):
@@ -82,7 +82,7 @@ class NotProposed(ApiError):
         super().__init__(Code.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
 
 
-class PossiblyLost(ApiError):
+class LeadershipLost(ApiError):
     """The leader that had the write lost its leadership. The fate of the write is unknown."""
 
     def __init__(self) -> None:
@@ -92,11 +92,11 @@ class PossiblyLost(ApiError):
 class SnapshotFailed(ApiError):
     """The state could not be copied, for want of space or another trouble of the disk."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(Code.UNAVAILABLE, f"etcdserver: no snapshot: {why}")
+    def __init__(self, reason: str) -> None:
+        super().__init__(Code.UNAVAILABLE, f"etcdserver: no snapshot: {reason}")
 
 
-class LeaderNotMoved(ApiError):
+class LeaderTransferTimedOut(ApiError):
     """The successor did not take over in time, and somebody else leads, perhaps this node again."""
 
     def __init__(self) -> None:

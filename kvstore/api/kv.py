@@ -38,81 +38,91 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 from kvstore.state.work import Work, finish
 
-__all__ = ["TOGETHER_BYTES_MAX", "TOGETHER_MAX", "Answers", "Bunch", "Kv", "Together", "is_plain_get"]
+__all__ = [
+    "BATCH_BYTES_MAX",
+    "BATCH_REQUESTS_MAX",
+    "BatchHandler",
+    "BatchResponses",
+    "BatchedKvService",
+    "KvService",
+    "is_plain_get",
+]
 
 T = TypeVar("T")
 
 
-class Kv(Service):
+class KvService(Service):
     """``etcdserverpb.KV``. Handlers raise ApiError."""
 
     async def range(self, request: RangeRequest, context: Context) -> RangeResponse:
-        await self._admit(context)
+        await self._check_call(context)
         try:
             check_range(request)
             if not request.serializable:
-                await self._linearizable(context)
+                await self._read_barrier(context)
 
             def start() -> Work[RangeResponse]:
-                return _if_room(self._port.store.range_in_steps(request), context)
+                return _with_capacity_check(self._backend.store.range_in_steps(request), context)
 
             response = await self._read(start) if request.range_end else finish(start())
-        except RequestRejected as refused:
-            raise ApiError.of(refused) from None
-        return self._signed(response)
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
+        return self._fill_header(response)
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
-        await self._admit(context)
+        await self._check_call(context)
         try:
             check_put(request)
             check_size(request)
-        except RequestRejected as refused:
-            raise ApiError.of(refused) from None
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
         response = await self._write(Entry(put=request), context)
         assert isinstance(response, PutResponse), f"a put was answered with {type(response).__name__}"
-        return self._signed(response)
+        return self._fill_header(response)
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
-        await self._admit(context)
+        await self._check_call(context)
         try:
             check_delete_range(request)
             check_size(request)
-        except RequestRejected as refused:
-            raise ApiError.of(refused) from None
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
         response = await self._write(Entry(delete_range=request), context)
         assert isinstance(response, DeleteRangeResponse), f"a delete was answered with {type(response).__name__}"
-        return self._signed(response)
+        return self._fill_header(response)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
-        await self._admit(context)
+        await self._check_call(context)
         try:
-            check_txn(request, self._port.store.limits)
+            check_txn(request, self._backend.store.limits)
             if txn_is_readonly(request):
                 if not _is_serializable(request):
-                    await self._linearizable(context)
-                return self._signed(
-                    await self._read(lambda: _if_room(self._port.store.read_txn_in_steps(request), context))
+                    await self._read_barrier(context)
+                return self._fill_header(
+                    await self._read(
+                        lambda: _with_capacity_check(self._backend.store.read_txn_in_steps(request), context)
+                    )
                 )
             check_size(request)
-        except RequestRejected as refused:
-            raise ApiError.of(refused) from None
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
         response = await self._write(Entry(txn=request), context)
         assert isinstance(response, TxnResponse), f"a transaction was answered with {type(response).__name__}"
-        return self._signed(response)
+        return self._fill_header(response)
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """With ``physical`` it ends when this node has also deleted the old rows, however long that takes."""
-        await self._admit(context)
+        await self._check_call(context)
         response = await self._write(Entry(compaction=request), context)
         assert isinstance(response, CompactionResponse), f"a compaction was answered with {type(response).__name__}"
         if request.physical:
-            await self._sweep()
-        return self._signed(response)
+            await self._collect_garbage()
+        return self._fill_header(response)
 
 
-def _if_room(work: Work[T], context: Context) -> Work[T]:
+def _with_capacity_check(work: Work[T], context: Context) -> Work[T]:
     """Thousands of small requests can ask for more than fits into memory. Raises TooManyRequests."""
-    if not context.has_room():
+    if not context.has_capacity():
         raise TooManyRequests
     return (yield from work)
 
@@ -141,59 +151,59 @@ def _ranges_of(operation: RequestOp) -> list[RangeRequest]:
     return [operation.request_range]
 
 
-TOGETHER_MAX: Final = 256
-TOGETHER_BYTES_MAX: Final = 1 << 20
+BATCH_REQUESTS_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 1 << 20
 """Of a bunch, unless a single request is larger: it is one entry of the log, which is never cut."""
 
-Answers = Iterator[bytes | ApiError]
+BatchResponses = Iterator[bytes | ApiError]
 """The encoded response to each request, in their order, or its refusal; made as they are taken, which must not wait."""
 
 
 @dataclass(frozen=True, slots=True)
-class Bunch:
+class BatchHandler:
     """How requests of one method are answered together. ``takes`` says which; their contexts are equal."""
 
-    takes: Callable[[Any], bool]
-    answer: Callable[[Sequence[Any], Context], Coroutine[Any, Any, Answers]]
+    accepts: Callable[[Any], bool]
+    handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
 
 
-class Together(Service):
+class BatchedKvService(Service):
     """Both raise ApiError where none of the requests was done, or nobody knows of any."""
 
-    async def put(self, puts: Sequence[PutRequest], context: Context) -> Answers:
-        await self._admit(context)
-        run = PutBatch(keys=[put.key for put in puts], values=[put.value for put in puts])
-        done = await self._in_time(self._port.write_run(Entry(put_batch=run)), context)
-        return self._each_put(done)
+    async def put(self, puts: Sequence[PutRequest], context: Context) -> BatchResponses:
+        await self._check_call(context)
+        batch = PutBatch(keys=[put.key for put in puts], values=[put.value for put in puts])
+        results = await self._with_deadline(self._backend.write_put_batch(Entry(put_batch=batch)), context)
+        return self._encode_puts(results)
 
-    async def get(self, gets: Sequence[RangeRequest], context: Context) -> Answers:
-        await self._admit(context)
-        await self._linearizable(context)
-        return self._each_get(gets, context)
+    async def get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
+        await self._check_call(context)
+        await self._read_barrier(context)
+        return self._encode_gets(gets, context)
 
-    def _each_put(self, done: Sequence[int | ApiError]) -> Answers:
-        response = self._signed(PutResponse())
+    def _encode_puts(self, results: Sequence[int | ApiError]) -> BatchResponses:
+        response = self._fill_header(PutResponse())
         header = response.header
-        for revision in done:
+        for revision in results:
             if isinstance(revision, ApiError):
                 yield revision
             else:
                 header.revision = revision
                 yield response.SerializeToString()
 
-    def _each_get(self, gets: Sequence[RangeRequest], context: Context) -> Answers:
-        store = self._port.store
-        nothing = self._signed(RangeResponse(header=ResponseHeader(revision=store.revision))).SerializeToString()
-        found = RangeResponse.FromString(nothing)
+    def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
+        store = self._backend.store
+        not_found = self._fill_header(RangeResponse(header=ResponseHeader(revision=store.revision))).SerializeToString()
+        found = RangeResponse.FromString(not_found)
         found.count = 1
         kv = found.kvs.add()
         for request in gets:
-            if not context.has_room():
+            if not context.has_capacity():
                 yield TooManyRequests()
                 continue
             kv.key = request.key
             kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = store.get(request.key)
-            yield found.SerializeToString() if kv.version else nothing
+            yield found.SerializeToString() if kv.version else not_found
 
 
 def is_plain_get(request: RangeRequest) -> bool:

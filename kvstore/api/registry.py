@@ -14,15 +14,15 @@ from kvproto.etcd import lock_pb2 as lock
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
-from kvstore.api.backend import ReplicaPort
+from kvstore.api.backend import Backend
 from kvstore.api.base import Context
-from kvstore.api.cluster import Cluster
-from kvstore.api.concurrency import Elections, Locks, WaitingLines
-from kvstore.api.kv import Bunch, Kv, Together, is_plain_get
-from kvstore.api.lease import Leases
-from kvstore.api.maintenance import Maintenance
-from kvstore.api.session import Sessions
-from kvstore.api.watch import PROGRESS_INTERVAL_S, Watches
+from kvstore.api.cluster import ClusterService
+from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
+from kvstore.api.kv import BatchedKvService, BatchHandler, KvService, is_plain_get
+from kvstore.api.lease import LeaseService
+from kvstore.api.maintenance import MaintenanceService
+from kvstore.api.session import SessionService
+from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 from kvstore.state.validation import is_plain_put
 
 __all__ = ["Handler", "Method", "StreamHandler", "all_methods", "etcd_methods"]
@@ -49,7 +49,7 @@ class Method:
     request_class: type[Message]
     response_class: type[Message]
     stream_handler: StreamHandler | None = None
-    bunch: Bunch | None = None
+    batch_handler: BatchHandler | None = None
 
     @property
     def service(self) -> str:
@@ -60,21 +60,21 @@ class Method:
         return self.path.split("/")[2]
 
 
-def etcd_methods(port: ReplicaPort, *, watch_progress_s: float = PROGRESS_INTERVAL_S) -> dict[str, Method]:
+def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVAL_S) -> dict[str, Method]:
     """What is spoken of the etcd v3 API, by path."""
-    kv = Kv(port)
-    together = Together(port)
-    gets, puts = Bunch(is_plain_get, together.get), Bunch(is_plain_put, together.put)
-    maintenance = Maintenance(port)
-    cluster = Cluster(port)
-    watches = Watches(port, progress_interval_s=watch_progress_s)
-    leases = Leases(port)
-    lines = WaitingLines(port, kv, leases, watches)
-    locks = Locks(kv, lines)
-    elections = Elections(kv, lines, watches)
+    kv = KvService(backend)
+    together = BatchedKvService(backend)
+    gets, puts = BatchHandler(is_plain_get, together.get), BatchHandler(is_plain_put, together.put)
+    maintenance = MaintenanceService(backend)
+    cluster = ClusterService(backend)
+    watches = WatchService(backend, progress_interval_s=watch_progress_s)
+    leases = LeaseService(backend)
+    lines = WaitQueues(backend, kv, leases, watches)
+    locks = LockService(kv, lines)
+    elections = ElectionService(kv, lines, watches)
     methods = (
-        Method("/etcdserverpb.KV/Range", kv.range, rpc.RangeRequest, rpc.RangeResponse, bunch=gets),
-        Method("/etcdserverpb.KV/Put", kv.put, rpc.PutRequest, rpc.PutResponse, bunch=puts),
+        Method("/etcdserverpb.KV/Range", kv.range, rpc.RangeRequest, rpc.RangeResponse, batch_handler=gets),
+        Method("/etcdserverpb.KV/Put", kv.put, rpc.PutRequest, rpc.PutResponse, batch_handler=puts),
         Method("/etcdserverpb.KV/DeleteRange", kv.delete_range, rpc.DeleteRangeRequest, rpc.DeleteRangeResponse),
         Method("/etcdserverpb.KV/Txn", kv.txn, rpc.TxnRequest, rpc.TxnResponse),
         Method("/etcdserverpb.KV/Compact", kv.compact, rpc.CompactionRequest, rpc.CompactionResponse),
@@ -146,11 +146,11 @@ def etcd_methods(port: ReplicaPort, *, watch_progress_s: float = PROGRESS_INTERV
     return {method.path: method for method in methods}
 
 
-def all_methods(port: ReplicaPort, *, watch_progress_s: float) -> dict[str, Method]:
+def all_methods(backend: Backend, *, watch_progress_s: float) -> dict[str, Method]:
     """The etcd API and the session stream, by path."""
-    sessions = Sessions(port)
+    sessions = SessionService(backend)
     stream = _stream("/kvstore.session.v1.Session/Stream", sessions.stream, ClientBatch, ServerBatch)
-    methods = etcd_methods(port, watch_progress_s=watch_progress_s)
+    methods = etcd_methods(backend, watch_progress_s=watch_progress_s)
     return methods | {stream.path: stream}
 
 

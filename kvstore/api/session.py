@@ -30,8 +30,8 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
 from kvproto.session_pb2 import ClientBatch, Open, Read, ServerBatch
 from kvproto.session_pb2 import Refusal as WireRefusal
 
-from kvstore.api.backend import ReplicaPort
-from kvstore.api.base import Context, Service, Vacancy
+from kvstore.api.backend import Backend
+from kvstore.api.base import Context, NoLeaderMonitor, Service
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.errors import Code, RequestRejected, ResponseDropped
@@ -40,15 +40,15 @@ from kvstore.state.work import Work
 
 __all__ = [
     "BYTES_MAX",
-    "PUT_RUN_MAX",
+    "PUT_BATCH_MAX",
     "READ_BYTES_MAX",
     "REQUESTS_MAX",
     "WRITE_BYTES_MAX",
-    "Outbox",
     "Reader",
-    "SessionReads",
-    "Sessions",
-    "refuse",
+    "ResponseBuffer",
+    "SessionService",
+    "_StreamReads",
+    "_fill_error",
 ]
 
 READ_BYTES_MAX: Final = 8 << 20
@@ -58,7 +58,7 @@ WRITE_BYTES_MAX: Final = 128 << 20
 """With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
 
 
-class Outbox:
+class ResponseBuffer:
     """``batch`` is the message in the making: another one after each ``take``. Who has filled it calls ``wake``.
 
     ``read_bytes``: of answers to reads in it, which whoever adds some counts.
@@ -67,22 +67,22 @@ class Outbox:
     def __init__(self) -> None:
         self.batch = ServerBatch()
         self.read_bytes = self.write_bytes = 0
-        self._news = asyncio.Event()
-        self._taken = asyncio.Event()
+        self._wakeup = asyncio.Event()
+        self._drained = asyncio.Event()
 
     def wake(self) -> None:
         """There is something for the client, or to be looked after."""
-        self._news.set()
+        self._wakeup.set()
 
-    async def news(self) -> None:
+    async def wait_for_wakeup(self) -> None:
         """Returns when it was woken since the last time."""
-        await self._news.wait()
-        self._news.clear()
+        await self._wakeup.wait()
+        self._wakeup.clear()
 
     def take(self) -> ServerBatch:
         batch, self.batch = self.batch, ServerBatch()
         self.read_bytes = self.write_bytes = 0
-        self._taken.set()
+        self._drained.set()
         return batch
 
     @property
@@ -90,28 +90,28 @@ class Outbox:
         """No more answers to reads, for now."""
         return self.read_bytes > READ_BYTES_MAX
 
-    async def room_for_writes(self) -> None:
+    async def wait_for_write_capacity(self) -> None:
         """Wait until the client has read enough responses for the stream to take more writes."""
         while self.write_bytes > WRITE_BYTES_MAX:
-            self._taken.clear()
-            await self._taken.wait()
+            self._drained.clear()
+            await self._drained.wait()
 
-    async def room(self) -> None:
+    async def wait_for_read_capacity(self) -> None:
         """Returns when there is room for answers to reads."""
         while self.is_full:
-            self._taken.clear()
-            await self._taken.wait()
+            self._drained.clear()
+            await self._drained.wait()
 
 
-def refuse(wire: WireRefusal, refusal: Rejection) -> None:
+def _fill_error(wire: WireRefusal, rejection: Rejection) -> None:
     """The refusal as it travels."""
-    wire.code = refusal.code
-    wire.text = refusal.message
-    wire.session_expired = refusal.session_expired
-    wire.unknown = refusal.outcome_unknown
+    wire.code = rejection.code
+    wire.text = rejection.message
+    wire.session_expired = rejection.session_expired
+    wire.unknown = rejection.outcome_unknown
 
 
-_GET_BYTES: Final = 32
+_GET_OVERHEAD_BYTES: Final = 32
 """Of an answer to a get beside its value, generously."""
 
 T = TypeVar("T")
@@ -120,36 +120,38 @@ T = TypeVar("T")
 class Reader(Protocol):
     """How the reads of all streams are done."""
 
-    async def confirm(self) -> None:
+    async def confirm_reads(self) -> None:
         """Returns when the state may serve the linearizable reads that are here now. Raises ApiError."""
 
     async def read(self, start: Callable[[], Work[T]]) -> T:
         """Raises Refused."""
 
 
-class SessionReads:
+class _StreamReads:
     """``answered`` is told how many were."""
 
-    def __init__(self, port: ReplicaPort, reader: Reader, outbox: Outbox, answered: Callable[[int], None]) -> None:
-        self._port = port
+    def __init__(
+        self, backend: Backend, reader: Reader, buffer: ResponseBuffer, on_complete: Callable[[int], None]
+    ) -> None:
+        self._backend = backend
         self._reader = reader
-        self._outbox = outbox
-        self._answered = answered
+        self._buffer = buffer
+        self._on_complete = on_complete
         self._tasks: set[asyncio.Task[None]] = set()
         self.failure: BaseException | None = None
         """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
 
-    def take(self, batch: ClientBatch) -> None:
+    def start(self, batch: ClientBatch) -> None:
         """Those in the batch, of which there is one at least."""
-        task = asyncio.get_running_loop().create_task(self._answer(batch))
+        task = asyncio.get_running_loop().create_task(self._serve_batch(batch))
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.failure = self.failure or error
-            self._outbox.wake()
+            self._buffer.wake()
 
     async def close(self) -> None:
         """Gives up those that are not answered."""
@@ -158,129 +160,129 @@ class SessionReads:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _answer(self, batch: ClientBatch) -> None:
+    async def _serve_batch(self, batch: ClientBatch) -> None:
         """The serializable ones at once, the others after one confirmation for all."""
-        waiting = []
+        linearizable = []
         for read in batch.reads:
             if read.WhichOneof("request") == "range" and read.range.serializable:
-                await self._answer_read(read)
+                await self._serve_read(read)
             else:
-                waiting.append(read)
+                linearizable.append(read)
         gets = batch.gets
-        if not (waiting or gets.numbers):
+        if not (linearizable or gets.numbers):
             return
         try:
-            await self._reader.confirm()
+            await self._reader.confirm_reads()
         except ApiError as error:
-            self._refuse([*gets.numbers, *(read.number for read in waiting)], Rejection(error.code, error.text))
+            self._reject([*gets.numbers, *(read.number for read in linearizable)], Rejection(error.code, error.message))
             return
         if gets.numbers:
-            await self._answer_gets(zip(gets.numbers, gets.keys, strict=True))
-        for read in waiting:
-            await self._answer_read(read)
+            await self._serve_gets(zip(gets.numbers, gets.keys, strict=True))
+        for read in linearizable:
+            await self._serve_read(read)
 
-    async def _answer_gets(self, gets: Iterator[tuple[int, bytes]]) -> None:
-        await self._outbox.room()
-        self._answer_some(gets)
-        while self._outbox.is_full:
-            await self._outbox.room()
-            self._answer_some(gets)
+    async def _serve_gets(self, gets: Iterator[tuple[int, bytes]]) -> None:
+        await self._buffer.wait_for_read_capacity()
+        self._buffer_gets(gets)
+        while self._buffer.is_full:
+            await self._buffer.wait_for_read_capacity()
+            self._buffer_gets(gets)
 
-    def _answer_some(self, gets: Iterator[tuple[int, bytes]]) -> None:
+    def _buffer_gets(self, gets: Iterator[tuple[int, bytes]]) -> None:
         """As many as there is room for."""
-        get, outbox = self._port.store.get, self._outbox
-        found = outbox.batch.found
-        answered = size = 0
+        get, buffer = self._backend.store.get, self._buffer
+        results = buffer.batch.found
+        count = size = 0
         for number, key in gets:
             try:
                 value, create_revision, mod_revision, version, lease = get(key)
-            except RequestRejected as refused:
-                self._refuse([number], Rejection.from_error(refused))
+            except RequestRejected as error:
+                self._reject([number], Rejection.from_error(error))
                 continue
-            found.numbers.append(number)
-            found.values.append(value)
-            found.create_revisions.append(create_revision)
-            found.mod_revisions.append(mod_revision)
-            found.versions.append(version)
-            found.leases.append(lease)
-            answered += 1
-            size += len(value) + _GET_BYTES
+            results.numbers.append(number)
+            results.values.append(value)
+            results.create_revisions.append(create_revision)
+            results.mod_revisions.append(mod_revision)
+            results.versions.append(version)
+            results.leases.append(lease)
+            count += 1
+            size += len(value) + _GET_OVERHEAD_BYTES
             if size > READ_BYTES_MAX:
                 break
-        outbox.read_bytes += size
-        self._answered(answered)
-        outbox.wake()
+        buffer.read_bytes += size
+        self._on_complete(count)
+        buffer.wake()
 
-    async def _answer_read(self, read: Read) -> None:
-        await self._outbox.room()
-        store = self._port.store
+    async def _serve_read(self, read: Read) -> None:
+        await self._buffer.wait_for_read_capacity()
+        store = self._backend.store
         try:
             match read.WhichOneof("request"):
                 case "range":
-                    ranged = await self._read(lambda: store.range_in_steps(read.range))
-                    answer = self._outbox.batch.reads.add()
-                    answer.range.CopyFrom(ranged)
+                    range_response = await self._read(lambda: store.range_in_steps(read.range))
+                    response = self._buffer.batch.reads.add()
+                    response.range.CopyFrom(range_response)
                 case "txn":
                     check_txn(read.txn, store.limits)
                     if not txn_is_readonly(read.txn):
-                        self._refuse([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
+                        self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
                         return
-                    done = await self._read(lambda: store.read_txn_in_steps(read.txn))
-                    answer = self._outbox.batch.reads.add()
-                    answer.txn.CopyFrom(done)
+                    txn_response = await self._read(lambda: store.read_txn_in_steps(read.txn))
+                    response = self._buffer.batch.reads.add()
+                    response.txn.CopyFrom(txn_response)
                 case _:
-                    self._refuse([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: an empty read"))
+                    self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: an empty read"))
                     return
-        except RequestRejected as refused:
-            self._refuse([read.number], Rejection.from_error(refused))
+        except RequestRejected as error:
+            self._reject([read.number], Rejection.from_error(error))
             return
-        answer.number = read.number
-        self._outbox.read_bytes += answer.ByteSize()
-        self._answered(1)
-        self._outbox.wake()
+        response.number = read.number
+        self._buffer.read_bytes += response.ByteSize()
+        self._on_complete(1)
+        self._buffer.wake()
 
     async def _read(self, start: Callable[[], Work[T]]) -> T:
         """Run a read. It may have to queue, so it checks for room in the outbox when it actually starts."""
 
-        def if_room() -> Work[T | None]:
-            return None if self._outbox.is_full else (yield from start())
+        def start_unless_full() -> Work[T | None]:
+            return None if self._buffer.is_full else (yield from start())
 
-        while (response := await self._reader.read(if_room)) is None:
-            await self._outbox.room()
+        while (response := await self._reader.read(start_unless_full)) is None:
+            await self._buffer.wait_for_read_capacity()
         return response
 
-    def _refuse(self, numbers: Iterable[int], refusal: Rejection) -> None:
+    def _reject(self, numbers: Iterable[int], rejection: Rejection) -> None:
         for number in numbers:
-            answer = self._outbox.batch.reads.add()
-            answer.number = number
-            refuse(answer.refusal, refusal)
-            self._answered(1)
-        self._outbox.wake()
+            response = self._buffer.batch.reads.add()
+            response.number = number
+            _fill_error(response.refusal, rejection)
+            self._on_complete(1)
+        self._buffer.wake()
 
 
 REQUESTS_MAX: Final = 4096
 BYTES_MAX: Final = 32 << 20
-PUT_RUN_MAX: Final = 512
+PUT_BATCH_MAX: Final = 512
 """Puts in one entry, which is never cut: it must leave room for others in a slot."""
 
-_ANSWER_BYTES: Final = 256  # approximate memory of an answer without keys and values
-_OPEN_S: Final = 1.0
+_WRITE_OVERHEAD_BYTES: Final = 256  # approximate memory of an answer without keys and values
+_OPEN_TIMEOUT_S: Final = 1.0
 _TOKEN_BYTES: Final = 16
 _SEQUENCE_END: Final = 2**63
 
 
-class Sessions(Service):
+class SessionService(Service):
     """``kvstore.session.v1.Session``. Belongs to the event loop that it is made in."""
 
-    def __init__(self, port: ReplicaPort) -> None:
-        super().__init__(port)
-        self.vacancy = Vacancy(port)
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
+        self.leader_monitor = NoLeaderMonitor(backend)
         self._readers: dict[int, asyncio.Task[None]] = {}
         """The task that reads each session's newest stream on this node."""
 
     async def stream(self, batches: AsyncIterator[ClientBatch], context: Context) -> AsyncIterator[ServerBatch]:
         """Raises ApiError where the client breaks the protocol, or no session can be opened in time."""
-        await self._admit(context)
+        await self._check_call(context)
         first = await anext(batches, None)
         if first is None:
             return
@@ -291,27 +293,27 @@ class Sessions(Service):
             session, token = first.open.session, first.open.token
         else:
             token = secrets.token_bytes(_TOKEN_BYTES)
-            session = await self._opened(token, context)
+            session = await self._open_session(token, context)
         if session in self._readers:
             self._readers[session].cancel()
-        stream = _Stream(self._port, session, self)
-        self._port.attach(session, stream.answered)
-        stop_watching = self._port.watch_leadership(stream.leadership_changed)
-        stop_telling = self.vacancy.tell(stream.hand_back)
-        reading = self._readers[session] = asyncio.get_running_loop().create_task(stream.read(batches))
-        reading.add_done_callback(lambda _: stream.outbox.wake())
+        stream = _Stream(self._backend, session, self)
+        self._backend.attach(session, stream.on_results)
+        stop_watching = self._backend.watch_leadership(stream.on_leadership_change)
+        unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed)
+        reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
+        reader.add_done_callback(lambda _: stream.buffer.wake())
         try:
-            yield stream.opened(token)
-            async for answers in stream.answers(reading):
-                yield answers
+            yield stream.first_response(token)
+            async for responses in stream.responses(reader):
+                yield responses
         finally:
-            reading.cancel()
-            if self._readers.get(session) is reading:
+            reader.cancel()
+            if self._readers.get(session) is reader:
                 del self._readers[session]
             stop_watching()
-            stop_telling()
-            self._port.detach(session, stream.answered)
-            await asyncio.gather(reading, stream.reads.close(), return_exceptions=True)
+            unsubscribe()
+            self._backend.detach(session, stream.on_results)
+            await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
 
     async def _authorize_resume(self, request: Open) -> None:
         """Raise ApiError unless the request proves that its client owns the session."""
@@ -319,7 +321,7 @@ class Sessions(Service):
             return
         # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
         # opening, or from a leftover node of a replaced cluster.
-        await self.confirm()
+        await self.confirm_reads()
         if request.cluster_id:
             self._check_cluster_id(request.cluster_id)
         if not self._owns_session(request):
@@ -330,40 +332,40 @@ class Sessions(Service):
             )
 
     def _owns_session(self, request: Open) -> bool:
-        return request.cluster_id == self._port.header_fields().cluster_id and secrets.compare_digest(
-            _hash_token(request.token), self._port.store.session_token_hash(request.session)
+        return request.cluster_id == self._backend.header_fields().cluster_id and secrets.compare_digest(
+            _hash_token(request.token), self._backend.store.session_token_hash(request.session)
         )
 
-    async def _opened(self, token: bytes, context: Context) -> int:
+    async def _open_session(self, token: bytes, context: Context) -> int:
         """A new session. Where nobody leads the client hears of it soon, and may ask another node."""
-        if self.vacancy.is_long:
+        if self.leader_monitor.is_leaderless:
             raise NoLeader  # otherwise abandoned openings would pile up until there is a leader
-        opening = self._port.open_session(_hash_token(token))
+        opening = self._backend.open_session(_hash_token(token))
         try:
-            return await self._in_time(opening, Context(min(context.timeout_s, _OPEN_S)))
+            return await self._with_deadline(opening, Context(min(context.timeout_s, _OPEN_TIMEOUT_S)))
         except TimedOut:
-            if self._port.status().leader is None:
+            if self._backend.status().leader is None:
                 raise NoLeader from None
             raise
 
-    async def confirm(self) -> None:
+    async def confirm_reads(self) -> None:
         """For reads, all that are here now (L7). Raises ApiError, NoLeader as soon as nobody has led for long."""
-        if self.vacancy.is_long:
+        if self.leader_monitor.is_leaderless:
             raise NoLeader
-        confirming = asyncio.ensure_future(self._linearizable(Context()))
+        barrier = asyncio.ensure_future(self._read_barrier(Context()))
 
-        def give_up() -> None:
-            confirming.cancel()
+        def cancel() -> None:
+            barrier.cancel()
 
-        stop_telling = self.vacancy.tell(give_up)
+        unsubscribe = self.leader_monitor.subscribe(cancel)
         try:
-            await confirming
+            await barrier
         except asyncio.CancelledError:
-            if self.vacancy.is_long:
+            if self.leader_monitor.is_leaderless:
                 raise NoLeader from None
             raise
         finally:
-            stop_telling()
+            unsubscribe()
 
     async def read(self, start: Callable[[], Work[T]]) -> T:
         """Raises Refused."""
@@ -371,212 +373,218 @@ class Sessions(Service):
 
 
 class _Stream:
-    def __init__(self, port: ReplicaPort, session: int, service: Sessions) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, session: int, service: SessionService) -> None:
+        self._backend = backend
         self._session = session
-        self._vacancy = service.vacancy
-        self.outbox = Outbox()
-        self.reads = SessionReads(port, service, self.outbox, answered=lambda count: self._count(-count, 0))
-        self._unanswered = 0
-        self._unanswered_bytes = 0
-        self._taken: dict[int, _Taken] = {}
+        self._leader_monitor = service.leader_monitor
+        self.buffer = ResponseBuffer()
+        self.reads = _StreamReads(
+            backend, service, self.buffer, on_complete=lambda count: self._add_in_flight(-count, 0)
+        )
+        self._in_flight = 0
+        self._in_flight_bytes = 0
+        self._pending: dict[int, _PendingWrite] = {}
         self._leader_known = False
 
     # Out
 
-    def opened(self, token: bytes) -> ServerBatch:
-        batch = self.outbox.batch
+    def first_response(self, token: bytes) -> ServerBatch:
+        batch = self.buffer.batch
         batch.opened.session = self._session
         batch.opened.token = token
         batch.opened.requests_max = REQUESTS_MAX
         batch.opened.bytes_max = BYTES_MAX
-        return self._take()
+        return self._take_batch()
 
-    async def answers(self, reading: "asyncio.Task[None]") -> AsyncIterator[ServerBatch]:
+    async def responses(self, reader: "asyncio.Task[None]") -> AsyncIterator[ServerBatch]:
         """Until the client has closed its side and everything is answered. Raises what ``reading`` raised."""
         while True:
-            await self.outbox.news()
+            await self.buffer.wait_for_wakeup()
             if self.reads.failure is not None:
                 raise self.reads.failure
-            if reading.cancelled():
+            if reader.cancelled():
                 raise ApiError(Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream")
-            if reading.done():
-                reading.result()
-            batch = self._take()
+            if reader.done():
+                reader.result()
+            batch = self._take_batch()
             if batch.put_sequences or batch.writes or batch.reads or batch.found.numbers or batch.HasField("leader"):
                 yield batch
-            if reading.done() and not self._unanswered:
+            if reader.done() and not self._in_flight:
                 return
 
-    def _take(self) -> ServerBatch:
+    def _take_batch(self) -> ServerBatch:
         """What gathered since the last time. A leader whose address nobody knew is looked up again each time."""
-        batch = self.outbox.take()
+        batch = self.buffer.take()
         if not self._leader_known:
-            batch.leader.CopyFrom(self._port.leader())
+            batch.leader.CopyFrom(self._backend.leader())
             self._leader_known = bool(batch.leader.client_urls)
-        fields = self._port.header_fields()
+        fields = self._backend.header_fields()
         header = batch.header
         header.cluster_id, header.member_id, header.raft_term = fields
-        header.revision = self._port.store.revision
+        header.revision = self._backend.store.revision
         return batch
 
-    def leadership_changed(self) -> None:
+    def on_leadership_change(self) -> None:
         self._leader_known = False
-        self.outbox.wake()
+        self.buffer.wake()
 
-    def hand_back(self) -> None:
+    def reject_unproposed(self) -> None:
         """Nobody leads: what certainly was not proposed is the client's again."""
-        self._refuse_all([sequence for sequence in self._taken if self._port.forget(self._session, sequence)])
+        self._reject_no_leader(
+            [sequence for sequence in self._pending if self._backend.withdraw(self._session, sequence)]
+        )
 
-    def _refuse_all(self, sequences: list[int]) -> None:
-        refusal = Rejection(NoLeader().code, NoLeader().text)
-        self.answered([(sequence, _refused(self._taken[sequence].requests, refusal)) for sequence in sequences])
+    def _reject_no_leader(self, sequences: list[int]) -> None:
+        rejection = Rejection(NoLeader().code, NoLeader().message)
+        self.on_results(
+            [(sequence, _rejected_result(self._pending[sequence].requests, rejection)) for sequence in sequences]
+        )
 
-    def answered(self, answers: Sequence[tuple[int, Result]]) -> None:
+    def on_results(self, responses: Sequence[tuple[int, Result]]) -> None:
         """The sink of this session's answers."""
-        for sequence, result in answers:
-            taken = self._taken.pop(sequence, None)
-            if taken is not None:
-                self._unanswered -= taken.requests
-                self._unanswered_bytes -= taken.size
-            self._answer(sequence, result)
-        self.outbox.wake()
+        for sequence, result in responses:
+            pending = self._pending.pop(sequence, None)
+            if pending is not None:
+                self._in_flight -= pending.requests
+                self._in_flight_bytes -= pending.size
+            self._buffer_result(sequence, result)
+        self.buffer.wake()
 
-    def _answer(self, sequence: int, result: Result) -> None:
+    def _buffer_result(self, sequence: int, result: Result) -> None:
         if type(result) is PutBatchResult:
             revisions = result.revisions
             if type(revisions) is range:
-                self._answer_puts(sequence, revisions.start, len(revisions))
+                self._buffer_puts(sequence, revisions.start, len(revisions))
             else:
-                for place, one in enumerate(result.results()):
-                    self._answer(sequence + place, one)
+                for offset, put_result in enumerate(result.results()):
+                    self._buffer_result(sequence + offset, put_result)
         elif type(result) is PutResponse and not result.HasField("prev_kv"):
-            self._answer_puts(sequence, result.header.revision, 1)
+            self._buffer_puts(sequence, result.header.revision, 1)
         else:
-            self._answer_write(sequence, result)
+            self._buffer_write(sequence, result)
 
-    def _answer_puts(self, sequence: int, revision: int, count: int) -> None:
-        batch = self.outbox.batch
+    def _buffer_puts(self, sequence: int, revision: int, count: int) -> None:
+        batch = self.buffer.batch
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)
         batch.put_counts.append(count)
-        self.outbox.write_bytes += ITEM_BYTES
+        self.buffer.write_bytes += ITEM_BYTES
 
-    def _answer_write(self, sequence: int, result: Result) -> None:
+    def _buffer_write(self, sequence: int, result: Result) -> None:
         size = result.ByteSize() if isinstance(result, Message) else 0
-        if size > SMALL_BYTES and self.outbox.write_bytes > WRITE_BYTES_MAX:
+        if size > SMALL_BYTES and self.buffer.write_bytes > WRITE_BYTES_MAX:
             result, size = Rejection.from_error(ResponseDropped()), 0
-        self.outbox.write_bytes += size + _ANSWER_BYTES
-        answer = self.outbox.batch.writes.add()
-        answer.sequence = sequence
+        self.buffer.write_bytes += size + _WRITE_OVERHEAD_BYTES
+        response = self.buffer.batch.writes.add()
+        response.sequence = sequence
         match result:
             case PutResponse():
-                answer.put.CopyFrom(result)
+                response.put.CopyFrom(result)
             case DeleteRangeResponse():
-                answer.delete_range.CopyFrom(result)
+                response.delete_range.CopyFrom(result)
             case TxnResponse():
-                answer.txn.CopyFrom(result)
+                response.txn.CopyFrom(result)
             case Rejection():
-                refuse(answer.refusal, result)
+                _fill_error(response.refusal, result)
             case _:
                 raise AssertionError(f"a client's request was answered with {result}")
 
     # In
 
-    async def read(self, batches: AsyncIterator[ClientBatch]) -> None:
+    async def receive(self, batches: AsyncIterator[ClientBatch]) -> None:
         """Takes what the client sends until it closes its side. Raises ApiError."""
         async for batch in batches:
             if batch.HasField("open"):
                 raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session stream opens once")
             if batch.entries:
-                await self.outbox.room_for_writes()
-                await self._write(batch)
+                await self.buffer.wait_for_write_capacity()
+                await self._submit_writes(batch)
             if batch.reads or batch.HasField("gets"):
-                self._read(batch)
+                self._start_reads(batch)
 
-    async def _write(self, batch: ClientBatch) -> None:
-        entries = [entry for entry in batch.entries if self._admits(entry)]
+    async def _submit_writes(self, batch: ClientBatch) -> None:
+        entries = [entry for entry in batch.entries if self._admit(entry)]
         if not entries:
-            self.outbox.wake()
+            self.buffer.wake()
             return
-        if self._vacancy.is_long:
-            self._refuse_all([entry.sequence for entry in entries])
+        if self._leader_monitor.is_leaderless:
+            self._reject_no_leader([entry.sequence for entry in entries])
             return
         if batch.unanswered_from:
             entries[0].unanswered_from = batch.unanswered_from
-        await self._port.submit(self._session, entries)
+        await self._backend.submit(self._session, entries)
 
-    def _admits(self, entry: Entry) -> bool:
+    def _admit(self, entry: Entry) -> bool:
         """Whether the entry may be proposed; one that could not succeed is refused at once."""
         if entry.session != self._session or not entry.sequence:
             raise ApiError(
                 Code.INVALID_ARGUMENT,
                 f"kvstore: the stream of session {self._session} got request {entry.sequence} of {entry.session}",
             )
-        if entry.sequence in self._taken:
+        if entry.sequence in self._pending:
             return False  # the response to the pending copy answers this one too
-        taken = _Taken(1, entry.ByteSize())
+        pending = _PendingWrite(1, entry.ByteSize())
         command = entry.WhichOneof("command")
         if command == "put_batch":
-            taken = _Taken(self._length_of_run(entry), taken.size)
-        if entry.sequence + taken.requests > _SEQUENCE_END:
-            last = entry.sequence + taken.requests - 1
+            pending = _PendingWrite(self._put_batch_length(entry), pending.size)
+        if entry.sequence + pending.requests > _SEQUENCE_END:
+            last = entry.sequence + pending.requests - 1
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: sequence {last} is not below 2^63; open a new session")
-        self._count(taken.requests, taken.size)
+        self._add_in_flight(pending.requests, pending.size)
         try:
             match command:
                 case "put_batch":
                     check_size(entry.put_batch)
                 case "put":
                     check_put(entry.put)
-                    if taken.size > 1 << 20:
+                    if pending.size > 1 << 20:
                         check_size(entry.put)
                 case "delete_range":
                     check_delete_range(entry.delete_range)
                     check_size(entry.delete_range)
                 case "txn":
-                    check_txn(entry.txn, self._port.store.limits)
+                    check_txn(entry.txn, self._backend.store.limits)
                     check_size(entry.txn)
                 case other:
                     raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: a client may not send {other or 'nothing'}")
-        except RequestRejected as refused:
-            self._count(-taken.requests, -taken.size)
-            self._answer(entry.sequence, _refused(taken.requests, Rejection.from_error(refused)))
+        except RequestRejected as error:
+            self._add_in_flight(-pending.requests, -pending.size)
+            self._buffer_result(entry.sequence, _rejected_result(pending.requests, Rejection.from_error(error)))
             return False
-        self._taken[entry.sequence] = taken
+        self._pending[entry.sequence] = pending
         return True
 
-    def _length_of_run(self, entry: Entry) -> int:
+    def _put_batch_length(self, entry: Entry) -> int:
         keys, values = len(entry.put_batch.keys), len(entry.put_batch.values)
-        if not 0 < keys == values <= PUT_RUN_MAX:
+        if not 0 < keys == values <= PUT_BATCH_MAX:
             raise ApiError(
                 Code.INVALID_ARGUMENT,
                 f"kvstore: request {entry.sequence} of session {self._session} is a run of {keys} keys and {values} "
-                f"values; as many of either, from 1 to {PUT_RUN_MAX}, may be",
+                f"values; as many of either, from 1 to {PUT_BATCH_MAX}, may be",
             )
         return keys
 
-    def _read(self, batch: ClientBatch) -> None:
+    def _start_reads(self, batch: ClientBatch) -> None:
         numbers, keys = len(batch.gets.numbers), len(batch.gets.keys)
         if numbers != keys:
             raise ApiError(
                 Code.INVALID_ARGUMENT, f"kvstore: session {self._session} gets {keys} keys under {numbers} numbers"
             )
-        self._count(len(batch.reads) + keys, 0)
-        self.reads.take(batch)
+        self._add_in_flight(len(batch.reads) + keys, 0)
+        self.reads.start(batch)
 
-    def _count(self, requests: int, size: int) -> None:
-        self._unanswered += requests
-        self._unanswered_bytes += size
-        if self._unanswered > REQUESTS_MAX or self._unanswered_bytes > BYTES_MAX:
+    def _add_in_flight(self, requests: int, size: int) -> None:
+        self._in_flight += requests
+        self._in_flight_bytes += size
+        if self._in_flight > REQUESTS_MAX or self._in_flight_bytes > BYTES_MAX:
             raise ApiError(
                 Code.RESOURCE_EXHAUSTED,
-                f"kvstore: {self._unanswered} requests of {self._unanswered_bytes} bytes are unanswered in session "
+                f"kvstore: {self._in_flight} requests of {self._in_flight_bytes} bytes are unanswered in session "
                 f"{self._session}; {REQUESTS_MAX} of {BYTES_MAX} may be",
             )
 
 
-class _Taken(NamedTuple):
+class _PendingWrite(NamedTuple):
     """What an entry that is unanswered counts for."""
 
     requests: int
@@ -587,6 +595,6 @@ def _hash_token(token: bytes) -> bytes:
     return hashlib.sha256(token).digest()
 
 
-def _refused(requests: int, refusal: Rejection) -> Result:
+def _rejected_result(requests: int, rejection: Rejection) -> Result:
     """The answer to an entry with so many requests, all of which are refused."""
-    return PutBatchResult([0] * requests, dict.fromkeys(range(requests), refusal)) if requests > 1 else refusal
+    return PutBatchResult([0] * requests, dict.fromkeys(range(requests), rejection)) if requests > 1 else rejection

@@ -37,86 +37,86 @@ from kvstore.state.errors import Code, StateCorrupt
 from kvstore.state.validation import REQUEST_BYTES_MAX
 
 __all__ = [
+    "BUFFERED_BYTES_MAX",
     "IN_FLIGHT_BYTES_MAX",
     "IN_FLIGHT_MAX",
     "MESSAGE_BYTES_MAX",
     "STREAMS_MAX",
-    "UNREAD_BYTES_MAX",
     "Admission",
+    "BufferTracker",
     "Dispatcher",
-    "FrontMetrics",
-    "Share",
-    "Stock",
+    "FrontendMetrics",
+    "Quota",
+    "QuotaShare",
     "Stopping",
-    "Unread",
-    "parsed",
+    "parse_request",
 ]
 
 
-class Stock:
+class Quota:
     """``most`` there are, ``taken`` of them now."""
 
-    __slots__ = ("most", "taken")
+    __slots__ = ("limit", "used")
 
-    def __init__(self, most: int) -> None:
-        assert most >= 1, f"at least one: {most}"
-        self.most = most
-        self.taken = 0
+    def __init__(self, limit: int) -> None:
+        assert limit >= 1, f"at least one: {limit}"
+        self.limit = limit
+        self.used = 0
 
 
-class Share:
+class QuotaShare:
     """What one connection has taken of ``stock``."""
 
-    __slots__ = ("_stock", "taken")
+    __slots__ = ("_quota", "used")
 
-    def __init__(self, stock: Stock) -> None:
-        self._stock = stock
-        self.taken = 0
+    def __init__(self, quota: Quota) -> None:
+        self._quota = quota
+        self.used = 0
 
-    def take(self, count: int) -> bool:
+    def try_acquire(self, count: int) -> bool:
         """False: that would be too much, and nothing was taken."""
-        stock = self._stock
-        if self.taken + count > stock.most - stock.taken:
+        quota = self._quota
+        if self.used + count > quota.limit - quota.used:
             return False
-        self.taken += count
-        stock.taken += count
+        self.used += count
+        quota.used += count
         return True
 
-    def give_back(self, count: int) -> None:
-        self.taken -= count
-        self._stock.taken -= count
-        assert self.taken >= 0, f"more was given back than taken: {-self.taken}"
+    def release(self, count: int) -> None:
+        self.used -= count
+        self._quota.used -= count
+        assert self.used >= 0, f"more was given back than taken: {-self.used}"
 
 
 logger = logging.getLogger(__name__)
 
-UNREAD_BYTES_MAX: Final = 512 << 20
+BUFFERED_BYTES_MAX: Final = 512 << 20
 
 
-class Reader(Protocol):
+class _Abortable(Protocol):
     def abort(self) -> None:
         """Nothing waits for it any more."""
 
 
-class Unread:
+class BufferTracker:
     def __init__(self) -> None:
         self.bytes = 0
-        self._by_client: dict[Reader, int] = {}
+        self._by_connection: dict[_Abortable, int] = {}
 
-    def count(self, client: Reader, size: int) -> None:
+    def update(self, connection: _Abortable, size: int) -> None:
         """``size``: all that waits for it now."""
-        self.bytes += size - self._by_client.pop(client, 0)
+        self.bytes += size - self._by_connection.pop(connection, 0)
         if size:
-            self._by_client[client] = size
-        while self.bytes > UNREAD_BYTES_MAX:
-            slowest = max(self._by_client, key=self._by_client.__getitem__)
+            self._by_connection[connection] = size
+        while self.bytes > BUFFERED_BYTES_MAX:
+            largest = max(self._by_connection, key=self._by_connection.__getitem__)
             logger.warning(
                 "%d bytes wait for clients that do not go on: one with %d is disconnected",
                 self.bytes,
-                self._by_client[slowest],
+                self._by_connection[largest],
             )
-            self.bytes -= self._by_client.pop(slowest)
-            slowest.abort()
+            self.bytes -= self._by_connection.pop(largest)
+            largest.abort()
 
 
 IN_FLIGHT_MAX: Final = 4096
@@ -125,7 +125,7 @@ STREAMS_MAX: Final = 10_000
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """Half a MiB beyond what a request may have, so that one slightly too large gets etcd's own answer."""
 
-_FAULT: Final = "kvstore: internal error; the server's log has the details"
+_INTERNAL_ERROR: Final = "kvstore: internal error; the server's log has the details"
 
 
 class Stopping(ApiError):
@@ -146,26 +146,26 @@ class Dispatcher:
         self._on_corruption = on_corruption
         self.methods = dict(methods)
         """By path. What they do may change between two calls."""
-        self.held = BufferQuota()
-        self.unread = Unread()
-        self.requests = Stock(in_flight_max)
+        self.receive_budget = BufferQuota()
+        self.buffers = BufferTracker()
+        self.requests = Quota(in_flight_max)
         """Unary calls that are being answered now."""
-        self.request_bytes = Stock(IN_FLIGHT_BYTES_MAX)
-        self.streams = Stock(STREAMS_MAX)
+        self.request_bytes = Quota(IN_FLIGHT_BYTES_MAX)
+        self.streams = Quota(STREAMS_MAX)
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done once nothing new is taken, and streams shall end."""
-        self.came_late = False
+        self.saw_late_request = False
         """Somebody was told that this server stops."""
-        self.ended: Counter[tuple[str, str]] = Counter()
+        self.completed: Counter[tuple[str, str]] = Counter()
         """Calls by the method's path and the name of the code."""
 
-    def refusal_of(self, error: Exception, method: Method, *, calls: int = 1) -> ApiError:
+    def record_failure(self, error: Exception, method: Method, *, calls: int = 1) -> ApiError:
         """What the client is told of an exception that a handler raised."""
-        refusal = self.api_error(error, method.path)
-        self.ended[method.path, refusal.code.name] += calls
-        return refusal
+        api_error = self.to_api_error(error, method.path)
+        self.completed[method.path, api_error.code.name] += calls
+        return api_error
 
-    def api_error(self, error: Exception, path: str) -> ApiError:
+    def to_api_error(self, error: Exception, path: str) -> ApiError:
         """Convert an exception raised while serving `path` to a client error, and report it if it is corruption."""
         if isinstance(error, ApiError):
             return error
@@ -173,10 +173,10 @@ class Dispatcher:
             self._on_corruption(error)
             return Quarantined()
         logger.error("%s failed", path, exc_info=error)
-        return ApiError(Code.INTERNAL, _FAULT)
+        return ApiError(Code.INTERNAL, _INTERNAL_ERROR)
 
 
-def parsed(method: Method, data: bytes) -> Message:
+def parse_request(method: Method, data: bytes) -> Message:
     """The request. Raises ApiError."""
     try:
         return method.request_class.FromString(data)
@@ -191,38 +191,38 @@ class Admission:
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._requests = Share(dispatcher.requests)
-        self._bytes = Share(dispatcher.request_bytes)
-        self._streams = Share(dispatcher.streams)
+        self._requests = QuotaShare(dispatcher.requests)
+        self._bytes = QuotaShare(dispatcher.request_bytes)
+        self._streams = QuotaShare(dispatcher.streams)
 
-    def enter(self, requests: int, size: int) -> bool:
+    def try_acquire(self, requests: int, size: int) -> bool:
         """Whether so many may begin now, which came in ``size`` bytes. They do, until ``leave``."""
-        if self._dispatcher.stopping.done() or not self._requests.take(requests):
+        if self._dispatcher.stopping.done() or not self._requests.try_acquire(requests):
             return False
-        if not self._bytes.take(size):
-            self._requests.give_back(requests)
+        if not self._bytes.try_acquire(size):
+            self._requests.release(requests)
             return False
         return True
 
-    def leave(self, requests: int, size: int) -> None:
+    def release(self, requests: int, size: int) -> None:
         """So many have ended, however they did."""
-        self._requests.give_back(requests)
-        self._bytes.give_back(size)
+        self._requests.release(requests)
+        self._bytes.release(size)
 
-    async def answer(self, method: Method, request: Message, size: int, context: Context) -> Message:
+    async def call_unary(self, method: Method, request: Message, size: int, context: Context) -> Message:
         """Of a unary call, whose request came in ``size`` bytes. Raises what the handler raises."""
         handle = method.handler
         assert handle is not None, f"{method.path} is a stream"
         if self._dispatcher.stopping.done():
-            self._dispatcher.came_late = True
+            self._dispatcher.saw_late_request = True
             raise Stopping
-        if not self.enter(1, size):
+        if not self.try_acquire(1, size):
             raise TooManyRequests
         try:
             response = await handle(request, context)
         finally:
-            self.leave(1, size)
-        self._dispatcher.ended[method.path, "OK"] += 1
+            self.release(1, size)
+        self._dispatcher.completed[method.path, "OK"] += 1
         return response
 
     def stream_handler(self, method: Method) -> StreamHandler:
@@ -230,27 +230,27 @@ class Admission:
         if method.stream_handler is not None:
             return method.stream_handler
 
-        async def answer_one(requests: AsyncIterator[Message], context: Context) -> AsyncIterator[Message]:
+        async def handle_unary(requests: AsyncIterator[Message], context: Context) -> AsyncIterator[Message]:
             request = await anext(requests, None)
             if request is None or await anext(requests, None) is not None:
                 raise ApiError(Code.INTERNAL, f"grpc: {method.path} takes exactly one message")
-            yield await self.answer(method, request, request.ByteSize(), context)
+            yield await self.call_unary(method, request, request.ByteSize(), context)
 
-        return answer_one
+        return handle_unary
 
     @contextmanager
-    def stream(self, method: Method) -> Iterator[None]:
+    def track_stream(self, method: Method) -> Iterator[None]:
         """As long as one goes on. Raises ApiError where there are too many."""
-        if not self._streams.take(1):
+        if not self._streams.try_acquire(1):
             raise TooManyRequests
         try:
             yield
-            self._dispatcher.ended[method.path, "OK"] += method.stream_handler is not None
+            self._dispatcher.completed[method.path, "OK"] += method.stream_handler is not None
         finally:
-            self._streams.give_back(1)
+            self._streams.release(1)
 
 
-class FrontMetrics(Collector):
+class FrontendMetrics(Collector):
     def __init__(self, dispatcher: Dispatcher, connections: Callable[[], int]) -> None:
         self._dispatcher = dispatcher
         self._connections = connections
@@ -260,14 +260,12 @@ class FrontMetrics(Collector):
         dispatcher = self._dispatcher
         yield GaugeMetricFamily("kvstore_client_connections", "Open connections of clients.", self._connections())
         yield GaugeMetricFamily(
-            "kvstore_requests_in_flight", "Calls that are being answered.", dispatcher.requests.taken
+            "kvstore_requests_in_flight", "Calls that are being answered.", dispatcher.requests.used
         )
-        yield GaugeMetricFamily(
-            "kvstore_streams", "Streams that are open: sessions, watches.", dispatcher.streams.taken
-        )
-        ended = CounterMetricFamily(
+        yield GaugeMetricFamily("kvstore_streams", "Streams that are open: sessions, watches.", dispatcher.streams.used)
+        completed = CounterMetricFamily(
             "kvstore_requests", "Calls that have ended, streams too.", labels=("method", "code")
         )
-        for (path, code), count in sorted(dispatcher.ended.items()):
-            ended.add_metric((path.removeprefix("/"), code), count)
-        yield ended
+        for (path, code), count in sorted(dispatcher.completed.items()):
+            completed.add_metric((path.removeprefix("/"), code), count)
+        yield completed

@@ -26,9 +26,18 @@ from typing import Any, Final, NamedTuple, assert_never
 from google.protobuf.message import Message
 from kvproto.status import Code
 
-from kvstore.api import TOGETHER_BYTES_MAX, TOGETHER_MAX, ApiError, Context, Method, StreamHandler
-from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher, parsed
-from kvstore.net import Http2Socket, StreamWriter
+from kvstore.api import ApiError
+from kvstore.api import BATCH_BYTES_MAX
+from kvstore.api import BATCH_REQUESTS_MAX
+from kvstore.api import Context
+from kvstore.api import Method
+from kvstore.api import StreamHandler
+from kvstore.frontend.admission import Admission
+from kvstore.frontend.admission import Dispatcher
+from kvstore.frontend.admission import MESSAGE_BYTES_MAX
+from kvstore.frontend.admission import parse_request
+from kvstore.net import Http2Socket
+from kvstore.net import StreamWriter
 from kvstore.net.http2 import (
     CallReceived,
     Calls,
@@ -41,42 +50,42 @@ from kvstore.net.http2 import (
     RequestHead,
 )
 
-__all__ = ["UNREAD_BYTES_MAX", "GrpcClient", "StreamCall", "Tasks", "UnaryCalls"]
+__all__ = ["UNREAD_BYTES_MAX", "GrpcConnection", "StreamCall", "UnaryCalls", "_CallTasks"]
 
 
-class Tasks:
+class _CallTasks:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._running: dict[object, asyncio.Task[None]] = {}
         self._cancelled: set[asyncio.Task[None]] = set()
 
-    def __contains__(self, what: object) -> bool:
-        return what in self._running
+    def __contains__(self, key: object) -> bool:
+        return key in self._running
 
     def __len__(self) -> int:
         return len(self._running)
 
-    def start(self, what: object, answering: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
+    def start(self, key: object, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """``what`` it answers: a call's stream id, or a bunch. ``answering`` calls ``remove`` last."""
-        task = self._running[what] = self._loop.create_task(answering)
+        task = self._running[key] = self._loop.create_task(coroutine)
         return task
 
-    def remove(self, what: object) -> None:
+    def remove(self, key: object) -> None:
         """It is answered."""
-        self._running.pop(what, None)
+        self._running.pop(key, None)
 
-    def cancel(self, what: object) -> None:
+    def cancel(self, key: object) -> None:
         """Whether it runs or not."""
-        if (task := self._running.pop(what, None)) is not None:
+        if (task := self._running.pop(key, None)) is not None:
             task.cancel()
             self._cancelled.add(task)
             task.add_done_callback(self._cancelled.discard)
 
     def cancel_all(self) -> None:
-        for what in list(self._running):
-            self.cancel(what)
+        for key in list(self._running):
+            self.cancel(key)
 
-    async def ended(self) -> None:
+    async def wait_cancelled(self) -> None:
         """Returns when nothing is left of those that were cancelled."""
         if self._cancelled:
             await asyncio.wait(self._cancelled)
@@ -94,19 +103,19 @@ class StreamCall(StreamWriter):
         self.head = head
         self._messages: deque[bytes] = deque()
         self._half_closed = False
-        self._news: asyncio.Future[None] | None = None
+        self._waiter: asyncio.Future[None] | None = None
 
     # From the client
 
-    def take(self, message: bytes) -> None:
+    def add_message(self, message: bytes) -> None:
         if not self._half_closed:
             self._messages.append(message)
-            self._tell()
+            self._wake()
 
     def half_close(self) -> None:
         """No more messages come; those that are here are still handled."""
         self._half_closed = True
-        self._tell()
+        self._wake()
 
     # For the handler
 
@@ -117,14 +126,14 @@ class StreamCall(StreamWriter):
         while not self._messages:
             if self._half_closed:
                 raise StopAsyncIteration
-            self._news = asyncio.get_running_loop().create_future()
-            await self._news
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
         assert self.method is not None, f"{self.head.path} has a handler"
-        return parsed(self.method, message)
+        return parse_request(self.method, message)
 
-    async def answer(self, handle: StreamHandler, stopping: "asyncio.Future[None]") -> None:
+    async def run(self, handle: StreamHandler, stopping: "asyncio.Future[None]") -> None:
         """As the client has room. Raises what the handler raises, and TimeoutError when the client's time is up."""
         timeout_s = self.head.timeout_s
         responses = handle(self, Context(timeout_s, self.head.metadata, stopping))
@@ -132,12 +141,12 @@ class StreamCall(StreamWriter):
             async for response in responses:
                 await self.send(response if isinstance(response, bytes) else response.SerializeToString())
 
-    def _tell(self) -> None:
-        if self._news is not None and not self._news.done():
-            self._news.set_result(None)
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
 
-class _Gathered(NamedTuple):
+class _CallGroup(NamedTuple):
     """Calls that came together with this head: the stream id and the message of each."""
 
     method: Method
@@ -145,7 +154,7 @@ class _Gathered(NamedTuple):
     calls: list[tuple[int, bytes]]
 
 
-class _Bunched:
+class _Batch:
     """Those of them that are answered together; ``size``: the bytes in which their requests came."""
 
     __slots__ = ("head", "method", "requests", "size", "stream_ids")
@@ -165,104 +174,102 @@ class UnaryCalls:
         self,
         dispatcher: Dispatcher,
         admission: Admission,
-        tasks: Tasks,
+        tasks: _CallTasks,
         *,
-        answer: Callable[[int, bytes], None],
-        refuse: Callable[[int, ApiError], None],
-        has_room: Callable[[], bool],
+        send_response: Callable[[int, bytes], None],
+        send_error: Callable[[int, ApiError], None],
+        has_capacity: Callable[[], bool],
     ) -> None:
         self._dispatcher = dispatcher
         self._admission = admission
         self._tasks = tasks
-        self._answer = answer
-        self._refuse = refuse
-        self._has_room = has_room
-        self._gathered: dict[int, _Gathered] = {}
+        self._send_response = send_response
+        self._send_error = send_error
+        self._has_capacity = has_capacity
+        self._groups: dict[int, _CallGroup] = {}
         """By the identity of the head: calls with equal headers share it."""
 
-    def take(self, stream_id: int, method: Method, head: RequestHead, message: bytes) -> None:
+    def add(self, stream_id: int, method: Method, head: RequestHead, message: bytes) -> None:
         """It is answered after ``start``."""
-        gathered = self._gathered.get(id(head))
-        if gathered is None:
-            gathered = self._gathered[id(head)] = _Gathered(method, head, [])
-        gathered.calls.append((stream_id, message))
+        group = self._groups.get(id(head))
+        if group is None:
+            group = self._groups[id(head)] = _CallGroup(method, head, [])
+        group.calls.append((stream_id, message))
 
     def start(self) -> None:
         """No more have come."""
-        if self._gathered:
-            gathered, self._gathered = self._gathered, {}
-            for method, head, calls in gathered.values():
+        if self._groups:
+            groups, self._groups = self._groups, {}
+            for method, head, calls in groups.values():
                 self._start(method, head, calls)
 
     def _start(self, method: Method, head: RequestHead, calls: list[tuple[int, bytes]]) -> None:
-        bunch = method.bunch if len(calls) > 1 else None
-        bunched = _Bunched(method, head)
+        batch_handler = method.batch_handler if len(calls) > 1 else None
+        batch = _Batch(method, head)
         for stream_id, message in calls:
             try:
-                request = parsed(method, message)
+                request = parse_request(method, message)
             except ApiError as error:
-                self._refuse(stream_id, self._dispatcher.refusal_of(error, method))
+                self._send_error(stream_id, self._dispatcher.record_failure(error, method))
                 continue
             size = len(message)
-            if bunch is None or not bunch.takes(request):
-                self._start_alone(stream_id, method, head, request, size)
+            if batch_handler is None or not batch_handler.accepts(request):
+                self._start_single(stream_id, method, head, request, size)
                 continue
-            if len(bunched.requests) == TOGETHER_MAX or bunched.size + size > TOGETHER_BYTES_MAX:
-                self._start_together(bunched)
-                bunched = _Bunched(method, head)
-            bunched.stream_ids.append(stream_id)
-            bunched.requests.append(request)
-            bunched.size += size
-        if bunched.requests:
-            self._start_together(bunched)
+            if len(batch.requests) == BATCH_REQUESTS_MAX or batch.size + size > BATCH_BYTES_MAX:
+                self._start_batch(batch)
+                batch = _Batch(method, head)
+            batch.stream_ids.append(stream_id)
+            batch.requests.append(request)
+            batch.size += size
+        if batch.requests:
+            self._start_batch(batch)
 
-    def _start_together(self, bunched: _Bunched) -> None:
+    def _start_batch(self, batch: _Batch) -> None:
         """Each alone where there are no others, or not enough room for all."""
-        count, size = len(bunched.requests), bunched.size
-        if count > 1 and self._admission.enter(count, size):
-            task = self._tasks.start(bunched, self._answer_together(bunched))
-            task.add_done_callback(lambda _: self._admission.leave(count, size))
+        count, size = len(batch.requests), batch.size
+        if count > 1 and self._admission.try_acquire(count, size):
+            task = self._tasks.start(batch, self._run_batch(batch))
+            task.add_done_callback(lambda _: self._admission.release(count, size))
             return
-        for stream_id, request in zip(bunched.stream_ids, bunched.requests, strict=True):
-            self._start_alone(stream_id, bunched.method, bunched.head, request, request.ByteSize())
+        for stream_id, request in zip(batch.stream_ids, batch.requests, strict=True):
+            self._start_single(stream_id, batch.method, batch.head, request, request.ByteSize())
 
-    def _start_alone(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
-        self._tasks.start(stream_id, self._answer_alone(stream_id, method, head, request, size))
+    def _start_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
+        self._tasks.start(stream_id, self._run_single(stream_id, method, head, request, size))
 
     def _context(self, head: RequestHead) -> Context:
-        return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_room)
+        return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_capacity)
 
-    async def _answer_alone(
-        self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int
-    ) -> None:
+    async def _run_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
         try:
-            response = await self._admission.answer(method, request, size, self._context(head))
-            self._answer(stream_id, response.SerializeToString())
+            response = await self._admission.call_unary(method, request, size, self._context(head))
+            self._send_response(stream_id, response.SerializeToString())
         except Exception as error:
-            self._refuse(stream_id, self._dispatcher.refusal_of(error, method))
+            self._send_error(stream_id, self._dispatcher.record_failure(error, method))
         finally:
             self._tasks.remove(stream_id)
 
-    async def _answer_together(self, bunched: _Bunched) -> None:
-        method, stream_ids = bunched.method, bunched.stream_ids
-        assert method.bunch is not None, f"{method.path} answers each call alone"
-        ended = refused = 0
+    async def _run_batch(self, batch: _Batch) -> None:
+        method, stream_ids = batch.method, batch.stream_ids
+        assert method.batch_handler is not None, f"{method.path} answers each call alone"
+        completed = failures = 0
         try:
-            answers = await method.bunch.answer(bunched.requests, self._context(bunched.head))
-            for stream_id, answer in zip(stream_ids, answers, strict=True):
-                if isinstance(answer, ApiError):
-                    refused += 1
-                    self._refuse(stream_id, self._dispatcher.refusal_of(answer, method))
+            responses = await method.batch_handler.handle(batch.requests, self._context(batch.head))
+            for stream_id, response in zip(stream_ids, responses, strict=True):
+                if isinstance(response, ApiError):
+                    failures += 1
+                    self._send_error(stream_id, self._dispatcher.record_failure(response, method))
                 else:
-                    self._answer(stream_id, answer)
-                ended += 1
+                    self._send_response(stream_id, response)
+                completed += 1
         except Exception as error:
-            refusal = self._dispatcher.refusal_of(error, method, calls=len(stream_ids) - ended)
-            for stream_id in stream_ids[ended:]:
-                self._refuse(stream_id, refusal)
+            api_error = self._dispatcher.record_failure(error, method, calls=len(stream_ids) - completed)
+            for stream_id in stream_ids[completed:]:
+                self._send_error(stream_id, api_error)
         finally:
-            self._dispatcher.ended[method.path, "OK"] += ended - refused
-            self._tasks.remove(bunched)
+            self._dispatcher.completed[method.path, "OK"] += completed - failures
+            self._tasks.remove(batch)
 
 
 UNREAD_BYTES_MAX: Final = 64 << 20
@@ -271,17 +278,22 @@ STALL_CHECK_S: Final = 30.0
 _LARGE_BYTES: Final = 64 << 10
 
 
-class GrpcClient(Http2Socket[StreamCall]):
+class GrpcConnection(Http2Socket[StreamCall]):
     """``gone`` is called when the connection has ended."""
 
-    def __init__(self, dispatcher: Dispatcher, gone: Callable[[], None]) -> None:
-        super().__init__(Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=dispatcher.held), gone)
+    def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
+        super().__init__(Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=dispatcher.receive_budget), on_closed)
         self._dispatcher = dispatcher
-        self._unread_bytes = 0
-        self._tasks = Tasks()
+        self._buffered_bytes = 0
+        self._tasks = _CallTasks()
         self._admission = Admission(dispatcher)
         self._unary = UnaryCalls(
-            dispatcher, self._admission, self._tasks, answer=self._answer, refuse=self._refuse, has_room=self._has_room
+            dispatcher,
+            self._admission,
+            self._tasks,
+            send_response=self._send_response,
+            send_error=self._send_error,
+            has_capacity=self._has_capacity,
         )
         self._last_request_at = 0.0
         self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, self._connection.incomplete())
@@ -292,14 +304,14 @@ class GrpcClient(Http2Socket[StreamCall]):
         is_busy = self._tasks or self._connection.queued_bytes or self._transport.get_write_buffer_size()
         return None if is_busy else self._last_request_at
 
-    def end_streams(self) -> None:
+    def half_close_streams(self) -> None:
         """As if the client had ended its side of each."""
         for stream in list(self._streams.values()):
             stream.half_close()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
         await super().wait_closed(timeout_s=timeout_s)
-        await self._tasks.ended()
+        await self._tasks.wait_cancelled()
 
     # The socket
 
@@ -310,15 +322,15 @@ class GrpcClient(Http2Socket[StreamCall]):
         for event in events:
             match event:
                 case CallReceived(stream_id, head, message):
-                    self._answer_whole(stream_id, head, message)
+                    self._on_complete_call(stream_id, head, message)
                 case CallStarted(stream_id, head):
-                    self._begin(stream_id, head)
+                    self._on_call_started(stream_id, head)
                 case MessageReceived(stream_id, message):
-                    self._take(stream_id, message)
+                    self._on_message(stream_id, message)
                 case HalfClosed(stream_id):
-                    self._half_close(stream_id)
+                    self._on_half_close(stream_id)
                 case Cancelled(stream_id):
-                    self._cancel(stream_id)
+                    self._on_cancel(stream_id)
                 case Drained(stream_id):
                     self._streams[stream_id].resume()
                 case _:
@@ -328,16 +340,16 @@ class GrpcClient(Http2Socket[StreamCall]):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._count_unread()
+        self._report_buffered()
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._count_unread()
+        self._report_buffered()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._stall_timer.cancel()
         self._connection.close()
-        self._count_unread()
+        self._report_buffered()
         self._streams.clear()
         self._tasks.cancel_all()
         super().connection_lost(error)
@@ -351,41 +363,41 @@ class GrpcClient(Http2Socket[StreamCall]):
 
     def _flush(self) -> None:
         super()._flush()
-        self._count_unread()
+        self._report_buffered()
 
-    def _count_unread(self) -> None:
+    def _report_buffered(self) -> None:
         """With what waits for its other half. What a socket takes without delay does not count."""
         assert self._transport is not None
-        unread_bytes = self._connection.queued_bytes + self._connection.buffered_bytes
+        buffered_bytes = self._connection.queued_bytes + self._connection.buffered_bytes
         if self._paused and not self._transport.is_closing():
-            unread_bytes += self._transport.get_write_buffer_size()
-        if unread_bytes != self._unread_bytes:
-            self._unread_bytes = unread_bytes
-            self._dispatcher.unread.count(self, unread_bytes)
+            buffered_bytes += self._transport.get_write_buffer_size()
+        if buffered_bytes != self._buffered_bytes:
+            self._buffered_bytes = buffered_bytes
+            self._dispatcher.buffers.update(self, buffered_bytes)
 
     # Calls
 
-    def _answer_whole(self, stream_id: int, head: RequestHead, message: bytes) -> None:
+    def _on_complete_call(self, stream_id: int, head: RequestHead, message: bytes) -> None:
         """A call that came in one piece."""
         method = self._dispatcher.methods.get(head.path)
         if method is not None and method.handler is not None:
-            self._unary.take(stream_id, method, head, message)
+            self._unary.add(stream_id, method, head, message)
         else:
-            self._begin(stream_id, head)
-            self._take(stream_id, message)
-            self._half_close(stream_id)
+            self._on_call_started(stream_id, head)
+            self._on_message(stream_id, message)
+            self._on_half_close(stream_id)
 
-    def _begin(self, stream_id: int, head: RequestHead) -> None:
+    def _on_call_started(self, stream_id: int, head: RequestHead) -> None:
         method = self._dispatcher.methods.get(head.path)
         self._streams[stream_id] = StreamCall(stream_id, method, head, self._calls, self._flush_soon)
 
-    def _take(self, stream_id: int, message: bytes) -> None:
+    def _on_message(self, stream_id: int, message: bytes) -> None:
         stream = self._streams.get(stream_id)
         if stream is not None:
-            stream.take(message)
+            stream.add_message(message)
             self._start(stream_id, stream)
 
-    def _half_close(self, stream_id: int) -> None:
+    def _on_half_close(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
         if stream is not None:
             stream.half_close()
@@ -397,13 +409,13 @@ class GrpcClient(Http2Socket[StreamCall]):
             del self._streams[stream_id]
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.head.path}")
         elif stream_id not in self._tasks:
-            self._tasks.start(stream_id, self._converse(stream_id, stream.method, stream))
+            self._tasks.start(stream_id, self._run_stream(stream_id, stream.method, stream))
 
-    def _cancel(self, stream_id: int) -> None:
+    def _on_cancel(self, stream_id: int) -> None:
         self._streams.pop(stream_id, None)
         self._tasks.cancel(stream_id)
 
-    def _answer(self, stream_id: int, data: bytes) -> None:
+    def _send_response(self, stream_id: int, data: bytes) -> None:
         """With the only message."""
         self._calls.respond(stream_id, data)
         if len(data) > _LARGE_BYTES:
@@ -411,24 +423,24 @@ class GrpcClient(Http2Socket[StreamCall]):
         else:
             self._flush_soon()
 
-    async def _converse(self, stream_id: int, method: Method, stream: StreamCall) -> None:
+    async def _run_stream(self, stream_id: int, method: Method, stream: StreamCall) -> None:
         try:
-            with self._admission.stream(method):
-                await stream.answer(self._admission.stream_handler(method), self._dispatcher.stopping)
+            with self._admission.track_stream(method):
+                await stream.run(self._admission.stream_handler(method), self._dispatcher.stopping)
             self._calls.end(stream_id)
         except TimeoutError:
             self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "the client's time is up")
         except Exception as error:
-            self._refuse(stream_id, self._dispatcher.refusal_of(error, method))
+            self._send_error(stream_id, self._dispatcher.record_failure(error, method))
         finally:
             self._tasks.remove(stream_id)
             self._streams.pop(stream_id, None)
             self._flush_soon()
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         assert self._transport is not None
         return self._connection.queued_bytes + self._transport.get_write_buffer_size() <= UNREAD_BYTES_MAX
 
-    def _refuse(self, stream_id: int, refusal: ApiError) -> None:
-        self._calls.end(stream_id, refusal.code, refusal.text)
+    def _send_error(self, stream_id: int, api_error: ApiError) -> None:
+        self._calls.end(stream_id, api_error.code, api_error.message)
         self._flush_soon()

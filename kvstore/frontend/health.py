@@ -13,14 +13,14 @@ from grpc_health.v1 import health_pb2
 from kvstore.api import ApiError, Context, Method, TooManyRequests
 from kvstore.state.errors import Code
 
-__all__ = ["WATCHERS_MAX", "Health"]
+__all__ = ["WATCHERS_MAX", "HealthService"]
 
 WATCHERS_MAX: Final = 1024
 
 _Status = health_pb2.HealthCheckResponse
 
 
-class Health:
+class HealthService:
     """All services share one state, which is NOT_SERVING at first. Belongs to one event loop."""
 
     def __init__(self, services: Collection[str]) -> None:
@@ -33,12 +33,12 @@ class Health:
     def set_serving(self, serving: bool) -> None:
         if serving != self._serving:
             self._serving = serving
-            self._tell()
+            self._notify()
 
     def close(self) -> None:
         """NOT_SERVING from now on, and the end of all watches: a server that stops need not wait for them."""
         self._serving, self._closed = False, True
-        self._tell()
+        self._notify()
 
     def methods(self) -> tuple[Method, Method]:
         request, response = health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse
@@ -60,14 +60,14 @@ class Health:
             raise TooManyRequests
         self._watchers += 1
         try:
-            seen = None
+            last_response = None
             while True:
                 # Taken first: a change while the answer is sent is not missed, and no watch ends before it is told.
                 changed, closed = self._changed, self._closed
                 response = self._response(request.service)
-                if response != seen:
+                if response != last_response:
                     yield response
-                    seen = response
+                    last_response = response
                 if closed:
                     return
                 await changed.wait()
@@ -79,6 +79,6 @@ class Health:
             return _Status(status=_Status.SERVICE_UNKNOWN)
         return _Status(status=_Status.SERVING if self._serving and not self._closed else _Status.NOT_SERVING)
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()

@@ -19,24 +19,24 @@ from typing import Any, Final, NoReturn, Protocol, cast
 from prometheus_client import CollectorRegistry
 
 from kvstore.api import Context, Method, NotReady
-from kvstore.frontend.admission import IN_FLIGHT_MAX, Dispatcher, FrontMetrics
-from kvstore.frontend.gateway import Converter, HttpClient, Pages, json_routes
-from kvstore.frontend.grpc_connection import GrpcClient
-from kvstore.frontend.health import Health
+from kvstore.frontend.admission import IN_FLIGHT_MAX, Dispatcher, FrontendMetrics
+from kvstore.frontend.gateway import Converter, HttpConnection, Probes, json_routes
+from kvstore.frontend.grpc_connection import GrpcConnection
+from kvstore.frontend.health import HealthService
 from kvstore.frontend.reflection import reflection_method
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
 from kvstore.state.errors import StateCorrupt
 
-__all__ = ["FIRST_BYTES_S", "SILENCE_S", "Client", "Connections", "Front", "Newcomer"]
+__all__ = ["SNIFF_TIMEOUT_S", "TCP_TIMEOUT_S", "Frontend", "_Connection", "_Connections", "_ProtocolSniffer"]
 
-FIRST_BYTES_S: Final = 10.0
+SNIFF_TIMEOUT_S: Final = 10.0
 
 
-class Client(Protocol):
+class _Connection(Protocol):
     """A connection, whatever it speaks."""
 
-    def end_streams(self) -> None:
+    def half_close_streams(self) -> None:
         """As if the client had ended its side of each."""
 
     def close(self) -> None:
@@ -46,58 +46,58 @@ class Client(Protocol):
         """Returns when nothing is left of it; cuts it off when the time is up."""
 
 
-MakeClient = Callable[[Callable[[], None]], Any]
+_ConnectionFactory = Callable[[Callable[[], None]], Any]
 """Makes a protocol that is a ``Client``, and calls what it is given once the connection has ended."""
 
 
-class Connections:
+class _Connections:
     """Those of a server."""
 
-    def __init__(self, *, make_grpc: MakeClient, make_http: MakeClient) -> None:
+    def __init__(self, *, make_grpc: _ConnectionFactory, make_http: _ConnectionFactory) -> None:
         self.make_grpc = make_grpc
         self.make_http = make_http
-        self.clients: set[Client] = set()
+        self.clients: set[_Connection] = set()
         """Who has said what it speaks."""
-        self.newcomers: set[asyncio.Transport] = set()
+        self.sniffing: set[asyncio.Transport] = set()
 
 
-class Newcomer(asyncio.Protocol):
-    def __init__(self, connections: Connections, release: Callable[[], None]) -> None:
+class _ProtocolSniffer(asyncio.Protocol):
+    def __init__(self, connections: _Connections, release: Callable[[], None]) -> None:
         self._connections = connections
-        self._first = b""
+        self._buffer = b""
         self._release = release
         self._timer: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
 
-    def connection_made(self, made: asyncio.BaseTransport) -> None:
-        transport = self._transport = cast("asyncio.Transport", made)  # uvloop's are none by descent
-        self._connections.newcomers.add(transport)
-        self._timer = asyncio.get_running_loop().call_later(FIRST_BYTES_S, transport.abort)
+    def connection_made(self, base_transport: asyncio.BaseTransport) -> None:
+        transport = self._transport = cast("asyncio.Transport", base_transport)  # uvloop's are none by descent
+        self._connections.sniffing.add(transport)
+        self._timer = asyncio.get_running_loop().call_later(SNIFF_TIMEOUT_S, transport.abort)
 
     def data_received(self, data: bytes) -> None:
-        self._first += data
-        if len(self._first) < len(PREFACE) and PREFACE.startswith(self._first):
+        self._buffer += data
+        if len(self._buffer) < len(PREFACE) and PREFACE.startswith(self._buffer):
             return  # no method of HTTP/1.1 begins like this
         transport = self._transport
         assert transport is not None, "nothing is read before there is a connection"
         connections = self._connections
-        speaks_http_2 = self._first.startswith(PREFACE)
-        make = connections.make_grpc if speaks_http_2 else connections.make_http
+        is_http2 = self._buffer.startswith(PREFACE)
+        make = connections.make_grpc if is_http2 else connections.make_http
 
-        def gone() -> None:
+        def on_closed() -> None:
             connections.clients.discard(client)
             self._release()
 
-        client = make(gone)
-        self._forget()
+        client = make(on_closed)
+        self._stop_sniffing()
         connections.clients.add(client)
         transport.set_protocol(client)
         client.connection_made(transport)
-        first, self._first = self._first, b""
+        first, self._buffer = self._buffer, b""
         client.data_received(first)
 
     def connection_lost(self, _error: Exception | None) -> None:
-        self._forget()
+        self._stop_sniffing()
         self._release()
 
     def idle_since(self) -> float:
@@ -109,25 +109,25 @@ class Newcomer(asyncio.Protocol):
         assert self._transport is not None
         self._transport.abort()
 
-    def _forget(self) -> None:
+    def _stop_sniffing(self) -> None:
         """It is no newcomer any more."""
         assert self._timer is not None
         assert self._transport is not None
         self._timer.cancel()
-        self._connections.newcomers.discard(self._transport)
+        self._connections.sniffing.discard(self._transport)
 
 
-SILENCE_S: Final = 60
+TCP_TIMEOUT_S: Final = 60
 """So long a client may acknowledge nothing, or give no room for what waits for it."""
 
-_QUIET_S: Final = 0.01
-_QUIET_LOOKS: Final = 20
+_DRAIN_POLL_S: Final = 0.01
+_DRAIN_IDLE_POLLS: Final = 20
 """Without a request at so many looks in a row, nobody is on the way any more. On a starved machine they take longer."""
 
 _LINGER_S: Final = 0.2
 
 
-class Front:
+class Frontend:
     """Make it, and use it, within the event loop that it shall run on.
 
     With ``tls``, which brings the certificate, its ports speak nothing else. `on_corruption` is called when a request
@@ -149,29 +149,29 @@ class Front:
             # Clients of gRPC offer h2 alone. Who takes either, as curl does, wants JSON, which is not spoken over h2.
             tls.set_alpn_protocols(["http/1.1", "h2"])
         self._methods = methods
-        self._health = Health({method.service for method in methods.values()})
+        self._health = HealthService({method.service for method in methods.values()})
         served = dict(methods) | {method.path: method for method in self._health.methods()}
         reflection = reflection_method(served.values())
         served[reflection.path] = reflection
         dispatcher = self._dispatcher = Dispatcher(served, in_flight_max=in_flight_max, on_corruption=on_corruption)
         metrics = metrics or CollectorRegistry()
-        routes, pages, converter = json_routes(methods), Pages(dispatcher.methods, metrics), Converter()
-        self._connections = Connections(
-            make_grpc=lambda gone: GrpcClient(dispatcher, gone),
-            make_http=lambda gone: HttpClient(dispatcher, routes, pages, converter, gone),
+        routes, probes, converter = json_routes(methods), Probes(dispatcher.methods, metrics), Converter()
+        self._connections = _Connections(
+            make_grpc=lambda on_closed: GrpcConnection(dispatcher, on_closed),
+            make_http=lambda on_closed: HttpConnection(dispatcher, routes, probes, converter, on_closed),
         )
-        metrics.register(FrontMetrics(dispatcher, lambda: self.connections))
+        metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
         self._listener = Listener(
-            lambda release: Newcomer(self._connections, release),
+            lambda release: _ProtocolSniffer(self._connections, release),
             limit=connections_max or connection_limits().clients,
-            tcp_timeout_s=SILENCE_S,
+            tcp_timeout_s=TCP_TIMEOUT_S,
             tls=tls,
         )
 
     @property
     def in_flight(self) -> int:
         """Requests that are being answered now."""
-        return self._dispatcher.requests.taken
+        return self._dispatcher.requests.used
 
     @property
     def connections(self) -> int:
@@ -180,7 +180,7 @@ class Front:
     @property
     def streams(self) -> int:
         """Sessions, watches and their like."""
-        return self._dispatcher.streams.taken
+        return self._dispatcher.streams.used
 
     def listen(self, address: str) -> int:
         """Takes ``HOST:PORT`` before ``start``; returns the port, which is a free one for port 0. Raises OSError."""
@@ -210,7 +210,7 @@ class Front:
             if method.handler is None:
                 self._dispatcher.methods[path] = replace(method, stream_handler=reject)
             else:
-                self._dispatcher.methods[path] = replace(method, handler=reject, bunch=None)
+                self._dispatcher.methods[path] = replace(method, handler=reject, batch_handler=None)
 
     def resume(self) -> None:
         """Serve API calls again after `suspend`."""
@@ -224,17 +224,17 @@ class Front:
         self._health.close()
         if not dispatcher.stopping.done():
             dispatcher.stopping.set_result(None)
-        quiet_looks = 0
-        while quiet_looks < _QUIET_LOOKS and loop.time() < deadline:
+        idle_polls = 0
+        while idle_polls < _DRAIN_IDLE_POLLS and loop.time() < deadline:
             for client in self._connections.clients:
-                client.end_streams()
-            dispatcher.came_late = False
-            await asyncio.sleep(_QUIET_S)
-            busy = dispatcher.came_late or dispatcher.requests.taken or dispatcher.streams.taken
-            quiet_looks = 0 if busy else quiet_looks + 1
+                client.half_close_streams()
+            dispatcher.saw_late_request = False
+            await asyncio.sleep(_DRAIN_POLL_S)
+            busy = dispatcher.saw_late_request or dispatcher.requests.used or dispatcher.streams.used
+            idle_polls = 0 if busy else idle_polls + 1
         await self._listener.close()
-        for newcomer in list(self._connections.newcomers):
-            newcomer.abort()
+        for transport in list(self._connections.sniffing):
+            transport.abort()
         clients = list(self._connections.clients)
         for client in clients:
             client.close()

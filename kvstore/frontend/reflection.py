@@ -36,29 +36,29 @@ def reflection_method(methods: Collection[Method]) -> Method:
 
 def _pool(methods: Collection[Method]) -> DescriptorPool:
     pool = DescriptorPool()
-    for under_its_own_name in (health_pb2, reflection_pb2, rpc_pb2, command_pb2, session_pb2):
-        pool.AddSerializedFile(under_its_own_name.DESCRIPTOR.serialized_pb)
-    for package, module in _ETCDS.items():
+    for module in (health_pb2, reflection_pb2, rpc_pb2, command_pb2, session_pb2):
+        pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
+    for package, module in _ETCD_PACKAGES.items():
         pool.AddSerializedFile(_etcd_file(package, module.DESCRIPTOR, methods).SerializeToString())
     return pool
 
 
-def _etcd_file(package: str, ours: FileDescriptor, methods: Collection[Method]) -> FileDescriptorProto:
-    file = FileDescriptorProto.FromString(ours.serialized_pb)
-    file.name, file.package = _NAMES[ours.name], package
-    file.dependency[:] = [_NAMES[name] for name in file.dependency]
+def _etcd_file(package: str, original: FileDescriptor, methods: Collection[Method]) -> FileDescriptorProto:
+    file = FileDescriptorProto.FromString(original.serialized_pb)
+    file.name, file.package = _FILE_NAMES[original.name], package
+    file.dependency[:] = [_FILE_NAMES[name] for name in file.dependency]
     _rename_types(file.message_type)
     for service in sorted({method.service for method in methods if method.service.startswith(f"{package}.")}):
-        described = file.service.add(name=service.rpartition(".")[2])
+        descriptor = file.service.add(name=service.rpartition(".")[2])
         for method in methods:
             if method.service == service:
-                streams = method.stream_handler is not None  # both ways: on the wire that makes no difference
-                described.method.add(
+                is_streaming = method.stream_handler is not None  # both ways: on the wire that makes no difference
+                descriptor.method.add(
                     name=method.name,
-                    input_type=_TYPES[method.request_class.DESCRIPTOR.full_name],
-                    output_type=_TYPES[method.response_class.DESCRIPTOR.full_name],
-                    client_streaming=streams,
-                    server_streaming=streams,
+                    input_type=_TYPE_NAMES[method.request_class.DESCRIPTOR.full_name],
+                    output_type=_TYPE_NAMES[method.response_class.DESCRIPTOR.full_name],
+                    client_streaming=is_streaming,
+                    server_streaming=is_streaming,
                 )
     return file
 
@@ -67,28 +67,28 @@ def _rename_types(messages: Iterable[DescriptorProto]) -> None:
     for message in messages:
         for field in message.field:
             if field.type_name:
-                field.type_name = _TYPES[field.type_name.removeprefix(".")]
+                field.type_name = _TYPE_NAMES[field.type_name.removeprefix(".")]
         _rename_types(message.nested_type)
 
 
 def _type_names(package: str, types: Iterable[Descriptor | EnumDescriptor]) -> Iterator[tuple[str, str]]:
-    for one in types:
-        yield one.full_name, f".{package}.{one.full_name.removeprefix(one.file.package + '.')}"
-        if isinstance(one, Descriptor):
-            yield from _type_names(package, (*one.nested_types, *one.enum_types))
+    for descriptor in types:
+        yield descriptor.full_name, f".{package}.{descriptor.full_name.removeprefix(descriptor.file.package + '.')}"
+        if isinstance(descriptor, Descriptor):
+            yield from _type_names(package, (*descriptor.nested_types, *descriptor.enum_types))
 
 
-_ETCDS: Final = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
+_ETCD_PACKAGES: Final = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The modules by the packages that they have on the wire; each after those that it needs."""
 
-_NAMES: Final = {
+_FILE_NAMES: Final = {
     module.DESCRIPTOR.name: f"{package}/{module.DESCRIPTOR.name.rpartition('/')[2]}"
-    for package, module in _ETCDS.items()
+    for package, module in _ETCD_PACKAGES.items()
 }
-_TYPES: Final = {
-    ours: theirs
-    for package, module in _ETCDS.items()
-    for ours, theirs in _type_names(
+_TYPE_NAMES: Final = {
+    original: wire_name
+    for package, module in _ETCD_PACKAGES.items()
+    for original, wire_name in _type_names(
         package, (*module.DESCRIPTOR.message_types_by_name.values(), *module.DESCRIPTOR.enum_types_by_name.values())
     )
 }

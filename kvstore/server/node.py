@@ -32,10 +32,10 @@ from kvstore.api.backend import ConfiguredMember, HeaderFields, NodeStatus, Sess
 from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
     ApiError,
-    LeaderNotMoved,
+    LeadershipLost,
+    LeaderTransferTimedOut,
     NoLeader,
     NotProposed,
-    PossiblyLost,
     Quarantined,
     SnapshotFailed,
     TooManyRequests,
@@ -251,7 +251,7 @@ class Node:
         assert isinstance(result, Response), f"clients send no entries that are answered with {result}"
         return result
 
-    async def write_run(self, entry: Entry) -> Sequence[int | ApiError]:
+    async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
         result = await self.replicate(entry)
         assert isinstance(result, PutBatchResult), f"a run of puts was answered with {result}"
         if not result.rejections:
@@ -280,7 +280,7 @@ class Node:
 
     def _write_error(self, reason: WriteOutcome) -> ApiError:
         if reason is WriteOutcome.UNKNOWN:
-            return PossiblyLost()
+            return LeadershipLost()
         return NoLeader() if self._replica.status().leader is None else NotProposed()
 
     async def open_session(self, token_hash: bytes) -> int:
@@ -300,7 +300,7 @@ class Node:
             del self._sinks[session]
             self._replica.writes.detach(session)
 
-    def forget(self, session: int, sequence: int) -> bool:
+    def withdraw(self, session: int, sequence: int) -> bool:
         """Gives a submitted request up. True where it certainly was not proposed here, and never will be."""
         return self._replica.writes.cancel(session, sequence)
 
@@ -322,7 +322,7 @@ class Node:
                 self._count_requests(len(entries))
                 return
 
-    async def linearizable(self) -> None:
+    async def read_barrier(self) -> None:
         try:
             request_id = self._replica.read()
         except Overloaded:
@@ -500,7 +500,7 @@ class Node:
         while (leader := self._replica.status().leader) is None:
             await self._wait_leadership_change()
         if leader != target:
-            raise LeaderNotMoved
+            raise LeaderTransferTimedOut
 
     async def _wait_leadership_change(self) -> None:
         self._leadership_changed.clear()
@@ -677,4 +677,4 @@ class Node:
 
 
 def _api_error(rejection: Rejection) -> ApiError:
-    return PossiblyLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)
+    return LeadershipLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)

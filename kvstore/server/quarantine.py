@@ -13,7 +13,7 @@ from typing import Final
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 
 from kvstore.bootstrap import mark_state_corrupt
-from kvstore.frontend import Front
+from kvstore.frontend import Frontend
 from kvstore.server.config import ServerConfig
 from kvstore.server.node import Node
 from kvstore.snapshot.cache import SnapshotCache
@@ -28,7 +28,7 @@ _AGAIN_S: Final = 60.0
 
 
 async def withdraw_when_quarantined(
-    config: ServerConfig, node: Node, front: Front, snapshots: SnapshotCache
+    config: ServerConfig, node: Node, front: Frontend, snapshots: SnapshotCache
 ) -> StateCorrupt:
     """Wait until `node` is quarantined, then disconnect its clients, end snapshot transfers and give up leadership.
 

@@ -27,8 +27,10 @@ from kvproto.command_pb2 import Entry, PublishMember
 
 from kvstore.api import ApiError, all_methods
 from kvstore.bootstrap import SnapshotNeeded, mark_log_rolled_back, open_log, open_store, recover_replica
-from kvstore.frontend import Front
-from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity
+from kvstore.frontend import Frontend
+from kvstore.membership.bootstrap import BootstrapFailure
+from kvstore.membership.bootstrap import ClusterBootstrap
+from kvstore.membership.bootstrap import ClusterIdentity
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
@@ -194,7 +196,7 @@ class Server:
             log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=node.replace_state
         )
         self._run_until_stop(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
-        frontend = Front(
+        frontend = Frontend(
             all_methods(node, watch_progress_s=config.watch_progress_s),
             metrics=create_registry(node, log, store),
             on_corruption=node.quarantine,
@@ -411,7 +413,7 @@ class Server:
 
     # Ends
 
-    async def _restart_when_quarantined(self, node: Node, frontend: Front, snapshots: SnapshotCache) -> None:
+    async def _restart_when_quarantined(self, node: Node, frontend: Frontend, snapshots: SnapshotCache) -> None:
         self._fail(await withdraw_when_quarantined(self._config, node, frontend, snapshots))
 
     def _on_stale_incarnation(self, reason: str) -> None:
@@ -462,7 +464,7 @@ async def publish_member(member: PublishMember, node: Node) -> None:
     """Puts this node's name and addresses into the log, unless the state has them already."""
     while True:
         try:
-            await node.linearizable()
+            await node.read_barrier()
             if member in node.store.members():
                 return
             await node.replicate(Entry(publish_member=member))

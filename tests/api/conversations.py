@@ -8,15 +8,15 @@ from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import ClientBatch, Gets, Open, Read, ServerBatch, WriteAnswer
 
 from kvstore.api import Context
-from kvstore.api.session import Sessions
+from kvstore.api.session import SessionService
 from tests.api.fake_replica import FakeReplica
 
-__all__ = ["Conversation", "conversation", "run"]
+__all__ = ["SessionClient", "run", "session_client"]
 
 WAIT_S = 20.0
 
 
-class Conversation:
+class SessionClient:
     """The client's end of one stream."""
 
     def __init__(self, stream: Callable[..., AsyncIterator[ServerBatch]], *, resume: Open | None = None) -> None:
@@ -26,8 +26,8 @@ class Conversation:
         self.session = 0
         self.credentials = Open()
 
-    async def opened(self) -> ServerBatch:
-        batch = await self.next()
+    async def open(self) -> ServerBatch:
+        batch = await self.receive()
         self.session = batch.opened.session
         self.credentials = Open(session=self.session, token=batch.opened.token, cluster_id=batch.header.cluster_id)
         return batch
@@ -41,24 +41,24 @@ class Conversation:
     def write(self, sequence: int, **command) -> Entry:
         return Entry(session=self.session, sequence=sequence, **command)
 
-    def close(self) -> None:
+    def half_close(self) -> None:
         self._in.put_nowait(None)
 
-    async def next(self) -> ServerBatch:
+    async def receive(self) -> ServerBatch:
         async with asyncio.timeout(WAIT_S):
             return await anext(self._out)
 
-    async def next_write_answer(self) -> WriteAnswer:
-        while not (batch := await self.next()).writes:
+    async def receive_write(self) -> WriteAnswer:
+        while not (batch := await self.receive()).writes:
             pass
-        (answer,) = batch.writes
-        return answer
+        (response,) = batch.writes
+        return response
 
-    async def ends(self) -> bool:
+    async def at_eof(self) -> bool:
         async with asyncio.timeout(WAIT_S):
             return await anext(self._out, None) is None
 
-    async def end(self) -> None:
+    async def close(self) -> None:
         await self._out.aclose()
 
     async def _incoming(self) -> AsyncIterator[ClientBatch]:
@@ -67,13 +67,13 @@ class Conversation:
 
 
 @asynccontextmanager
-async def conversation(replica: FakeReplica, *, resume: Open | None = None) -> AsyncIterator[Conversation]:
-    talk = Conversation(Sessions(replica).stream, resume=resume)
+async def session_client(replica: FakeReplica, *, resume: Open | None = None) -> AsyncIterator[SessionClient]:
+    client = SessionClient(SessionService(replica).stream, resume=resume)
     try:
-        yield talk
+        yield client
     finally:
-        await talk.end()
+        await client.close()
 
 
-def run(story: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(story(), WAIT_S))
+def run(scenario: Callable[[], Awaitable[None]]) -> None:
+    asyncio.run(asyncio.wait_for(scenario(), WAIT_S))

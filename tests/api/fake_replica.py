@@ -15,7 +15,7 @@ from kvstore.state import PutBatchResult, Rejection, Result, SessionOpened, Stor
 __all__ = ["FakeReplica"]
 
 
-class FakeCopy:
+class FakeSnapshot:
     """A ``StateCopy`` in memory."""
 
     def __init__(self, content: bytes) -> None:
@@ -33,21 +33,21 @@ class FakeReplica:
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:")
         self.store = Store(self._connection)
-        self.go = asyncio.Event()
-        self.go.set()
-        self.leads = True
+        self.quorum = asyncio.Event()
+        self.quorum.set()
+        self.has_leader = True
         self.election_grace_s = 0.0
         self.members = [ConfiguredMember(node_id=1, peer_address="127.0.0.1:2380")]
         self.is_learner = False
         self.proposed: list[Entry] = []
         self.renewed: list[int] = []
-        self.moved_to: int | None = None
-        self.confirmations = 0
+        self.transferee: int | None = None
+        self.read_barriers = 0
         self.waiting = 0
-        self.someone_waits = asyncio.Event()
-        self.nobody_waits = asyncio.Event()
+        self.has_waiters = asyncio.Event()
+        self.no_waiters = asyncio.Event()
         self.sinks: dict[int, SessionSink] = {}
-        self.forgotten: list[tuple[int, int]] = []
+        self.withdrawn: list[tuple[int, int]] = []
         self.leader_urls = ["http://127.0.0.1:2379"]
         self.watchers: list[Callable[[], None]] = []
         self.applied_watchers: list[Callable[[], None]] = []
@@ -61,13 +61,13 @@ class FakeReplica:
         assert isinstance(result, Message)
         return result
 
-    async def write_run(self, entry: Entry) -> Sequence[int | ApiError]:
+    async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
         self.proposed.append(entry)
         await self._wait()
         result = self.apply(entry)
         assert isinstance(result, PutBatchResult)
-        refusals = {place: ApiError(refusal.code, refusal.message) for place, refusal in result.rejections.items()}
-        return [refusals.get(place, revision) for place, revision in enumerate(result.revisions)]
+        refusals = {index: ApiError(refusal.code, refusal.message) for index, refusal in result.rejections.items()}
+        return [refusals.get(index, revision) for index, revision in enumerate(result.revisions)]
 
     async def open_session(self, token_hash: bytes) -> int:
         await self._wait()
@@ -89,20 +89,20 @@ class FakeReplica:
         if session in self.sinks:
             self.sinks[session]([(e.sequence, result) for e, result in zip(entries, results, strict=True)])
 
-    def forget(self, session: int, sequence: int) -> bool:
-        self.forgotten.append((session, sequence))
+    def withdraw(self, session: int, sequence: int) -> bool:
+        self.withdrawn.append((session, sequence))
         return True
 
     def leader(self) -> Leader:
-        return Leader(node_id=1, is_this_node=True, client_urls=self.leader_urls) if self.leads else Leader()
+        return Leader(node_id=1, is_this_node=True, client_urls=self.leader_urls) if self.has_leader else Leader()
 
-    def watch_leadership(self, changed: Callable[[], None]) -> Callable[[], None]:
-        self.watchers.append(changed)
-        return lambda: self.watchers.remove(changed)
+    def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
+        self.watchers.append(callback)
+        return lambda: self.watchers.remove(callback)
 
-    def watch_applied(self, changed: Callable[[], None]) -> Callable[[], None]:
-        self.applied_watchers.append(changed)
-        return lambda: self.applied_watchers.remove(changed)
+    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
+        self.applied_watchers.append(callback)
+        return lambda: self.applied_watchers.remove(callback)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> dict[int, int]:
         await self._wait()
@@ -116,24 +116,24 @@ class FakeReplica:
         lease = self.store.lease(lease_id)
         return -1 if lease is None else lease.ttl_s - 1
 
-    async def linearizable(self) -> None:
-        self.confirmations += 1
+    async def read_barrier(self) -> None:
+        self.read_barriers += 1
         await self._wait()
 
-    def tell_leadership(self) -> None:
+    def notify_leadership(self) -> None:
         """Whoever watches hears that it may have changed."""
-        for changed in list(self.watchers):
-            changed()
+        for callback in list(self.watchers):
+            callback()
 
     async def move_leader(self, target: int) -> None:
-        self.moved_to = target
+        self.transferee = target
 
     def header_fields(self) -> HeaderFields:
         return HeaderFields(cluster_id=0xC1, member_id=1, raft_term=7)
 
     def status(self) -> NodeStatus:
         return NodeStatus(
-            leader=1 if self.leads else None,
+            leader=1 if self.has_leader else None,
             decided_end=self.store.applied_end,
             is_learner=self.is_learner,
             election_grace_s=self.election_grace_s,
@@ -143,8 +143,8 @@ class FakeReplica:
         return self.members
 
     @asynccontextmanager
-    async def snapshot(self) -> AsyncIterator[FakeCopy]:
-        yield FakeCopy(self._connection.serialize())
+    async def snapshot(self) -> AsyncIterator[FakeSnapshot]:
+        yield FakeSnapshot(self._connection.serialize())
 
     def apply(self, entry: Entry) -> Result:
         (result,) = self.apply_all([entry])
@@ -157,18 +157,18 @@ class FakeReplica:
         self.store.begin()
         results = self.store.apply(self.store.applied_end, batch)
         self.store.commit()
-        for changed in list(self.applied_watchers):
-            changed()
+        for callback in list(self.applied_watchers):
+            callback()
         return results
 
     async def _wait(self) -> None:
         self.waiting += 1
-        self.someone_waits.set()
-        self.nobody_waits.clear()
+        self.has_waiters.set()
+        self.no_waiters.clear()
         try:
-            await self.go.wait()
+            await self.quorum.wait()
         finally:
             self.waiting -= 1
             if not self.waiting:
-                self.someone_waits.clear()
-                self.nobody_waits.set()
+                self.has_waiters.clear()
+                self.no_waiters.set()

@@ -7,7 +7,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseHeader
 
 from kvstore.api import ApiError, Context
-from kvstore.api.kv import Kv
+from kvstore.api.kv import KvService
 from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica
@@ -24,8 +24,8 @@ def header(revision: int) -> ResponseHeader:
 def refused(coroutine) -> tuple[Code, str]:
     with pytest.raises(ApiError) as caught:
         asyncio.run(coroutine)
-    assert str(caught.value) == caught.value.text
-    return caught.value.code, caught.value.text
+    assert str(caught.value) == caught.value.message
+    return caught.value.code, caught.value.message
 
 
 # Answers
@@ -34,7 +34,7 @@ def refused(coroutine) -> tuple[Code, str]:
 def test_a_put_is_proposed_and_read_back():
     async def story() -> None:
         replica = FakeReplica()
-        kv = Kv(replica)
+        kv = KvService(replica)
 
         written = await kv.put(put(b"a", b"1"), CONTEXT)
         read = await kv.range(get(b"a"), CONTEXT)
@@ -51,7 +51,7 @@ def test_a_put_is_proposed_and_read_back():
 def test_a_delete_is_proposed_and_says_how_many():
     async def story() -> None:
         replica = FakeReplica()
-        kv = Kv(replica)
+        kv = KvService(replica)
         await kv.put(put(b"a"), CONTEXT)
         await kv.put(put(b"b"), CONTEXT)
 
@@ -66,7 +66,7 @@ def test_a_delete_is_proposed_and_says_how_many():
 def test_a_compaction_is_proposed_and_a_physical_one_leaves_no_row():
     async def story() -> None:
         replica = FakeReplica()
-        kv = Kv(replica)
+        kv = KvService(replica)
         for value in range(5):
             await kv.put(put(b"a", b"%d" % value), CONTEXT)
 
@@ -81,7 +81,7 @@ def test_a_compaction_is_proposed_and_a_physical_one_leaves_no_row():
 
 
 def test_a_compaction_is_refused_in_etcds_words():
-    kv = Kv(FakeReplica())
+    kv = KvService(FakeReplica())
 
     assert refused(kv.compact(compact(2), CONTEXT)) == (
         Code.OUT_OF_RANGE,
@@ -91,7 +91,7 @@ def test_a_compaction_is_refused_in_etcds_words():
 
 def test_a_transaction_is_signed_at_the_top_and_keeps_nested_revisions():
     async def story() -> None:
-        kv = Kv(FakeReplica())
+        kv = KvService(FakeReplica())
 
         answer = await kv.txn(txn(success=[put(b"a", b"1"), get(b"a")]), CONTEXT)
 
@@ -113,16 +113,16 @@ def test_a_linearizable_read_waits_for_the_state_and_then_sees_it():
 
     async def story() -> None:
         replica = FakeReplica()
-        replica.go.clear()
-        reading = asyncio.create_task(Kv(replica).range(get(b"a"), CONTEXT))
-        await replica.someone_waits.wait()
+        replica.quorum.clear()
+        reading = asyncio.create_task(KvService(replica).range(get(b"a"), CONTEXT))
+        await replica.has_waiters.wait()
         replica.apply(Entry(put=put(b"a", b"new")))
-        replica.go.set()
+        replica.quorum.set()
 
         answer = await reading
 
         assert answer.kvs[0].value == b"new"
-        assert (replica.confirmations, replica.proposed) == (1, [])
+        assert (replica.read_barriers, replica.proposed) == (1, [])
 
     asyncio.run(story())
 
@@ -130,13 +130,13 @@ def test_a_linearizable_read_waits_for_the_state_and_then_sees_it():
 def test_a_serializable_read_asks_nobody():
     async def story() -> None:
         replica = FakeReplica()
-        replica.leads = False
-        replica.go.clear()
+        replica.has_leader = False
+        replica.quorum.clear()
 
-        answer = await Kv(replica).range(get(b"a", serializable=True), CONTEXT)
+        answer = await KvService(replica).range(get(b"a", serializable=True), CONTEXT)
 
         assert answer.header == header(1)
-        assert replica.confirmations == 0
+        assert replica.read_barriers == 0
 
     asyncio.run(story())
 
@@ -159,11 +159,11 @@ def test_a_read_only_transaction_costs_no_slot(request_, confirmations):
     async def story() -> None:
         replica = FakeReplica()
 
-        answer = await Kv(replica).txn(request_, CONTEXT)
+        answer = await KvService(replica).txn(request_, CONTEXT)
 
         assert answer.header == header(1)
         assert replica.proposed == []
-        assert replica.confirmations == confirmations
+        assert replica.read_barriers == confirmations
 
     asyncio.run(story())
 
@@ -173,11 +173,11 @@ def test_a_transaction_that_could_write_is_proposed_even_if_it_does_not():
         replica = FakeReplica()
         request = txn(compare=[Compare(key=b"a", version=1)], success=[put(b"a")], failure=[get(b"a")])
 
-        answer = await Kv(replica).txn(request, CONTEXT)
+        answer = await KvService(replica).txn(request, CONTEXT)
 
         assert (answer.header, answer.succeeded) == (header(1), False)
         assert replica.proposed == [Entry(txn=request)]
-        assert replica.confirmations == 0
+        assert replica.read_barriers == 0
 
     asyncio.run(story())
 
@@ -202,10 +202,10 @@ def test_a_transaction_that_could_write_is_proposed_even_if_it_does_not():
 def test_what_cannot_succeed_is_refused_before_it_costs_anything(method, request_, text):
     replica = FakeReplica()
 
-    assert refused(getattr(Kv(replica), method)(request_, CONTEXT)) == (Code.INVALID_ARGUMENT, text)
+    assert refused(getattr(KvService(replica), method)(request_, CONTEXT)) == (Code.INVALID_ARGUMENT, text)
 
     assert replica.proposed == []
-    assert replica.confirmations == 0
+    assert replica.read_barriers == 0
 
 
 def test_a_request_of_exactly_the_limit_is_taken():
@@ -213,7 +213,7 @@ def test_a_request_of_exactly_the_limit_is_taken():
     request = put(b"a", b"x" * (REQUEST_BYTES_MAX - overhead))
     assert request.ByteSize() == REQUEST_BYTES_MAX
 
-    answer = asyncio.run(Kv(FakeReplica()).put(request, CONTEXT))
+    answer = asyncio.run(KvService(FakeReplica()).put(request, CONTEXT))
 
     assert answer.header == header(2)
 
@@ -238,7 +238,7 @@ def test_a_request_of_exactly_the_limit_is_taken():
     ],
 )
 def test_what_the_state_refuses_keeps_its_code_and_text(method, request_, code, text):
-    assert refused(getattr(Kv(FakeReplica()), method)(request_, CONTEXT)) == (code, text)
+    assert refused(getattr(KvService(FakeReplica()), method)(request_, CONTEXT)) == (code, text)
 
 
 ONE_OF_EACH = [("range", get(b"a")), ("put", put(b"a")), ("delete_range", delete(b"a")), ("txn", txn())]
@@ -247,20 +247,20 @@ ONE_OF_EACH = [("range", get(b"a")), ("put", put(b"a")), ("delete_range", delete
 @pytest.mark.parametrize(("method", "request_"), ONE_OF_EACH)
 def test_a_client_that_wants_a_leader_is_refused_without_one(method, request_):
     replica = FakeReplica()
-    replica.leads = False
+    replica.has_leader = False
 
-    assert refused(getattr(Kv(replica), method)(request_, HAS_LEADER)) == (
+    assert refused(getattr(KvService(replica), method)(request_, HAS_LEADER)) == (
         Code.UNAVAILABLE,
         "etcdserver: no leader",
     )
 
     assert replica.proposed == []
-    assert replica.confirmations == 0
+    assert replica.read_barriers == 0
 
 
 @pytest.mark.parametrize(("method", "request_"), ONE_OF_EACH)
 def test_a_client_that_wants_a_leader_is_served_with_one(method, request_):
-    asyncio.run(getattr(Kv(FakeReplica()), method)(request_, HAS_LEADER))
+    asyncio.run(getattr(KvService(FakeReplica()), method)(request_, HAS_LEADER))
 
 
 @pytest.mark.parametrize("metadata", [(), (("hasleader", "false"),), (("hasleader", "no"), ("hasleader", "true"))])
@@ -275,14 +275,14 @@ def test_every_wait_ends(method, request_, patient):
 
     async def story() -> tuple[Code, str]:
         replica = FakeReplica()
-        replica.go.clear()
-        kv = Kv(replica, request_timeout_s=0.01 if patient == "client" else 3600)
+        replica.quorum.clear()
+        kv = KvService(replica, request_timeout_s=0.01 if patient == "client" else 3600)
         context = Context(timeout_s=3600 if patient == "client" else 0.01)
         try:
             await getattr(kv, method)(request_, context)
         except ApiError as error:
             assert replica.waiting == 0
-            return error.code, error.text
+            return error.code, error.message
         raise AssertionError("it was answered")
 
     assert asyncio.run(story()) == (Code.UNAVAILABLE, "etcdserver: request timed out")

@@ -18,7 +18,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
-from kvstore.api.lease import Leases
+from kvstore.api.lease import LeaseService
 from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import grant, put, revoke
@@ -52,7 +52,7 @@ def endless(*lease_ids: int) -> tuple[AsyncIterator[LeaseKeepAliveRequest], Call
 def test_a_lease_is_granted_and_revoked():
     async def story() -> None:
         replica = FakeReplica()
-        leases = Leases(replica)
+        leases = LeaseService(replica)
 
         assert await leases.grant(grant(7), CONTEXT) == LeaseGrantResponse(header=header(), ID=7, TTL=60)
         assert await leases.revoke(revoke(7), CONTEXT) == LeaseRevokeResponse(header=header())
@@ -64,7 +64,7 @@ def test_a_lease_is_granted_and_revoked():
 def test_a_client_without_an_id_in_mind_gets_one():
     async def story() -> None:
         replica = FakeReplica()
-        leases = Leases(replica)
+        leases = LeaseService(replica)
 
         granted = [await leases.grant(grant(0), CONTEXT) for _ in range(3)]
 
@@ -86,9 +86,9 @@ def test_what_cannot_be_granted(ttl_s, code, text):
     replica.apply(Entry(lease_grant=grant(7)))
 
     with pytest.raises(ApiError) as caught:
-        asyncio.run(Leases(replica).grant(grant(7, ttl_s), CONTEXT))
+        asyncio.run(LeaseService(replica).grant(grant(7, ttl_s), CONTEXT))
 
-    assert (caught.value.code, caught.value.text) == (code, text)
+    assert (caught.value.code, caught.value.message) == (code, text)
 
 
 def test_renewals_are_answered_in_their_order_until_the_client_closes_its_side():
@@ -96,7 +96,7 @@ def test_renewals_are_answered_in_their_order_until_the_client_closes_its_side()
         replica = FakeReplica()
         replica.apply_all([Entry(lease_grant=grant(7)), Entry(lease_grant=grant(8, 10))])
 
-        answers = [one async for one in Leases(replica).keep_alive(renewals(8, 9, 7), CONTEXT)]
+        answers = [one async for one in LeaseService(replica).keep_alive(renewals(8, 9, 7), CONTEXT)]
 
         assert answers == [
             LeaseKeepAliveResponse(header=header(), ID=8, TTL=10),
@@ -113,13 +113,13 @@ def test_renewals_that_came_while_others_were_answered_go_together(monkeypatch):
 
     async def story() -> None:
         replica = FakeReplica()
-        replica.go.clear()
-        answers = Leases(replica).keep_alive(renewals(*range(1, 9)), CONTEXT)
+        replica.quorum.clear()
+        answers = LeaseService(replica).keep_alive(renewals(*range(1, 9)), CONTEXT)
         first = asyncio.ensure_future(anext(answers))
         await until(lambda: replica.waiting)
         waited = replica.waiting
 
-        replica.go.set()
+        replica.quorum.set()
         told = [(await first).ID] + [one.ID async for one in answers]
 
         assert waited <= 3
@@ -132,15 +132,15 @@ def test_an_open_stream_ends_for_who_wants_a_leader_once_nobody_has_led_for_long
     async def story() -> None:
         replica = FakeReplica()
         replica.apply(Entry(lease_grant=grant(7)))
-        leases = Leases(replica)
+        leases = LeaseService(replica)
         requests, close = endless(7)
         careful = leases.keep_alive(endless(7)[0], HAS_LEADER)
         careless = leases.keep_alive(requests, CONTEXT)
         assert (await anext(careful)).TTL == (await anext(careless)).TTL == 60
 
         waiting = await start_task(anext(careless, None))
-        replica.leads = False
-        replica.tell_leadership()
+        replica.has_leader = False
+        replica.notify_leadership()
         with pytest.raises(ApiError, match="etcdserver: no leader"):
             await anext(careful)
 
@@ -153,11 +153,11 @@ def test_an_open_stream_ends_for_who_wants_a_leader_once_nobody_has_led_for_long
 
 def test_a_stream_without_a_leader_is_not_begun_for_who_wants_one():
     replica = FakeReplica()
-    replica.leads = False
+    replica.has_leader = False
 
     async def story() -> None:
         with pytest.raises(ApiError, match="etcdserver: no leader"):
-            await anext(Leases(replica).keep_alive(renewals(7), HAS_LEADER))
+            await anext(LeaseService(replica).keep_alive(renewals(7), HAS_LEADER))
 
     asyncio.run(story())
 
@@ -165,9 +165,9 @@ def test_a_stream_without_a_leader_is_not_begun_for_who_wants_one():
 def test_a_renewal_that_takes_too_long_ends_the_stream():
     async def story() -> None:
         replica = FakeReplica()
-        replica.go.clear()
+        replica.quorum.clear()
         with pytest.raises(ApiError, match="etcdserver: request timed out"):
-            await anext(Leases(replica, request_timeout_s=0.01).keep_alive(renewals(7), CONTEXT))
+            await anext(LeaseService(replica, request_timeout_s=0.01).keep_alive(renewals(7), CONTEXT))
 
     asyncio.run(story())
 
@@ -179,7 +179,7 @@ def test_how_long_a_lease_has_left_and_what_goes_with_it():
         replica = FakeReplica()
         replica.apply(Entry(lease_grant=grant(7)))
         replica.apply_all([Entry(put=put(key, lease=7)) for key in (b"b", b"a")])
-        leases = Leases(replica)
+        leases = LeaseService(replica)
 
         def told(**fields: object) -> LeaseTimeToLiveResponse:
             return LeaseTimeToLiveResponse(header=header(3), **fields)
@@ -200,10 +200,10 @@ def test_all_leases_are_listed_after_a_confirmation():
         replica = FakeReplica()
         replica.apply_all([Entry(lease_grant=grant(lease)) for lease in (9, 7)])
 
-        listed = await Leases(replica).leases(LeaseLeasesRequest(), CONTEXT)
+        listed = await LeaseService(replica).leases(LeaseLeasesRequest(), CONTEXT)
 
         assert [one.ID for one in listed.leases] == [7, 9]
         assert listed.header == header()
-        assert replica.confirmations == 1
+        assert replica.read_barriers == 1
 
     asyncio.run(story())

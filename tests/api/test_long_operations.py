@@ -5,10 +5,10 @@ import asyncio
 from kvproto.etcd.rpc_pb2 import HashRequest, LeaseKeepAliveRequest
 
 from kvstore.api import Context
-from kvstore.api.base import TimeLimits
-from kvstore.api.kv import Kv
-from kvstore.api.lease import Leases
-from kvstore.api.maintenance import Maintenance
+from kvstore.api.base import Deadlines
+from kvstore.api.kv import KvService
+from kvstore.api.lease import LeaseService
+from kvstore.api.maintenance import MaintenanceService
 from kvstore.state.work import finish
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import batch, entry, get, put, txn
@@ -28,7 +28,7 @@ def test_stalled_renewal_does_not_block_other_leases_on_its_stream():
             yield LeaseKeepAliveRequest(ID=lease_id)
 
     async def scenario():
-        responses = Leases(Revoking()).keep_alive(requests(), Context())
+        responses = LeaseService(Revoking()).keep_alive(requests(), Context())
         assert (await anext(responses)).ID == 2
         revoked.set()
         assert [response.ID async for response in responses] == [1]
@@ -40,7 +40,7 @@ def test_concurrent_reads_share_one_budget_per_iteration():
     async def scenario():
         replica = FakeReplica()
         replica.apply_all([entry(put(b"k%d" % n)) for n in range(900)])
-        kv, request = Kv(replica), get(b"k", b"l", serializable=True)
+        kv, request = KvService(replica), get(b"k", b"l", serializable=True)
         reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(20)]
         reads += [asyncio.create_task(kv.txn(txn(success=[request]), Context())) for _ in range(20)]
         iterations = 0
@@ -55,7 +55,7 @@ def test_concurrent_reads_share_one_budget_per_iteration():
 
 def test_small_reads_are_not_paced():
     async def scenario():
-        kv, request = Kv(FakeReplica()), get(b"k", b"l", serializable=True)
+        kv, request = KvService(FakeReplica()), get(b"k", b"l", serializable=True)
         reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(200)]
         await asyncio.sleep(0)
         assert [read.result().count for read in reads] == [0] * 200
@@ -71,7 +71,7 @@ def test_hash_waits_for_the_end_of_a_slot():
         work = store.apply_in_steps(store.applied_end, batch(entry(put(b"a")), entry(put(b"b"))))
         while store.revision < 2:
             next(work)
-        hashing = asyncio.create_task(Maintenance(replica).hash(HashRequest(), Context()))
+        hashing = asyncio.create_task(MaintenanceService(replica).hash(HashRequest(), Context()))
         await asyncio.sleep(0)
         finish(work)
         assert (await hashing).header.revision == 3
@@ -80,5 +80,5 @@ def test_hash_waits_for_the_end_of_a_slot():
 
 
 def test_server_timeout_is_extended_during_a_long_apply():
-    limits = TimeLimits(is_busy=lambda: True)
+    limits = Deadlines(is_busy=lambda: True)
     assert asyncio.run(limits.wait(asyncio.sleep(0.1, "done"), 0.01, busy_s=60)) == "done"

@@ -22,9 +22,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api import ApiError, ConfiguredMember, Context, etcd_methods
-from kvstore.api.cluster import Cluster
+from kvstore.api.cluster import ClusterService
 from kvstore.api.errors import TooManyRequests
-from kvstore.api.maintenance import Maintenance
+from kvstore.api.maintenance import MaintenanceService
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
@@ -39,7 +39,7 @@ def test_status_tells_what_this_node_knows():
     replica = FakeReplica()
     replica.apply(Entry(put=put(b"a")))
 
-    answer = asyncio.run(Maintenance(replica).status(StatusRequest(), CONTEXT))
+    answer = asyncio.run(MaintenanceService(replica).status(StatusRequest(), CONTEXT))
 
     assert answer == StatusResponse(
         header=ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=2),
@@ -56,11 +56,11 @@ def test_status_tells_what_this_node_knows():
 
 def test_status_is_answered_without_a_leader_and_says_so():
     replica = FakeReplica()
-    replica.leads = False
-    replica.go.clear()
+    replica.has_leader = False
+    replica.quorum.clear()
     replica.is_learner = True
 
-    answer = asyncio.run(Maintenance(replica).status(StatusRequest(), CONTEXT))
+    answer = asyncio.run(MaintenanceService(replica).status(StatusRequest(), CONTEXT))
 
     assert (answer.leader, list(answer.errors), answer.isLearner) == (0, ["etcdserver: no leader"], True)
 
@@ -75,29 +75,29 @@ def test_members_are_those_of_the_configuration_in_their_own_words():
     replica.apply(Entry(publish_member=PUBLISH))
     replica.apply(Entry(publish_member=PublishMember(node_id=3, name="gone")))
 
-    answer = asyncio.run(Cluster(replica).member_list(MemberListRequest(), CONTEXT))
+    answer = asyncio.run(ClusterService(replica).member_list(MemberListRequest(), CONTEXT))
 
     assert answer.header == ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=1)
     assert list(answer.members) == [
         Member(ID=1, name="one", clientURLs=["http://c:1"], peerURLs=["http://p:1"]),
         Member(ID=2, peerURLs=["http://127.0.0.1:2390"], isLearner=True),
     ]
-    assert replica.confirmations == 0
+    assert replica.read_barriers == 0
 
 
 def test_a_linearizable_member_list_waits_for_the_state():
     async def story() -> None:
         replica = FakeReplica()
-        replica.go.clear()
-        asking = asyncio.create_task(Cluster(replica).member_list(MemberListRequest(linearizable=True), CONTEXT))
-        await replica.someone_waits.wait()
+        replica.quorum.clear()
+        asking = asyncio.create_task(ClusterService(replica).member_list(MemberListRequest(linearizable=True), CONTEXT))
+        await replica.has_waiters.wait()
         replica.apply(Entry(publish_member=PUBLISH))
-        replica.go.set()
+        replica.quorum.set()
 
         answer = await asking
 
         assert answer.members[0].name == "one"
-        assert replica.confirmations == 1
+        assert replica.read_barriers == 1
 
     asyncio.run(story())
 
@@ -105,13 +105,13 @@ def test_a_linearizable_member_list_waits_for_the_state():
 @pytest.mark.parametrize("path", ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Cluster/MemberList"])
 def test_they_too_refuse_a_client_that_wants_a_leader_where_there_is_none(path):
     replica = FakeReplica()
-    replica.leads = False
+    replica.has_leader = False
     method = etcd_methods(replica)[path]
 
     with pytest.raises(ApiError) as caught:
         asyncio.run(method.handler(method.request_class(), HAS_LEADER))
 
-    assert (caught.value.code, caught.value.text) == (Code.UNAVAILABLE, "etcdserver: no leader")
+    assert (caught.value.code, caught.value.message) == (Code.UNAVAILABLE, "etcdserver: no leader")
 
 
 @pytest.mark.parametrize("change", ["Add", "Remove", "Update", "Promote"])
@@ -127,7 +127,7 @@ def test_members_cannot_be_changed_and_the_client_hears_why(change):
 def test_an_alarm_is_raised_listed_told_and_ended():
     replica = FakeReplica()
     replica.apply(Entry(publish_member=PublishMember(node_id=1)))
-    maintenance = Maintenance(replica)
+    maintenance = MaintenanceService(replica)
 
     def ask(action):
         response = asyncio.run(maintenance.alarm(AlarmRequest(action=action, memberID=1, alarm="NOSPACE"), CONTEXT))
@@ -148,7 +148,7 @@ def test_a_hash_covers_all_that_was_applied():
     hashes = []
     for replica in (one, other, one):
         replica.apply(Entry(put=put(b"a")))
-        hashes.append(asyncio.run(Maintenance(replica).hash(HashRequest(), CONTEXT)))
+        hashes.append(asyncio.run(MaintenanceService(replica).hash(HashRequest(), CONTEXT)))
 
     assert hashes[0].hash == hashes[1].hash != hashes[2].hash
     assert hashes[2].header == ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=3)
@@ -158,12 +158,12 @@ def test_keys_are_hashed_after_the_sweep():
     replica = FakeReplica()
     for command in ({"put": put(b"a")}, {"put": put(b"a")}, {"compaction": compact(2)}):
         replica.apply(Entry(**command))
-    response = asyncio.run(Maintenance(replica).hash_kv(HashKVRequest(), CONTEXT))
+    response = asyncio.run(MaintenanceService(replica).hash_kv(HashKVRequest(), CONTEXT))
 
     assert (response.header.revision, response.compact_revision, response.hash_revision) == (3, 2, 3)
     assert response.hash
     with pytest.raises(ApiError, match="has been compacted"):
-        asyncio.run(Maintenance(replica).hash_kv(HashKVRequest(revision=2), CONTEXT))
+        asyncio.run(MaintenanceService(replica).hash_kv(HashKVRequest(revision=2), CONTEXT))
 
 
 def test_a_snapshot_is_the_state_and_its_digest(tmp_path):
@@ -171,7 +171,7 @@ def test_a_snapshot_is_the_state_and_its_digest(tmp_path):
         async def nothing() -> AsyncIterator[SnapshotRequest]:
             yield SnapshotRequest()
 
-        return [part async for part in Maintenance(replica).snapshot(nothing(), CONTEXT)]
+        return [part async for part in MaintenanceService(replica).snapshot(nothing(), CONTEXT)]
 
     replica = FakeReplica()
     replica.apply_all([Entry(put=put(b"%d" % number, bytes(1000))) for number in range(500)])
@@ -192,16 +192,16 @@ def test_the_leader_hands_over_to_another_voter():
     replica.members = [ConfiguredMember(node_id=n, peer_address="", is_learner=n == 3) for n in (1, 2, 3)]
 
     def move(target: int) -> None:
-        asyncio.run(Maintenance(replica).move_leader(MoveLeaderRequest(targetID=target), CONTEXT))
+        asyncio.run(MaintenanceService(replica).move_leader(MoveLeaderRequest(targetID=target), CONTEXT))
 
     move(1)
-    assert replica.moved_to is None, "it leads already"
+    assert replica.transferee is None, "it leads already"
     move(2)
-    assert replica.moved_to == 2
+    assert replica.transferee == 2
     for nobody in (3, 4):
         with pytest.raises(ApiError, match="etcdserver: bad leader transferee"):
             move(nobody)
-    replica.leads = False
+    replica.has_leader = False
     with pytest.raises(ApiError, match="etcdserver: not leader"):
         move(2)
 
@@ -224,4 +224,4 @@ def test_the_registry_names_etcds_paths_and_their_messages():
 def test_the_text_of_overload_is_etcds():
     error = TooManyRequests()
 
-    assert (error.code, error.text) == (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+    assert (error.code, error.message) == (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")

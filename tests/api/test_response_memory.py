@@ -7,10 +7,10 @@ from kvproto.session_pb2 import Read
 
 from kvstore.api import Context, base, session
 from kvstore.api import session as session_outbox
-from kvstore.api.kv import Kv
+from kvstore.api.kv import KvService
 from kvstore.state import ranges
 from kvstore.state.work import BYTES_PER_UNIT
-from tests.api.conversations import conversation, run
+from tests.api.conversations import run, session_client
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import get, put, txn
 
@@ -20,7 +20,7 @@ MB = 1_000_000
 async def filled(megabytes: int) -> FakeReplica:
     replica = FakeReplica()
     for n in range(megabytes):
-        await Kv(replica).put(put(b"k%d" % n, bytes(MB)), Context())
+        await KvService(replica).put(put(b"k%d" % n, bytes(MB)), Context())
     return replica
 
 
@@ -37,7 +37,7 @@ def test_concurrent_large_ranges_take_turns(monkeypatch):
     monkeypatch.setattr(base, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_UNIT)
 
     async def story() -> None:
-        kv = Kv(await filled(10))
+        kv = KvService(await filled(10))
 
         async def count() -> int:
             return len((await kv.range(get(b"k", b"l"), Context())).kvs)
@@ -52,13 +52,13 @@ def test_queued_stream_reads_are_all_answered(monkeypatch):
     monkeypatch.setattr(base, "_SHARED_READ_UNITS", MB // BYTES_PER_UNIT)
 
     async def story() -> None:
-        async with conversation(await filled(9)) as talk:
-            await talk.opened()
+        async with session_client(await filled(9)) as talk:
+            await talk.open()
             for number in range(6):
                 talk.send(reads=(Read(number=number, range=get(b"k", b"l")),))
             counts = []
             while len(counts) < 6:
-                counts += [len(answer.range.kvs) for answer in (await talk.next()).reads]
+                counts += [len(answer.range.kvs) for answer in (await talk.receive()).reads]
             assert counts == [9] * 6
 
     run(story)
@@ -69,11 +69,11 @@ def test_stream_drops_large_write_responses_that_pile_up(monkeypatch):
         monkeypatch.setattr(module, "WRITE_BYTES_MAX", 2 * MB)
 
     async def story() -> None:
-        async with conversation(await filled(1)) as talk:
-            await talk.opened()
+        async with session_client(await filled(1)) as talk:
+            await talk.open()
             talk.send(*(talk.write(n, txn=txn(success=[put(b"a"), get(b"k0")])) for n in range(1, 5)))
-            assert [answer.refusal.unknown for answer in (await talk.next()).writes] == [False, False, True, True]
+            assert [answer.refusal.unknown for answer in (await talk.receive()).writes] == [False, False, True, True]
             talk.send(talk.write(5, txn=txn(success=[put(b"a"), get(b"k0")])))
-            assert (await talk.next_write_answer()).txn.succeeded
+            assert (await talk.receive_write()).txn.succeeded
 
     run(story)

@@ -7,10 +7,10 @@ from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutBatch
 from kvproto.session_pb2 import ClientBatch, Read
 
 from kvstore.api import ApiError, Context
-from kvstore.api.session import PUT_RUN_MAX, REQUESTS_MAX, Sessions
+from kvstore.api.session import PUT_BATCH_MAX, REQUESTS_MAX, SessionService
 from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
-from tests.api.conversations import Conversation, conversation, run
+from tests.api.conversations import SessionClient, run, session_client
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import delete, get, put, txn
 
@@ -18,8 +18,8 @@ from tests.state.helpers import delete, get, put, txn
 def test_a_stream_opens_a_session_in_the_log_and_says_its_limits_and_who_leads():
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            opened = await talk.opened()
+        async with session_client(replica) as talk:
+            opened = await talk.open()
             assert opened.opened.session in replica.store._sessions
             assert (opened.opened.requests_max, opened.leader.is_this_node) == (REQUESTS_MAX, True)
             assert list(opened.leader.client_urls) == replica.leader_urls
@@ -30,10 +30,10 @@ def test_a_stream_opens_a_session_in_the_log_and_says_its_limits_and_who_leads()
 
 def test_the_puts_of_a_batch_are_answered_in_columns():
     async def story() -> None:
-        async with conversation(FakeReplica()) as talk:
-            await talk.opened()
+        async with session_client(FakeReplica()) as talk:
+            await talk.open()
             talk.send(*(talk.write(n, put=put(b"k%d" % n)) for n in (1, 2, 3)))
-            answers = await talk.next()
+            answers = await talk.receive()
             assert (list(answers.put_sequences), list(answers.put_revisions)) == ([1, 2, 3], [2, 3, 4])
             assert not answers.writes
             assert answers.header.revision == 4
@@ -41,7 +41,7 @@ def test_the_puts_of_a_batch_are_answered_in_columns():
     run(story)
 
 
-def run_of(talk: Conversation, sequence: int, *keys: bytes, values: int | None = None) -> Entry:
+def run_of(talk: SessionClient, sequence: int, *keys: bytes, values: int | None = None) -> Entry:
     run = PutBatch(keys=keys, values=[b"v"] * (len(keys) if values is None else values))
     return talk.write(sequence, put_batch=run)
 
@@ -50,13 +50,13 @@ def test_a_run_of_puts_is_answered_as_a_run():
     """One that was applied in part before gets the first answers, and a refused put is told by itself."""
 
     async def story() -> None:
-        async with conversation(FakeReplica()) as talk:
-            await talk.opened()
+        async with session_client(FakeReplica()) as talk:
+            await talk.open()
             talk.send(run_of(talk, 1, b"a", b"b", b"c"))
-            first = await talk.next()
+            first = await talk.receive()
             assert (first.put_sequences, first.put_revisions, first.put_counts) == ([1], [2], [3])
             talk.send(run_of(talk, 3, b"c", b"d", b"", b"e"))
-            again = await talk.next()
+            again = await talk.receive()
             assert (again.put_sequences, again.put_revisions, again.put_counts) == ([3, 4, 6], [4, 5, 6], [1, 1, 1])
             (refused,) = again.writes
             assert (refused.sequence, refused.refusal.text) == (5, "etcdserver: key is not provided")
@@ -64,25 +64,25 @@ def test_a_run_of_puts_is_answered_as_a_run():
     run(story)
 
 
-@pytest.mark.parametrize(("keys", "values"), [(0, 0), (1, 2), (2, 1), (PUT_RUN_MAX + 1, PUT_RUN_MAX + 1)])
+@pytest.mark.parametrize(("keys", "values"), [(0, 0), (1, 2), (2, 1), (PUT_BATCH_MAX + 1, PUT_BATCH_MAX + 1)])
 def test_a_run_of_no_length_of_two_or_too_long_ends_the_stream(keys, values):
     async def story() -> None:
-        async with conversation(FakeReplica()) as talk:
-            await talk.opened()
+        async with session_client(FakeReplica()) as talk:
+            await talk.open()
             talk.send(run_of(talk, 1, *(b"k" for _ in range(keys)), values=values))
             with pytest.raises(ApiError, match=f"a run of {keys} keys and {values} values"):
-                await talk.next()
+                await talk.receive()
 
     run(story)
 
 
 def test_a_run_that_is_too_large_is_refused_put_by_put():
     async def story() -> None:
-        async with conversation(FakeReplica()) as talk:
-            await talk.opened()
+        async with session_client(FakeReplica()) as talk:
+            await talk.open()
             large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
             talk.send(talk.write(7, put_batch=large))
-            answers = await talk.next()
+            answers = await talk.receive()
             assert [(one.sequence, one.refusal.text) for one in answers.writes] == [
                 (7, "etcdserver: request is too large"),
                 (8, "etcdserver: request is too large"),
@@ -93,15 +93,15 @@ def test_a_run_that_is_too_large_is_refused_put_by_put():
 
 def test_other_writes_are_answered_whole():
     async def story() -> None:
-        async with conversation(FakeReplica()) as talk:
-            await talk.opened()
+        async with session_client(FakeReplica()) as talk:
+            await talk.open()
             talk.send(
                 talk.write(1, put=put(b"a", b"1", prev_kv=True)),
                 talk.write(2, put=put(b"a", b"2", prev_kv=True)),
                 talk.write(3, txn=txn(success=[put(b"b"), get(b"a")])),
                 talk.write(4, delete_range=delete(b"a", b"\0")),
             )
-            answers = await talk.next()
+            answers = await talk.receive()
             assert list(answers.put_sequences) == [1]
             second, third, fourth = answers.writes
             assert (second.sequence, second.put.prev_kv.value) == (2, b"1")
@@ -116,14 +116,14 @@ def test_a_request_sent_again_is_answered_again_and_applied_once():
 
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            session = (await talk.opened()).opened.session
+        async with session_client(replica) as talk:
+            session = (await talk.open()).opened.session
             talk.send(talk.write(1, put=put(b"a")))
-            first = await talk.next()
-        async with conversation(replica, resume=talk.credentials) as talk:
-            assert (await talk.opened()).opened.session == session
+            first = await talk.receive()
+        async with session_client(replica, resume=talk.credentials) as talk:
+            assert (await talk.open()).opened.session == session
             talk.send(talk.write(1, put=put(b"a")), talk.write(2, put=put(b"a")))
-            again = await talk.next()
+            again = await talk.receive()
         assert list(first.put_revisions) == [2]
         assert list(again.put_revisions) == [2, 3]
 
@@ -133,12 +133,12 @@ def test_a_request_sent_again_is_answered_again_and_applied_once():
 def test_what_could_not_succeed_is_refused_at_once_and_costs_no_slot():
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            await talk.opened()
+        async with session_client(replica) as talk:
+            await talk.open()
             talk.send(talk.write(1, put=put(b"")), talk.write(2, put=put(b"a")))
-            answers = await talk.next()
+            answers = await talk.receive()
             if not answers.put_sequences:
-                answers.MergeFrom(await talk.next())
+                answers.MergeFrom(await talk.receive())
             (refused,) = answers.writes
             assert (refused.sequence, refused.refusal.code) == (1, 3)
             assert refused.refusal.text == "etcdserver: key is not provided"
@@ -151,11 +151,11 @@ def test_what_could_not_succeed_is_refused_at_once_and_costs_no_slot():
 def test_an_expired_session_says_so():
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            await talk.opened()
+        async with session_client(replica) as talk:
+            await talk.open()
             replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
             talk.send(talk.write(1, put=put(b"a")))
-            (answer,) = (await talk.next()).writes
+            (answer,) = (await talk.receive()).writes
             assert (answer.sequence, answer.refusal.session_expired, answer.refusal.code) == (1, True, 9)
 
     run(story)
@@ -164,11 +164,11 @@ def test_an_expired_session_says_so():
 def test_a_changed_leader_is_told_at_once():
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            await talk.opened()
+        async with session_client(replica) as talk:
+            await talk.open()
             replica.leader_urls = ["http://127.0.0.1:2389"]
-            replica.tell_leadership()
-            assert list((await talk.next()).leader.client_urls) == ["http://127.0.0.1:2389"]
+            replica.notify_leadership()
+            assert list((await talk.receive()).leader.client_urls) == ["http://127.0.0.1:2389"]
         assert not replica.sinks
 
     run(story)
@@ -177,17 +177,17 @@ def test_a_changed_leader_is_told_at_once():
 def test_a_write_that_nobody_leads_is_handed_back_as_not_done():
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            await talk.opened()
-            replica.go.clear()
-            replica.leads = False
+        async with session_client(replica) as talk:
+            await talk.open()
+            replica.quorum.clear()
+            replica.has_leader = False
             talk.send(talk.write(1, put=put(b"a")))
-            await replica.someone_waits.wait()
-            replica.tell_leadership()
-            answer = await talk.next_write_answer()
+            await replica.has_waiters.wait()
+            replica.notify_leadership()
+            answer = await talk.receive_write()
             assert (answer.sequence, answer.refusal.code, answer.refusal.text) == (1, 14, "etcdserver: no leader")
             assert not answer.refusal.unknown
-            assert replica.forgotten == [(1, 1)]
+            assert replica.withdrawn == [(1, 1)]
 
     run(story)
 
@@ -197,28 +197,28 @@ def test_where_nobody_has_led_for_long_a_new_stream_hands_back_at_once():
 
     async def story() -> None:
         replica = FakeReplica()
-        sessions = Sessions(replica)
-        first = Conversation(sessions.stream)
-        await first.opened()
-        replica.leads = False
-        replica.tell_leadership()
-        await sessions.vacancy.wait()
-        await first.end()
+        sessions = SessionService(replica)
+        first = SessionClient(sessions.stream)
+        await first.open()
+        replica.has_leader = False
+        replica.notify_leadership()
+        await sessions.leader_monitor.wait()
+        await first.close()
 
-        second = Conversation(sessions.stream, resume=first.credentials)
-        await second.opened()
+        second = SessionClient(sessions.stream, resume=first.credentials)
+        await second.open()
         second.send(second.write(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
-        answer = await second.next_write_answer()
+        answer = await second.receive_write()
         assert answer.refusal.text == "etcdserver: no leader"
         assert not replica.proposed
 
-        replica.leads = True
-        replica.tell_leadership()
+        replica.has_leader = True
+        replica.notify_leadership()
         second.send(second.write(1, put=put(b"a")))
-        while not (batch := await second.next()).put_sequences:
+        while not (batch := await second.receive()).put_sequences:
             pass
         assert list(batch.put_sequences) == [1]
-        await second.end()
+        await second.close()
 
     run(story)
 
@@ -226,11 +226,11 @@ def test_where_nobody_has_led_for_long_a_new_stream_hands_back_at_once():
 def test_without_a_leader_no_session_is_opened_and_the_client_hears_so():
     async def story() -> None:
         replica = FakeReplica()
-        replica.go.clear()
-        replica.leads = False
-        async with conversation(replica) as talk:
+        replica.quorum.clear()
+        replica.has_leader = False
+        async with session_client(replica) as talk:
             with pytest.raises(ApiError, match="etcdserver: no leader"):
-                await talk.opened()
+                await talk.open()
 
     run(story)
 
@@ -238,15 +238,15 @@ def test_without_a_leader_no_session_is_opened_and_the_client_hears_so():
 def test_a_client_that_closes_its_side_still_gets_its_answers():
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            await talk.opened()
-            replica.go.clear()
+        async with session_client(replica) as talk:
+            await talk.open()
+            replica.quorum.clear()
             talk.send(talk.write(1, put=put(b"a")))
-            talk.close()
-            await replica.someone_waits.wait()
-            replica.go.set()
-            assert list((await talk.next()).put_sequences) == [1]
-            assert await talk.ends()
+            talk.half_close()
+            await replica.has_waiters.wait()
+            replica.quorum.set()
+            assert list((await talk.receive()).put_sequences) == [1]
+            assert await talk.at_eof()
 
     run(story)
 
@@ -264,7 +264,7 @@ def test_a_stream_that_does_not_begin_with_open_ends(batch, code):
             yield batch
 
         with pytest.raises(ApiError) as caught:
-            await anext(Sessions(FakeReplica()).stream(batches(), Context()))
+            await anext(SessionService(FakeReplica()).stream(batches(), Context()))
         assert caught.value.code is code
 
     run(story)
@@ -283,11 +283,11 @@ def test_a_stream_that_does_not_begin_with_open_ends(batch, code):
 )
 def test_a_client_that_breaks_the_protocol_ends_its_own_stream(entry):
     async def story() -> None:
-        async with conversation(FakeReplica()) as talk:
-            assert (await talk.opened()).opened.session == 1
+        async with session_client(FakeReplica()) as talk:
+            assert (await talk.open()).opened.session == 1
             talk.send(entry)
             with pytest.raises(ApiError) as caught:
-                await talk.next()
+                await talk.receive()
             assert caught.value.code is Code.INVALID_ARGUMENT
 
     run(story)
@@ -299,18 +299,18 @@ def test_more_unanswered_requests_than_allowed_end_the_stream(excess):
 
     async def story() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as talk:
-            await talk.opened()
-            replica.go.clear()
+        async with session_client(replica) as talk:
+            await talk.open()
+            replica.quorum.clear()
             talk.send(*(talk.write(n, put=put(b"a")) for n in range(1, REQUESTS_MAX + 1 + excess)))
             if excess:
                 with pytest.raises(ApiError) as caught:
-                    await talk.next()
+                    await talk.receive()
                 assert caught.value.code is Code.RESOURCE_EXHAUSTED
                 assert not replica.proposed
             else:
-                await replica.someone_waits.wait()
-                replica.go.set()
-                assert len((await talk.next()).put_sequences) == REQUESTS_MAX
+                await replica.has_waiters.wait()
+                replica.quorum.set()
+                assert len((await talk.receive()).put_sequences) == REQUESTS_MAX
 
     run(story)

@@ -6,10 +6,10 @@ import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession
 
 from kvstore.api import ApiError, Context
-from kvstore.api.kv import Kv
-from kvstore.api.session import Sessions
+from kvstore.api.kv import KvService
+from kvstore.api.session import SessionService
 from kvstore.state.errors import Code
-from tests.api.conversations import Conversation, conversation, run
+from tests.api.conversations import SessionClient, run, session_client
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import put
 from tests.waiting import until
@@ -32,20 +32,20 @@ def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code):
     async def scenario() -> None:
         replica = FakeReplica()
         replica.apply(Entry(open_session=OpenSession()))
-        sessions = Sessions(replica)
-        owners = [Conversation(sessions.stream), Conversation(sessions.stream)]
+        sessions = SessionService(replica)
+        owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]
         for owner in owners:
-            await owner.opened()
+            await owner.open()
         request = owners[1].credentials
         for field, value in forged.items():
             setattr(request, field, value)
         with pytest.raises(ApiError) as caught:
-            await Conversation(sessions.stream, resume=request).opened()
+            await SessionClient(sessions.stream, resume=request).open()
         assert caught.value.code is code
         for owner in owners:
             owner.send(owner.write(1, put=put(b"key")))
-            assert (await owner.next()).put_sequences == [1]
-            await owner.end()
+            assert (await owner.receive()).put_sequences == [1]
+            await owner.close()
 
     run(scenario)
 
@@ -53,16 +53,16 @@ def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code):
 def test_token_is_absent_from_backups_and_expires_with_its_session():
     async def scenario() -> None:
         replica = FakeReplica()
-        async with conversation(replica) as owner:
-            token = (await owner.opened()).opened.token
+        async with session_client(replica) as owner:
+            token = (await owner.open()).opened.token
         async with replica.snapshot() as snapshot:
             backup = b"".join([chunk async for chunk in snapshot])
         assert token not in backup
         assert token.hex().encode() not in backup
         replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
-        async with conversation(replica, resume=owner.credentials) as late:
+        async with session_client(replica, resume=owner.credentials) as late:
             with pytest.raises(ApiError, match="cannot resume session"):
-                await late.opened()
+                await late.open()
 
     run(scenario)
 
@@ -70,14 +70,14 @@ def test_token_is_absent_from_backups_and_expires_with_its_session():
 def test_lagging_node_catches_up_before_it_rejects_a_resume():
     async def scenario() -> None:
         leader, follower = FakeReplica(), FakeReplica()
-        async with conversation(leader) as owner:
-            await owner.opened()
-        follower.go.clear()
-        async with conversation(follower, resume=owner.credentials) as resumed:
-            opening = asyncio.create_task(resumed.opened())
+        async with session_client(leader) as owner:
+            await owner.open()
+        follower.quorum.clear()
+        async with session_client(follower, resume=owner.credentials) as resumed:
+            opening = asyncio.create_task(resumed.open())
             await until(lambda: follower.waiting or opening.done())
             follower.apply(Entry(open_session=OpenSession(token_hash=leader.store.session_token_hash(owner.session))))
-            follower.go.set()
+            follower.quorum.set()
             assert (await opening).opened.session == owner.session
 
     run(scenario)
@@ -85,16 +85,16 @@ def test_lagging_node_catches_up_before_it_rejects_a_resume():
 
 def test_resume_ends_the_previous_stream():
     async def scenario() -> None:
-        sessions = Sessions(FakeReplica())
-        old = Conversation(sessions.stream)
-        await old.opened()
-        new = Conversation(sessions.stream, resume=old.credentials)
-        await new.opened()
+        sessions = SessionService(FakeReplica())
+        old = SessionClient(sessions.stream)
+        await old.open()
+        new = SessionClient(sessions.stream, resume=old.credentials)
+        await new.open()
         with pytest.raises(ApiError, match="resumed on another stream"):
-            await old.next()
+            await old.receive()
         new.send(new.write(1, put=put(b"key")))
-        assert (await new.next()).put_sequences == [1]
-        await new.end()
+        assert (await new.receive()).put_sequences == [1]
+        await new.close()
 
     run(scenario)
 
@@ -104,7 +104,7 @@ def test_unary_write_for_another_cluster_is_not_proposed(value, error):
     async def scenario() -> None:
         replica = FakeReplica()
         with pytest.raises(ApiError, match=error):
-            await Kv(replica).put(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
+            await KvService(replica).put(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
         assert not replica.proposed
 
     run(scenario)

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvstore.api.base import TimeLimits
+from kvstore.api.base import Deadlines
 from tests.waiting import start_task
 
 
@@ -13,7 +13,7 @@ def test_what_ends_in_time_is_returned_or_raised():
         raise ValueError("a fault")
 
     async def story() -> None:
-        limits = TimeLimits()
+        limits = Deadlines()
         assert await limits.wait(asyncio.sleep(0, "done"), 60) == "done"
         with pytest.raises(ValueError, match="a fault"):
             await limits.wait(fail(), 60)
@@ -23,7 +23,7 @@ def test_what_ends_in_time_is_returned_or_raised():
 
 def test_each_has_its_own_time():
     async def story() -> None:
-        limits = TimeLimits()
+        limits = Deadlines()
         never = [await start_task(limits.wait(asyncio.Event().wait(), timeout_s)) for timeout_s in (0.01, 60, 0.05)]
         for short in (never[0], never[2]):
             with pytest.raises(TimeoutError):
@@ -45,7 +45,7 @@ def test_what_a_call_says_when_it_is_cut_off_is_what_counts():
             raise ValueError("certainly not done") from None
 
     async def story() -> None:
-        call = asyncio.create_task(TimeLimits().wait(write(), 0.01))
+        call = asyncio.create_task(Deadlines().wait(write(), 0.01))
         with pytest.raises(ValueError, match="certainly not done"):
             await call
         assert call.cancelling() == 0
@@ -55,7 +55,7 @@ def test_what_a_call_says_when_it_is_cut_off_is_what_counts():
 
 def test_a_clean_up_after_a_cancellation_has_its_time_too():
     async def story() -> None:
-        limits = TimeLimits()
+        limits = Deadlines()
 
         async def work() -> str:
             try:

@@ -48,9 +48,11 @@ class Node(FakeReplica):
 
     async def enqueue(self, call: Coroutine) -> asyncio.Task:
         """Start a Lock or Campaign call, and wait until it has proposed its key and, if possible, read the queue."""
-        proposed, confirmations = len(self.proposed), self.confirmations
+        proposed, confirmations = len(self.proposed), self.read_barriers
         task = asyncio.create_task(call)
-        await until(lambda: self.confirmations > confirmations if self.go.is_set() else len(self.proposed) > proposed)
+        await until(
+            lambda: self.read_barriers > confirmations if self.quorum.is_set() else len(self.proposed) > proposed
+        )
         return task
 
     async def election(self, method: str, request: Message) -> Message:
@@ -70,7 +72,7 @@ class Node(FakeReplica):
 
 
 def refusal(caught: "pytest.ExceptionInfo[ApiError]") -> tuple[Code, str]:
-    return caught.value.code, caught.value.text
+    return caught.value.code, caught.value.message
 
 
 def test_a_lock_is_held_by_one_after_the_other():
@@ -177,7 +179,7 @@ def test_a_lock_without_a_lease_gets_one_that_is_renewed_while_it_waits(monkeypa
 
 
 def test_a_bounded_number_waits(monkeypatch):
-    monkeypatch.setattr(concurrency, "WAITING_MAX", 1)
+    monkeypatch.setattr(concurrency, "WAITERS_MAX", 1)
 
     async def story() -> None:
         node = Node()
@@ -261,7 +263,7 @@ class CommittingNode(Node):
 def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
     async def scenario() -> None:
         node = CommittingNode()
-        node.go.clear()
+        node.quorum.clear()
         for _ in range(attempts):
             if kind == "deadline":
                 call = node.methods["/v3lockpb.Lock/Lock"].handler(LockRequest(name=b"x", lease=0xA), Context(0.001))
@@ -269,7 +271,7 @@ def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
                 call = await node.enqueue(node.lock(0xA) if kind == "lock" else node.campaign(0xA, b"value"))
                 call.cancel()
             await asyncio.gather(call, return_exceptions=True)
-        node.go.set()
+        node.quorum.set()
 
         await until(lambda: len(asyncio.all_tasks()) == 1)
         assert node.store.revision > attempts
@@ -281,10 +283,10 @@ def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
 def test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry():
     async def scenario() -> None:
         node = CommittingNode()
-        node.go.clear()
+        node.quorum.clear()
         (await node.enqueue(node.lock(0xA))).cancel()
         node.apply(Entry(put=put(b"x/a", lease=0xA)))  # the retry, through another node
-        node.go.set()
+        node.quorum.set()
 
         await until(lambda: len(asyncio.all_tasks()) == 1)
         assert node.line == [b"x/a"]

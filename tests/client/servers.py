@@ -19,7 +19,7 @@ import pytest
 from kvclient import DeadlineExceeded, KvError, Unavailable
 
 from kvstore.api import etcd_methods
-from kvstore.frontend import Front
+from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica
 
 __all__ = [
@@ -101,7 +101,7 @@ class ApiServer:
         self.loop = shared_loop()
         self.port = port
         self.replica: FakeReplica = self.loop.call(FakeReplica)
-        self._frontend: Front | None = None
+        self._frontend: Frontend | None = None
         self.start()
 
     @property
@@ -110,7 +110,7 @@ class ApiServer:
 
     def start(self) -> None:
         async def work() -> None:
-            self._frontend = Front(etcd_methods(self.replica))
+            self._frontend = Frontend(etcd_methods(self.replica))
             self.port = self._frontend.listen(self.endpoint)
             await self._frontend.start()
 
@@ -123,14 +123,14 @@ class ApiServer:
 
     def pause(self) -> None:
         """From now on nothing is answered that needs a quorum."""
-        self.loop.call(self.replica.go.clear)
+        self.loop.call(self.replica.quorum.clear)
 
     def resume(self) -> None:
-        self.loop.call(self.replica.go.set)
+        self.loop.call(self.replica.quorum.set)
 
     def wait_for_request(self) -> None:
         """Until a request is being held back."""
-        self.loop.run(self.replica.someone_waits.wait())
+        self.loop.run(self.replica.has_waiters.wait())
 
     @property
     def writes(self) -> int:

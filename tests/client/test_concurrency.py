@@ -136,12 +136,12 @@ def test_a_cancelled_task_is_cancelled_and_the_client_goes_on(server, loop):
         async with AsyncClient(server.endpoint, timeout=WAIT_S * 10) as client:
             for act in (client.get("a"), client.put("a", "1")):
                 task = asyncio.create_task(act)
-                await server.replica.someone_waits.wait()
+                await server.replica.has_waiters.wait()
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await task
                 assert task.cancelled()
-                await server.replica.nobody_waits.wait()
+                await server.replica.no_waiters.wait()
             server.replica.go.set()
             assert (await client.put("b", "2")).revision > 1
 
@@ -180,7 +180,7 @@ def test_a_cancelled_task_stays_cancelled_when_the_client_closes_as_well(server,
     async def story() -> None:
         client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
         task = asyncio.create_task(client.get("a"))
-        await server.replica.someone_waits.wait()
+        await server.replica.has_waiters.wait()
         task.cancel()
         await client.close()
         with pytest.raises(asyncio.CancelledError):

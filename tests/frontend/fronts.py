@@ -9,15 +9,15 @@ import grpc.aio
 from google.protobuf.message import Message
 
 from kvstore.api import Method, etcd_methods
-from kvstore.frontend import Front
+from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica
 
-__all__ = ["Fronted", "fronted", "refusal"]
+__all__ = ["Server", "rpc_error", "serve"]
 
 
 @dataclass
-class Fronted:
-    front: Front
+class Server:
+    frontend: Frontend
     replica: FakeReplica
     channel: grpc.aio.Channel
     port: int
@@ -38,20 +38,20 @@ class Fronted:
 
 
 @asynccontextmanager
-async def fronted(*, more_methods: tuple[Method, ...] = (), **options) -> AsyncIterator[Fronted]:
+async def serve(*, more_methods: tuple[Method, ...] = (), **options) -> AsyncIterator[Server]:
     replica = FakeReplica()
     methods = etcd_methods(replica) | {method.path: method for method in more_methods}
-    front = Front(methods, **options)
-    port = front.listen("127.0.0.1:0")
-    await front.start()
+    frontend = Frontend(methods, **options)
+    port = frontend.listen("127.0.0.1:0")
+    await frontend.start()
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-            yield Fronted(front, replica, channel, port, methods)
+            yield Server(frontend, replica, channel, port, methods)
     finally:
-        await front.stop(grace_s=0)
+        await frontend.stop(grace_s=0)
 
 
-async def refusal(call) -> tuple[grpc.StatusCode, str]:
+async def rpc_error(call) -> tuple[grpc.StatusCode, str]:
     """The status with which the call fails."""
     try:
         await call

@@ -14,9 +14,9 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 from prometheus_client import CollectorRegistry
 
 from kvstore.frontend import admission, grpc_connection, listener
-from kvstore.frontend.listener import SILENCE_S
+from kvstore.frontend.listener import TCP_TIMEOUT_S
 from kvstore.net.http2.frames import DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, SETTINGS, frame
-from tests.frontend.fronts import Fronted, fronted, refusal
+from tests.frontend.fronts import Server, rpc_error, serve
 from tests.net.http2.peer import block
 from tests.state.helpers import get, put
 from tests.waiting import until
@@ -24,12 +24,12 @@ from tests.waiting import until
 HELLO = PREFACE + frame(SETTINGS, 0, 0)
 
 
-async def still_answers(served: Fronted) -> None:
+async def still_answers(served: Server) -> None:
     assert (await served.call("KV/Range", get(b"still"))).header.cluster_id == 0xC1
 
 
 @asynccontextmanager
-async def connected(served: Fronted):
+async def connected(served: Server):
     reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
     try:
         yield reader, writer
@@ -39,10 +39,10 @@ async def connected(served: Fronted):
 
 @pytest.mark.parametrize("said", [b"", b"P", PREFACE[:-1]])
 def test_who_does_not_say_what_it_speaks_is_disconnected(monkeypatch, said):
-    monkeypatch.setattr(listener, "FIRST_BYTES_S", 0.05)
+    monkeypatch.setattr(listener, "SNIFF_TIMEOUT_S", 0.05)
 
     async def story() -> None:
-        async with fronted() as served, connected(served) as (reader, writer):
+        async with serve() as served, connected(served) as (reader, writer):
             writer.write(said)
             assert await reader.read() == b""
             await still_answers(served)
@@ -52,13 +52,13 @@ def test_who_does_not_say_what_it_speaks_is_disconnected(monkeypatch, said):
 
 def test_who_leaves_without_a_word_is_noticed_by_the_kernel():
     async def story() -> None:
-        async with fronted() as served, connected(served):
-            await until(lambda: served.front._connections.newcomers)
-            (transport,) = served.front._connections.newcomers
+        async with serve() as served, connected(served):
+            await until(lambda: served.frontend._connections.sniffing)
+            (transport,) = served.frontend._connections.sniffing
             accepted = transport.get_extra_info("socket")
             assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
             assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
-            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == SILENCE_S * 1000
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == TCP_TIMEOUT_S * 1000
 
     asyncio.run(story())
 
@@ -67,7 +67,7 @@ def test_garbage_and_floods_end_their_own_connections():
     garbage = os.urandom(100_000)
     floods = [garbage, HELLO + garbage, HELLO + frame(PING, 0, 0, bytes(8)) * 100_000]
 
-    async def abuse(served: Fronted, sent: bytes) -> None:
+    async def abuse(served: Server, sent: bytes) -> None:
         async with connected(served) as (reader, writer):
             writer.write(sent)
             try:
@@ -77,12 +77,12 @@ def test_garbage_and_floods_end_their_own_connections():
                 pass  # it had not read all that was sent
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             abusing = [asyncio.ensure_future(abuse(served, sent)) for sent in floods]
             for _ in range(20):
                 await still_answers(served)
             await asyncio.gather(*abusing)
-            await until(lambda: served.front.connections == 1)
+            await until(lambda: served.frontend.connections == 1)
 
     asyncio.run(story())
 
@@ -94,14 +94,14 @@ def test_who_dies_amid_a_call_leaves_no_trace(caplog):
     asked += frame(DATA, END_STREAM, 1, b"\0" + len(data).to_bytes(4, "big") + data)
 
     async def story() -> None:
-        async with fronted() as served:
-            served.replica.go.clear()
+        async with serve() as served:
+            served.replica.quorum.clear()
             async with connected(served) as (_, writer):
                 writer.write(HELLO + asked)
-                await served.replica.someone_waits.wait()
+                await served.replica.has_waiters.wait()
                 writer.transport.abort()
-            await served.replica.nobody_waits.wait()
-            served.replica.go.set()
+            await served.replica.no_waiters.wait()
+            served.replica.quorum.set()
             await still_answers(served)
 
     uvloop.run(story())
@@ -120,7 +120,7 @@ def test_who_asks_for_much_and_reads_nothing_is_refused_the_rest(monkeypatch):
     async def story() -> None:
         metrics = CollectorRegistry()
         labels = {"method": "etcdserverpb.KV/Range", "code": "RESOURCE_EXHAUSTED"}
-        async with fronted(metrics=metrics) as served:
+        async with serve(metrics=metrics) as served:
             await served.call("KV/Put", put(b"large", bytes(1 << 20)))
             async with connected(served) as (_, writer):
                 writer.write(PREFACE + no_windows + asked)
@@ -139,8 +139,8 @@ def test_when_too_much_is_unread_in_all_the_slowest_client_goes(monkeypatch):
     asked = [frame(HEADERS, END_HEADERS, call, path) + frame(0, 1, call, data) for call in (1, 3, 5)]
 
     async def story() -> None:
-        async with fronted() as served:
-            all_unread = served.front._dispatcher.unread
+        async with serve() as served:
+            all_unread = served.frontend._dispatcher.buffers
             await served.call("KV/Put", put(b"large", bytes(1_000_000)))
             async with connected(served) as (greedy, first), connected(served) as (_, second):
                 first.write(HELLO + b"".join(asked))
@@ -150,7 +150,7 @@ def test_when_too_much_is_unread_in_all_the_slowest_client_goes(monkeypatch):
                     while await greedy.read(1 << 20):
                         pass
                 await until(lambda: 1_900_000 < all_unread.bytes < 2_000_100)
-                assert served.front.connections == 2, "the channel's and the second"
+                assert served.frontend.connections == 2, "the channel's and the second"
                 await still_answers(served)
             await until(lambda: all_unread.bytes == 0)
 
@@ -165,8 +165,8 @@ def test_when_too_much_is_begun_in_all_who_has_most_of_it_goes(monkeypatch):
     piece = frame(DATA, 0, 1, bytes(10_000))
 
     async def story() -> None:
-        async with fronted() as served:
-            all_unread = served.front._dispatcher.unread
+        async with serve() as served:
+            all_unread = served.frontend._dispatcher.buffers
             async with connected(served) as (greedy, first), connected(served) as (_, second):
                 first.write(HELLO + began + piece * 100)
                 await until(lambda: all_unread.bytes > 1_000_000)
@@ -176,7 +176,7 @@ def test_when_too_much_is_begun_in_all_who_has_most_of_it_goes(monkeypatch):
                         pass
                 await until(lambda: 800_000 < all_unread.bytes < 801_000)
                 await served.call("KV/Put", put(b"large", bytes(500_000)))
-                assert served.front.connections == 2, "the channel's and the second"
+                assert served.frontend.connections == 2, "the channel's and the second"
             await until(lambda: all_unread.bytes == 0)
 
     asyncio.run(story())
@@ -204,7 +204,7 @@ def test_thousands_of_idle_connections_cost_little():
         return psutil.Process().memory_info().rss
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             await still_answers(served)
             before = resident_bytes()
             idle = []
@@ -213,13 +213,13 @@ def test_thousands_of_idle_connections_cost_little():
                 writer.write(HELLO)
                 await reader.readexactly(9)
                 idle.append(writer)
-            assert served.front.connections == idle_max + 1
+            assert served.frontend.connections == idle_max + 1
             # Both ends of each, in one process.
             assert resident_bytes() - before < idle_max * 64 << 10
             await still_answers(served)
             for writer in idle:
                 writer.transport.abort()
-            await until(lambda: served.front.connections == 1)
+            await until(lambda: served.frontend.connections == 1)
 
     asyncio.run(story())
 
@@ -229,13 +229,13 @@ def test_a_call_too_many_on_one_connection_is_refused_alone(monkeypatch):
     monkeypatch.setattr("kvstore.net.http2.connection.STREAMS_MAX", 2)
 
     async def story() -> None:
-        async with fronted() as served:
-            served.replica.go.clear()
+        async with serve() as served:
+            served.replica.quorum.clear()
             calls = [asyncio.ensure_future(_ranged(served)) for _ in range(10)]
-            await served.replica.someone_waits.wait()
-            served.replica.go.set()
+            await served.replica.has_waiters.wait()
+            served.replica.quorum.set()
             await asyncio.gather(*calls)
-            assert await refusal(served.call_raw("/nothing", b"")) == (
+            assert await rpc_error(served.call_raw("/nothing", b"")) == (
                 grpc.StatusCode.UNIMPLEMENTED,
                 "unknown method /nothing",
             )
@@ -243,5 +243,5 @@ def test_a_call_too_many_on_one_connection_is_refused_alone(monkeypatch):
     asyncio.run(story())
 
 
-async def _ranged(served: Fronted) -> None:
+async def _ranged(served: Server) -> None:
     await served.call("KV/Range", RangeRequest(key=b"a"))

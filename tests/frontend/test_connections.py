@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 import uvloop
 
-from kvstore.frontend import Front, grpc_connection
+from kvstore.frontend import Frontend, grpc_connection
 from kvstore.frontend.gateway import connection
 from kvstore.net import Listener
 from kvstore.net.http2.frames import CONTINUATION, DATA, END_HEADERS, HEADERS, PING, PREFACE, frame
-from tests.frontend.fronts import fronted
+from tests.frontend.fronts import serve
 from tests.frontend.test_abuse import HELLO, _headers, connected, still_answers
 from tests.net.http2.peer import block
 from tests.state.helpers import put
@@ -31,28 +31,28 @@ async def until_closed(reader: asyncio.StreamReader) -> None:
 )
 def test_new_client_replaces_an_idle_connection(sent):
     async def scenario() -> None:
-        async with fronted(connections_max=3) as served, AsyncExitStack() as stack:
+        async with serve(connections_max=3) as served, AsyncExitStack() as stack:
             for _ in range(3):
                 reader, writer = await stack.enter_async_context(connected(served))
                 writer.write(sent)
                 if sent == GET:
                     await reader.readline()
             await still_answers(served)
-            assert served.front.connections <= 3
+            assert served.frontend.connections <= 3
 
     asyncio.run(scenario())
 
 
 def test_connection_in_use_is_never_evicted():
     async def scenario() -> None:
-        async with fronted(connections_max=1) as served:
-            served.replica.go.clear()
+        async with serve(connections_max=1) as served:
+            served.replica.quorum.clear()
             call = served.call("KV/Put", put(b"a"))
-            await served.replica.someone_waits.wait()
+            await served.replica.has_waiters.wait()
             await asyncio.sleep(0.15)  # long enough to count as idle otherwise
             async with connected(served) as (reader, _):
                 await until_closed(reader)
-            served.replica.go.set()
+            served.replica.quorum.set()
             assert (await call).header.revision == 2
 
     asyncio.run(scenario())
@@ -74,11 +74,11 @@ SLOW_SENDERS = {
 
 @pytest.mark.parametrize(("start", "drip"), SLOW_SENDERS.values(), ids=SLOW_SENDERS)
 def test_slow_sender_is_disconnected(monkeypatch, start, drip):
-    monkeypatch.setattr(connection, "REQUEST_S", 0.1)
+    monkeypatch.setattr(connection, "REQUEST_TIMEOUT_S", 0.1)
     monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.03)
 
     async def scenario() -> None:
-        async with fronted() as served, connected(served) as (reader, writer):
+        async with serve() as served, connected(served) as (reader, writer):
             writer.write(start)
             closed = asyncio.create_task(until_closed(reader))
             while not (await asyncio.wait([closed], timeout=0.01))[0]:
@@ -92,7 +92,7 @@ def test_quiet_http2_connection_stays_open(monkeypatch):
     monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.01)
 
     async def scenario() -> None:
-        async with fronted() as served, connected(served) as (reader, writer):
+        async with serve() as served, connected(served) as (reader, writer):
             writer.write(OPEN_CALL)
             await asyncio.sleep(0.1)
             writer.write(frame(PING, 0, 0, b"12345678"))
@@ -110,7 +110,7 @@ def has_ipv6_loopback() -> bool:
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
 def test_wildcard_accepts_both_address_families(wildcard):
     async def scenario() -> None:
-        front = Front({})
+        front = Frontend({})
         port = front.listen(f"{wildcard}:0")
         await front.start()
         for host in ("127.0.0.1", "::1") if has_ipv6_loopback() else ("127.0.0.1",):

@@ -17,25 +17,26 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api import ApiError, Method
-from kvstore.frontend import MESSAGE_BYTES_MAX, Front
+from kvstore.frontend import Frontend
+from kvstore.frontend import MESSAGE_BYTES_MAX
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
-from tests.frontend.fronts import Fronted, fronted, refusal
+from tests.frontend.fronts import Server, rpc_error, serve
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import start_task, until
 
 HEADER = ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=2)
 
 
-async def still_answers(served: Fronted) -> None:
+async def still_answers(served: Server) -> None:
     assert (await served.call("KV/Range", get(b"still"))).header.cluster_id == 0xC1
-    assert served.front.in_flight == 0
+    assert served.frontend.in_flight == 0
 
 
 def test_every_registered_method_is_on_the_wire():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             key = b"\0\xff"
             assert await served.call("KV/Put", put(key, b"1")) == PutResponse(header=HEADER)
             assert (await served.call("KV/Range", get(key))).kvs[0].value == b"1"
@@ -51,8 +52,8 @@ def test_every_registered_method_is_on_the_wire():
 @pytest.mark.parametrize("path", ["/etcdserverpb.KV/Lend", "/etcdserverpb.Auth/AuthEnable", "/other.Service/Any"])
 def test_what_is_not_registered_is_unimplemented(path):
     async def story() -> None:
-        async with fronted() as served:
-            code, _ = await refusal(served.call_raw(path, b""))
+        async with serve() as served:
+            code, _ = await rpc_error(served.call_raw(path, b""))
             assert code is grpc.StatusCode.UNIMPLEMENTED
 
     asyncio.run(story())
@@ -65,8 +66,8 @@ def test_every_code_has_the_status_of_its_name(code):
 
     async def story() -> None:
         method = Method("/etcdserverpb.Test/Refuse", refuse, RangeRequest, RangeResponse)
-        async with fronted(more_methods=(method,)) as served:
-            assert await refusal(served.call("Test/Refuse", get(b"a"))) == (
+        async with serve(more_methods=(method,)) as served:
+            assert await rpc_error(served.call("Test/Refuse", get(b"a"))) == (
                 grpc.StatusCode[code.name],
                 "text: byte for byte ü",
             )
@@ -87,9 +88,9 @@ def test_a_fault_is_logged_and_the_client_learns_nothing_about_it(caplog):
             Method("/etcdserverpb.Test/Fail", fail, RangeRequest, RangeResponse),
             Method("/etcdserverpb.Test/WrongAnswer", wrong_answer, RangeRequest, RangeResponse),
         )
-        async with fronted(more_methods=methods) as served:
+        async with serve(more_methods=methods) as served:
             for name in ("Test/Fail", "Test/WrongAnswer"):
-                assert await refusal(served.call(name, get(b"a"))) == (
+                assert await rpc_error(served.call(name, get(b"a"))) == (
                     grpc.StatusCode.INTERNAL,
                     "kvstore: internal error; the server's log has the details",
                 )
@@ -114,7 +115,7 @@ def test_the_clients_metadata_and_timeout_reach_the_handler():
 
     async def story() -> None:
         method = Method("/etcdserverpb.Test/Watch", watch, RangeRequest, RangeResponse)
-        async with fronted(more_methods=(method,)) as served:
+        async with serve(more_methods=(method,)) as served:
             await served.call("Test/Watch", get(b"a"), metadata=(("hasleader", "true"),), timeout=60)
             await served.call("Test/Watch", get(b"a"))
 
@@ -129,10 +130,10 @@ def test_the_clients_metadata_and_timeout_reach_the_handler():
 
 def test_without_a_leader_those_who_ask_are_told():
     async def story() -> None:
-        async with fronted() as served:
-            served.replica.leads = False
+        async with serve() as served:
+            served.replica.has_leader = False
             call = served.call("KV/Put", put(b"a"), metadata=(("hasleader", "true"),))
-            assert await refusal(call) == (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
+            assert await rpc_error(call) == (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
 
     asyncio.run(story())
 
@@ -144,8 +145,8 @@ def test_without_a_leader_those_who_ask_are_told():
 @pytest.mark.parametrize("name", ["KV/Range", "KV/Put", "KV/Txn", "Cluster/MemberList"])
 def test_bytes_that_are_no_request_are_refused_cleanly(data, name, caplog):
     async def story() -> None:
-        async with fronted() as served:
-            code, text = await refusal(served.call_raw(f"/etcdserverpb.{name}", data))
+        async with serve() as served:
+            code, text = await rpc_error(served.call_raw(f"/etcdserverpb.{name}", data))
             assert code is grpc.StatusCode.INTERNAL
             assert text.startswith("grpc: error unmarshalling request: ")
             assert served.replica.proposed == []
@@ -167,8 +168,8 @@ def test_a_transaction_nested_beyond_what_protobuf_parses_is_refused_cleanly():
             data = tag + size + bytes([length]) + data
 
     async def story() -> None:
-        async with fronted() as served:
-            code, _ = await refusal(served.call_raw("/etcdserverpb.KV/Txn", data))
+        async with serve() as served:
+            code, _ = await rpc_error(served.call_raw("/etcdserverpb.KV/Txn", data))
             assert code is grpc.StatusCode.INTERNAL
             await still_answers(served)
 
@@ -177,9 +178,9 @@ def test_a_transaction_nested_beyond_what_protobuf_parses_is_refused_cleanly():
 
 def test_a_request_above_etcds_limit_gets_etcds_words():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             for value in (b"x" * REQUEST_BYTES_MAX, b"x" * (MESSAGE_BYTES_MAX - 100)):
-                assert await refusal(served.call("KV/Put", put(b"a", value))) == (
+                assert await rpc_error(served.call("KV/Put", put(b"a", value))) == (
                     grpc.StatusCode.INVALID_ARGUMENT,
                     "etcdserver: request is too large",
                 )
@@ -190,8 +191,8 @@ def test_a_request_above_etcds_limit_gets_etcds_words():
 
 def test_a_message_far_above_the_limit_is_refused_by_grpc():
     async def story() -> None:
-        async with fronted() as served:
-            code, _ = await refusal(served.call("KV/Put", put(b"a", b"x" * MESSAGE_BYTES_MAX)))
+        async with serve() as served:
+            code, _ = await rpc_error(served.call("KV/Put", put(b"a", b"x" * MESSAGE_BYTES_MAX)))
             assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
             await still_answers(served)
 
@@ -200,7 +201,7 @@ def test_a_message_far_above_the_limit_is_refused_by_grpc():
 
 def test_the_largest_request_is_taken():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             value = b"x" * (REQUEST_BYTES_MAX - 100)
             await served.call("KV/Put", put(b"a", value))
             channel = grpc.aio.insecure_channel(
@@ -222,19 +223,19 @@ def test_one_request_too_many_is_refused_and_the_others_are_answered():
     """At a connection's share, exactly what is in flight is answered, and room that becomes free is used again."""
 
     async def story() -> None:
-        async with fronted(in_flight_max=5) as served:
-            served.replica.go.clear()
+        async with serve(in_flight_max=5) as served:
+            served.replica.quorum.clear()
             taken = [asyncio.ensure_future(_answer(served, b"%d" % i)) for i in range(3)]
-            await until(lambda: served.front.in_flight == 3)
+            await until(lambda: served.frontend.in_flight == 3)
 
-            over = [refusal(served.call("KV/Put", put(b"over"))), refusal(served.call("KV/Range", get(b"over")))]
+            over = [rpc_error(served.call("KV/Put", put(b"over"))), rpc_error(served.call("KV/Range", get(b"over")))]
             assert (
                 await asyncio.gather(*over)
                 == [(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests")] * 2
             )
-            assert served.front.in_flight == 3
+            assert served.frontend.in_flight == 3
 
-            served.replica.go.set()
+            served.replica.quorum.set()
             await asyncio.gather(*taken)
             await still_answers(served)
             assert sum(1 for _ in expand_entries(served.replica.proposed)) == 3
@@ -242,20 +243,20 @@ def test_one_request_too_many_is_refused_and_the_others_are_answered():
     asyncio.run(story())
 
 
-async def _answer(served: Fronted, key: bytes) -> PutResponse:
+async def _answer(served: Server, key: bytes) -> PutResponse:
     return await served.call("KV/Put", PutRequest(key=key))
 
 
 @pytest.mark.parametrize("name", ["KV/Put", "KV/Range"])
 def test_a_client_that_leaves_frees_its_place(name, caplog):
     async def story() -> None:
-        async with fronted(in_flight_max=1) as served:
-            served.replica.go.clear()
+        async with serve(in_flight_max=1) as served:
+            served.replica.quorum.clear()
             call = served.call(name, put(b"a") if name == "KV/Put" else get(b"a"))
-            await served.replica.someone_waits.wait()
+            await served.replica.has_waiters.wait()
             call.cancel()
-            await served.replica.nobody_waits.wait()
-            served.replica.go.set()
+            await served.replica.no_waiters.wait()
+            served.replica.quorum.set()
             await still_answers(served)
 
     asyncio.run(story())
@@ -265,14 +266,14 @@ def test_a_client_that_leaves_frees_its_place(name, caplog):
 
 def test_a_client_whose_time_is_up_frees_its_place(caplog):
     async def story() -> None:
-        async with fronted(in_flight_max=1) as served:
-            served.replica.go.clear()
-            code, _ = await refusal(served.call("KV/Put", put(b"a"), timeout=0.2))
+        async with serve(in_flight_max=1) as served:
+            served.replica.quorum.clear()
+            code, _ = await rpc_error(served.call("KV/Put", put(b"a"), timeout=0.2))
             # Whoever notices first, the client or the server.
             assert code in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
             if served.replica.proposed:
-                await served.replica.nobody_waits.wait()
-            served.replica.go.set()
+                await served.replica.no_waiters.wait()
+            served.replica.quorum.set()
             await still_answers(served)
 
     asyncio.run(story())
@@ -295,7 +296,7 @@ def test_a_handler_that_answers_its_cancellation_with_an_error_does_no_harm(capl
                 raise ApiError(Code.UNAVAILABLE, "gave up") from None
 
         method = Method("/etcdserverpb.Test/Stubborn", stubborn, RangeRequest, RangeResponse)
-        async with fronted(more_methods=(method,), in_flight_max=1) as served:
+        async with serve(more_methods=(method,), in_flight_max=1) as served:
             call = served.call("Test/Stubborn", get(b"a"))
             await entered.wait()
             call.cancel()
@@ -315,7 +316,7 @@ def test_pings_without_calls_are_answered_and_never_held_against_a_client():
     pings, ping_type, ack, goaway_type = 200, 6, 1, 7
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
             writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _frame(4, 0, b""))
             answered = 0
@@ -342,8 +343,8 @@ def _frame(frame_type: int, flags: int, payload: bytes) -> bytes:
 
 def test_a_taken_port_is_refused_by_name():
     async def story() -> None:
-        async with fronted() as served:
-            other = Front(served.methods)
+        async with serve() as served:
+            other = Frontend(served.methods)
             with pytest.raises(OSError, match=f"cannot listen on 127.0.0.1:{served.port}"):
                 other.listen(f"127.0.0.1:{served.port}")
             await other.stop(grace_s=0)
@@ -353,12 +354,12 @@ def test_a_taken_port_is_refused_by_name():
 
 def test_stopping_lets_requests_in_flight_finish():
     async def story() -> None:
-        async with fronted() as served:
-            served.replica.go.clear()
+        async with serve() as served:
+            served.replica.quorum.clear()
             asking = asyncio.ensure_future(_answer(served, b"last"))
-            await served.replica.someone_waits.wait()
-            stopping = asyncio.ensure_future(served.front.stop(grace_s=30))
-            served.replica.go.set()
+            await served.replica.has_waiters.wait()
+            stopping = asyncio.ensure_future(served.frontend.stop(grace_s=30))
+            served.replica.quorum.set()
             assert (await asking).header.revision == 2
             await stopping
 
@@ -369,14 +370,14 @@ def test_while_it_stops_new_requests_are_told_that_nothing_was_done_with_them():
     """They are not left to be cancelled unseen, which would tell a client nothing about its write."""
 
     async def story() -> None:
-        async with fronted() as served:
-            served.replica.go.clear()
+        async with serve() as served:
+            served.replica.quorum.clear()
             asking = asyncio.ensure_future(_answer(served, b"last"))
-            await served.replica.someone_waits.wait()
-            stopping = await start_task(served.front.stop(grace_s=30))
-            late = await refusal(_answer(served, b"too late"))
+            await served.replica.has_waiters.wait()
+            stopping = await start_task(served.frontend.stop(grace_s=30))
+            late = await rpc_error(_answer(served, b"too late"))
             assert late == (grpc.StatusCode.UNAVAILABLE, "etcdserver: not proposed: this node is stopping")
-            served.replica.go.set()
+            served.replica.quorum.set()
             assert (await asking).header.revision == 2
             await stopping
 

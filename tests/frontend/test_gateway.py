@@ -17,7 +17,7 @@ from kvstore.frontend.gateway.connection import PREFIXES
 from kvstore.net.http2 import limits
 from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
-from tests.frontend.fronts import Fronted, fronted
+from tests.frontend.fronts import Server, serve
 from tests.waiting import until
 
 
@@ -25,7 +25,7 @@ def b64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
-async def ask(served: Fronted, method: str, path: str, body: object = None) -> tuple[int, object]:
+async def ask(served: Server, method: str, path: str, body: object = None) -> tuple[int, object]:
     """Status and answer, from JSON where it is JSON."""
 
     def work() -> tuple[int, object]:
@@ -39,7 +39,7 @@ async def ask(served: Fronted, method: str, path: str, body: object = None) -> t
     return await asyncio.to_thread(work)
 
 
-async def talk(served: Fronted, sent: bytes) -> bytes:
+async def talk(served: Server, sent: bytes) -> bytes:
     """All that comes back for these bytes until the server hangs up."""
     reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
     writer.write(sent)
@@ -60,7 +60,7 @@ def test_every_method_that_etcd_has_in_json_has_its_path():
 @pytest.mark.parametrize("prefix", PREFIXES)
 def test_put_and_range(prefix):
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             key, value = b64(b"\0\xff"), b64(b"1")
             status, put = await ask(served, "POST", f"{prefix}/kv/put", {"key": key, "value": value})
             header = {"cluster_id": "193", "member_id": "1", "revision": "2", "raft_term": "7"}
@@ -82,7 +82,7 @@ def test_put_and_range(prefix):
 )
 def test_a_body_that_is_no_request_is_refused(body):
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             status, answer = await ask(served, "POST", "/v3/kv/range", body.encode("latin-1"))
             assert status == 400
             assert answer["code"] == 3
@@ -105,7 +105,7 @@ def test_a_body_that_is_no_request_is_refused(body):
 )
 def test_values_that_nobody_knows_are_refused_and_not_passed_over(path, body):
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             assert (await ask(served, "POST", f"/v3/{path}", body))[0] == 400
 
     asyncio.run(story())
@@ -113,7 +113,7 @@ def test_values_that_nobody_knows_are_refused_and_not_passed_over(path, body):
 
 def test_values_may_be_written_in_every_way_that_the_mapping_knows():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             await ask(served, "POST", "/v3/kv/put", {"key": b64(b"\xff\xfe"), "value": "YWJj\nZGVm\n", "lease": None})
             for key in ("//4=", "__4=", "__4"):
                 for order in ("DESCEND", 2, "2"):
@@ -125,7 +125,7 @@ def test_values_may_be_written_in_every_way_that_the_mapping_knows():
 
 def test_errors_have_etcds_words_and_their_status():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             assert await ask(served, "POST", "/v3/kv/put", {}) == (
                 400,
                 {
@@ -144,7 +144,7 @@ def test_errors_have_etcds_words_and_their_status():
 
 def test_monitoring_reads_what_was_asked_and_how_it_ended():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             await ask(served, "POST", "/v3/kv/put", {"key": b64(b"a")})
             await ask(served, "POST", "/v3/kv/put", {})
             status, text = await ask(served, "GET", "/metrics")
@@ -159,7 +159,7 @@ def test_monitoring_reads_what_was_asked_and_how_it_ended():
 
 def test_a_stream_has_one_object_in_each_chunk_and_ends_with_its_client():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             body = json.dumps({"create_request": {"key": b64(b"a")}}).encode()
             reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
             writer.write(b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
@@ -167,9 +167,9 @@ def test_a_stream_has_one_object_in_each_chunk_and_ends_with_its_client():
             assert (await _chunk(reader))["result"]["created"]
             await ask(served, "POST", "/v3/kv/put", {"key": b64(b"a"), "value": b64(b"1")})
             assert (await _chunk(reader))["result"]["events"][0]["kv"]["value"] == b64(b"1")
-            assert served.front.streams == 1
+            assert served.frontend.streams == 1
             writer.close()
-            await until(lambda: served.front.streams == 0)
+            await until(lambda: served.frontend.streams == 0)
 
     asyncio.run(story())
 
@@ -188,7 +188,7 @@ def test_a_stream_that_fails_says_so_in_its_last_object():
 
     async def story() -> None:
         method = Method("/etcdserverpb.Watch/Watch", None, RangeRequest, RangeResponse, stream_handler=fail)
-        async with fronted(more_methods=(method,)) as served:
+        async with serve(more_methods=(method,)) as served:
             status, text = await asyncio.to_thread(_lines, served.port)
             assert status == 200
             assert text == [
@@ -210,7 +210,7 @@ def _lines(port: int) -> tuple[int, list[object]]:
 
 def test_requests_that_come_together_are_answered_in_order_on_one_connection():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             get = b"GET /version HTTP/1.1\r\nHost: a\r\n%b\r\n"
             answer = await talk(served, get % b"" + get % b"" + get % b"Connection: close\r\n")
             assert answer.count(b"HTTP/1.1 200 OK\r\n") == 3
@@ -224,15 +224,15 @@ def test_a_large_request_is_read_while_others_are_answered():
     """A hundred thousand operations, which protobuf's mapping takes long for."""
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             body = '{"success": [' + "{}," * 100_000 + "{}]}"
             large = asyncio.ensure_future(ask(served, "POST", "/v3/kv/txn", body))
-            await until(lambda: served.front._dispatcher.held.bytes > 200_000)
+            await until(lambda: served.frontend._dispatcher.receive_budget.bytes > 200_000)
             for _ in range(3):
                 assert (await ask(served, "GET", "/version"))[0] == 200
             assert not large.done()
             assert (await large)[0] == 400
-            await until(lambda: served.front._dispatcher.held.bytes == 0)
+            await until(lambda: served.frontend._dispatcher.receive_budget.bytes == 0)
 
     asyncio.run(story())
 
@@ -241,14 +241,14 @@ def test_who_asks_again_and_again_and_reads_nothing_gets_no_further_answers():
     """Ten thousand requests for a large value, in one breath."""
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             await ask(served, "POST", "/v3/kv/put", {"key": b64(b"a"), "value": b64(bytes(1_000_000))})
             _, writer = await asyncio.open_connection("127.0.0.1", served.port)
             body = json.dumps({"key": b64(b"a")}).encode()
             asked = b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
             writer.write(asked * 10_000)
-            await until(lambda: served.front._connections.clients)
-            (client,) = served.front._connections.clients
+            await until(lambda: served.frontend._connections.clients)
+            (client,) = served.frontend._connections.clients
             await until(lambda: not client._can_write.is_set())
             for _ in range(5):
                 assert (await ask(served, "GET", "/version"))[0] == 200
@@ -262,15 +262,15 @@ def test_bodies_that_do_not_end_are_bounded_in_all(monkeypatch):
     monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 3000)
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             begun = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999\r\n\r\n" + bytes(2000)
             _, writer = await asyncio.open_connection("127.0.0.1", served.port)
             writer.write(begun)
-            await until(lambda: served.front._dispatcher.held.bytes == len(begun))
+            await until(lambda: served.frontend._dispatcher.receive_budget.bytes == len(begun))
             assert await talk(served, begun) == b"", "it is cut off"
             assert (await ask(served, "GET", "/version"))[0] == 200
             writer.close()
-            await until(lambda: served.front._dispatcher.held.bytes == 0)
+            await until(lambda: served.frontend._dispatcher.receive_budget.bytes == 0)
 
     asyncio.run(story())
 
@@ -280,8 +280,8 @@ def test_when_too_much_is_begun_in_all_who_has_most_of_it_goes(monkeypatch):
     head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999\r\n\r\n"
 
     async def story() -> None:
-        async with fronted() as served:
-            all_unread = served.front._dispatcher.unread
+        async with serve() as served:
+            all_unread = served.frontend._dispatcher.buffers
             greedy, first = await asyncio.open_connection("127.0.0.1", served.port)
             first.write(head + bytes(3000))
             await until(lambda: all_unread.bytes > 3000)
@@ -319,7 +319,7 @@ def test_what_could_be_read_in_two_ways_or_is_too_much_is_refused_and_the_connec
     hidden = b"GET /version HTTP/1.1\r\nHost: hidden\r\n\r\n"
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             try:
                 answer = await talk(served, sent + hidden)
             except ConnectionResetError:  # it had not read all that was sent
@@ -335,7 +335,7 @@ def test_what_could_be_read_in_two_ways_or_is_too_much_is_refused_and_the_connec
 
 def test_a_head_without_an_end_is_not_read_to_the_end():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
             writer.write(b"GET /" + bytes(http_client.HEAD_BYTES_MAX).replace(b"\0", b"a"))
             assert (await reader.readline()).startswith(b"HTTP/1.1 431 ")
@@ -345,10 +345,10 @@ def test_a_head_without_an_end_is_not_read_to_the_end():
 
 
 def test_a_request_that_does_not_come_whole_in_time_is_given_up(monkeypatch):
-    monkeypatch.setattr(http_client, "REQUEST_S", 0.05)
+    monkeypatch.setattr(http_client, "REQUEST_TIMEOUT_S", 0.05)
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             for begun in (b"GET /ver", b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{"):
                 assert await talk(served, begun) == b""
 
@@ -358,15 +358,15 @@ def test_a_request_that_does_not_come_whole_in_time_is_given_up(monkeypatch):
 @pytest.mark.slow
 def test_a_client_that_leaves_frees_its_place():
     async def story() -> None:
-        async with fronted(in_flight_max=1) as served:
-            served.replica.go.clear()
+        async with serve(in_flight_max=1) as served:
+            served.replica.quorum.clear()
             _, writer = await asyncio.open_connection("127.0.0.1", served.port)
             body = json.dumps({"key": b64(b"a")}).encode()
             writer.write(b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
-            await served.replica.someone_waits.wait()
+            await served.replica.has_waiters.wait()
             writer.transport.abort()
-            await served.replica.nobody_waits.wait()
-            served.replica.go.set()
+            await served.replica.no_waiters.wait()
+            served.replica.quorum.set()
             assert (await ask(served, "POST", "/v3/kv/put", {"key": b64(b"b")}))[0] == 200
 
     asyncio.run(story())
@@ -377,7 +377,7 @@ def test_curl_sends_a_large_body_in_its_own_way():
     """Not as JSON by name, and not before it was told to go on."""
 
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             body = json.dumps({"key": b64(b"a"), "value": b64(bytes(1_500_000))})
             url = f"http://127.0.0.1:{served.port}/v3/kv/put"
             command = ["curl", "-sS", "--max-time", "60", "-d", "@-", url]

@@ -7,18 +7,18 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-from tests.frontend.fronts import Fronted, fronted
+from tests.frontend.fronts import Server, serve
 
 STANDARD = ["grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"]
 
 
-async def ask(served: Fronted, **question) -> reflection_pb2.ServerReflectionResponse:
+async def ask(served: Server, **question) -> reflection_pb2.ServerReflectionResponse:
     stub = reflection_pb2_grpc.ServerReflectionStub(served.channel)
     call = stub.ServerReflectionInfo(iter([reflection_pb2.ServerReflectionRequest(**question)]))
     return await call.read()
 
 
-async def pool_of(served: Fronted, symbol: str) -> DescriptorPool:
+async def pool_of(served: Server, symbol: str) -> DescriptorPool:
     """What a reflection client knows after asking for the symbol."""
     answer = await ask(served, file_containing_symbol=symbol)
     pool = DescriptorPool()
@@ -29,7 +29,7 @@ async def pool_of(served: Fronted, symbol: str) -> DescriptorPool:
 
 def test_the_services_are_listed_and_each_is_described():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             answer = await ask(served, list_services="")
             services = sorted({method.service for method in served.methods.values()} | set(STANDARD))
             assert [service.name for service in answer.list_services_response.service] == services
@@ -41,7 +41,7 @@ def test_the_services_are_listed_and_each_is_described():
 
 def test_a_client_that_knows_only_reflection_can_put_and_get():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             kv = (await pool_of(served, "etcdserverpb.KV")).FindServiceByName("etcdserverpb.KV")
             assert [(m.name, m.input_type.full_name, m.output_type.full_name) for m in kv.methods] == [
                 ("Range", "etcdserverpb.RangeRequest", "etcdserverpb.RangeResponse"),
@@ -65,7 +65,7 @@ def test_a_client_that_knows_only_reflection_can_put_and_get():
 
 def test_an_unknown_symbol_is_not_found():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             assert (await ask(served, file_containing_symbol="etcdserverpb.Nothing")).error_response.error_code == 5
 
     asyncio.run(story())

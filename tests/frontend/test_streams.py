@@ -8,7 +8,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest, RangeRes
 
 from kvstore.api import Method
 from kvstore.net.http2.frames import ACK, DATA, END_HEADERS, HEADERS, PING, PREFACE, SETTINGS, WINDOW_UPDATE, frame
-from tests.frontend.fronts import Fronted, fronted, refusal
+from tests.frontend.fronts import Server, rpc_error, serve
 from tests.net.http2.peer import block
 from tests.waiting import WAIT_S, until
 
@@ -37,7 +37,7 @@ class Echo:
         return Method("/etcdserverpb.Test/Talk", None, RangeRequest, RangeResponse, stream_handler=self.talk)
 
 
-def talk(served: Fronted, **options):
+def talk(served: Server, **options):
     return served.channel.stream_stream(
         "/etcdserverpb.Test/Talk",
         request_serializer=RangeRequest.SerializeToString,
@@ -48,7 +48,7 @@ def talk(served: Fronted, **options):
 def test_a_conversation_ends_when_its_client_has_said_all():
     async def story() -> None:
         echo = Echo()
-        async with fronted(more_methods=(echo.method,)) as served:
+        async with serve(more_methods=(echo.method,)) as served:
             call = talk(served)
             for word in (b"a", bytes(BYTES_MAX), b"", b"b"):
                 await call.write(RangeRequest(key=word))
@@ -64,7 +64,7 @@ def test_a_conversation_ends_when_its_client_has_said_all():
 def test_far_more_than_any_window_goes_out_as_the_client_reads():
     async def story() -> None:
         echo = Echo()
-        async with fronted(more_methods=(echo.method,)) as served:
+        async with serve(more_methods=(echo.method,)) as served:
             call = talk(served)
             await call.write(RangeRequest(key=bytes(BYTES_MAX), limit=30))
             await call.done_writing()
@@ -80,13 +80,13 @@ def test_a_handler_whose_client_has_left_hears_of_it(limit):
 
     async def story() -> None:
         echo = Echo()
-        async with fronted(more_methods=(echo.method,)) as served:
+        async with serve(more_methods=(echo.method,)) as served:
             call = talk(served)
             await call.write(RangeRequest(key=bytes(1000), limit=limit))
             await call.read()
             call.cancel()
             await until(lambda: echo.left == 1)
-            await until(lambda: served.front.streams == 0)
+            await until(lambda: served.frontend.streams == 0)
 
     asyncio.run(story())
 
@@ -94,11 +94,11 @@ def test_a_handler_whose_client_has_left_hears_of_it(limit):
 def test_a_stream_ends_with_its_clients_time():
     async def story() -> None:
         echo = Echo()
-        async with fronted(more_methods=(echo.method,)) as served:
+        async with serve(more_methods=(echo.method,)) as served:
             call = talk(served, timeout=2.0)
             await call.write(RangeRequest(key=b"a"))
             await call.read()
-            code, _ = await refusal(call.read())
+            code, _ = await rpc_error(call.read())
             assert code is grpc.StatusCode.DEADLINE_EXCEEDED
             await until(lambda: echo.left == 1)
 
@@ -113,12 +113,12 @@ def test_who_reads_on_after_a_streams_time_was_up_keeps_the_connection():
     message = b"\0" + len(request).to_bytes(4, "big") + request
 
     async def story() -> None:
-        async with fronted(more_methods=(Echo().method,)) as served:
+        async with serve(more_methods=(Echo().method,)) as served:
             reader, writer = await asyncio.open_connection("127.0.0.1", served.port, limit=1 << 22)
             writer.write(PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, END_HEADERS, 1, block(*headers)))
             writer.write(frame(DATA, 0, 1, message))
-            await until(lambda: served.front.streams == 1)
-            await until(lambda: served.front.streams == 0)
+            await until(lambda: served.frontend.streams == 1)
+            await until(lambda: served.frontend.streams == 0)
             for stream_id in (0, 1):
                 writer.write(frame(WINDOW_UPDATE, 0, stream_id, (1 << 20).to_bytes(4, "big")))
             writer.write(frame(PING, 0, 0, b"answer me"[:8]))
@@ -131,7 +131,7 @@ def test_who_reads_on_after_a_streams_time_was_up_keeps_the_connection():
 
 def test_compressed_requests_are_read():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             put = served.channel.unary_unary(
                 "/etcdserverpb.KV/Put",
                 request_serializer=PutRequest.SerializeToString,
@@ -147,10 +147,10 @@ def test_compressed_requests_are_read():
 
 def test_a_unary_call_without_a_message_is_refused():
     async def story() -> None:
-        async with fronted() as served:
+        async with serve() as served:
             call = served.channel.stream_unary("/etcdserverpb.KV/Put")()
             await call.done_writing()
-            code, text = await refusal(call)
+            code, text = await rpc_error(call)
             assert (code, text) == (grpc.StatusCode.INTERNAL, "grpc: /etcdserverpb.KV/Put takes exactly one message")
 
     asyncio.run(story())

@@ -12,7 +12,7 @@ import pytest
 import trustme
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
-from tests.frontend.fronts import fronted
+from tests.frontend.fronts import serve
 from tests.net.http2.peer import message
 
 
@@ -35,7 +35,7 @@ def client_side(authority: trustme.CA) -> ssl.SSLContext:
 
 def test_grpc_and_json_share_the_port(authority):
     async def story() -> None:
-        async with fronted(tls=server_side(authority)) as served:
+        async with serve(tls=server_side(authority)) as served:
             address = f"localhost:{served.port}"
             trust = grpc.ssl_channel_credentials(authority.cert_pem.bytes())
             async with grpc.aio.secure_channel(address, trust) as channel:
@@ -65,7 +65,7 @@ def test_the_protocol_is_agreed_on_with_the_certificate(authority, offered, chos
     """Who takes either wants JSON: clients of gRPC offer nothing but h2."""
 
     async def story() -> None:
-        async with fronted(tls=server_side(authority)) as served:
+        async with serve(tls=server_side(authority)) as served:
             trust = client_side(authority)
             trust.set_alpn_protocols(offered)
             _, writer = await asyncio.open_connection("localhost", served.port, ssl=trust)
@@ -86,7 +86,7 @@ def test_curl_gets_json_as_it_is_and_grpc_where_it_insists_on_http_2(authority, 
         return subprocess.run([*command, *arguments], capture_output=True, check=True).stdout.decode("latin-1")
 
     async def story() -> None:
-        async with fronted(tls=server_side(authority)) as served:
+        async with serve(tls=server_side(authority)) as served:
             address = f"https://localhost:{served.port}"
             told = await asyncio.to_thread(curl, "--data", '{"key": "YQ=="}', f"{address}/v3/kv/range")
             head, _, answer = told.partition("\r\n\r\n")
@@ -104,7 +104,7 @@ def test_curl_gets_json_as_it_is_and_grpc_where_it_insists_on_http_2(authority, 
 
 def test_who_speaks_in_the_clear_gets_nowhere(authority):
     async def story() -> None:
-        async with fronted(tls=server_side(authority)) as served:
+        async with serve(tls=server_side(authority)) as served:
             reader, writer = await asyncio.open_connection("localhost", served.port)
             writer.write(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
             assert b"etcdserver" not in await reader.read()

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from kvstore.api.concurrency import WaitingLines
+from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.lease_expiry import LeaseTimers
 from kvstore.replica.leases import LeaseManager, LeaseRequests, LeaseResponder
 from kvstore.state.apply import Executor
@@ -86,32 +86,32 @@ _ENDS: Final = (
 _LOCKS: Final = (
     Mutant(
         "takes a lock without a look at who was there before",
-        Edit(WaitingLines._look, "older[0].key if older else None", "None"),
+        Edit(WaitQueues._find_predecessor, "older[0].key if older else None", "None"),
     ),
     Mutant(
         "overlooks who stands right before it in the line",
-        Edit(WaitingLines._look, "place.rev - 1", "place.rev - 2"),
+        Edit(WaitQueues._find_predecessor, "place.rev - 1", "place.rev - 2"),
     ),
     Mutant(
         "takes a lock when somebody has gone, without another look",
         Edit(
-            WaitingLines._wait,
+            WaitQueues._wait,
             "after=header.revision, context=context)",
             "after=header.revision, context=context)\n            return place.key, header",
         ),
     ),
     Mutant(
         "stands in the line of a lock without its lease",
-        Edit(WaitingLines._join, "value=value, lease=lease", "value=value"),
+        Edit(WaitQueues._enqueue, "value=value, lease=lease", "value=value"),
     ),
     Mutant(
         "deletes a lock key that the abandoned call did not create",
-        Edit(WaitingLines._undo_join, "place.version == 1", "True"),
+        Edit(WaitQueues._undo_enqueue, "place.version == 1", "True"),
         test="tests/api/test_waiting_line.py::test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry",
     ),
     Mutant(
         "keeps the key of a lock call that was cancelled while enqueuing",
-        Edit(WaitingLines._undo_join, "await self._leave(place)", "pass"),
+        Edit(WaitQueues._undo_enqueue, "await self._leave(place)", "pass"),
         test="tests/api/test_waiting_line.py::test_call_abandoned_while_enqueuing_leaves_no_key",
     ),
 )

@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.api.base import Service
-from kvstore.api.session import Sessions
+from kvstore.api.session import SessionService
 from kvstore.state.restore import finish_restore
 from kvstore.state.revisions import Revisions
 from tests.mutants.mutant import Edit, Mutant
@@ -15,12 +15,12 @@ _OWNERSHIP: Final = "tests/api/test_session_ownership.py"
 RESTORE: Final[tuple[Mutant, ...]] = (
     Mutant(
         "resumes a session with only one of cluster id and token",
-        Edit(Sessions._owns_session, " and ", " or "),
+        Edit(SessionService._owns_session, " and ", " or "),
         test=f"{_OWNERSHIP}::test_forged_resume_is_rejected_without_disturbing_the_owner",
     ),
     Mutant(
         "rejects a resume before catching up",
-        Edit(Sessions._authorize_resume, "await self.confirm()", "pass"),
+        Edit(SessionService._authorize_resume, "await self.confirm()", "pass"),
         test=f"{_OWNERSHIP}::test_lagging_node_catches_up_before_it_rejects_a_resume",
     ),
     Mutant(

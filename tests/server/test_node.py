@@ -87,7 +87,7 @@ def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: InProce
         for number, writer in enumerate(nodes_of(cluster) * 5):
             await writer.write(put(b"key", b"%d" % number))
             for reader in nodes_of(cluster):
-                await reader.linearizable()
+                await reader.read_barrier()
                 assert reader.replica.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
 
     run(cluster, check())

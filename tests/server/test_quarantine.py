@@ -179,7 +179,7 @@ def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config
     async def diverge(server: Server, _: object) -> None:
         running = server._required_node()
         async with server._supply_snapshot(b"") as snapshot:
-            waiting = asyncio.gather(running.linearizable(), running.time_to_live(LEASE), return_exceptions=True)
+            waiting = asyncio.gather(running.read_barrier(), running.time_to_live(LEASE), return_exceptions=True)
             await asyncio.sleep(0)
             running.quarantine(StateCorrupt("its hash differs from the majority's"))
         for source in (server._supply_snapshot(snapshot.header.snapshot_id), running.snapshot()):

@@ -15,12 +15,12 @@ from typing import NamedTuple
 from kvproto.etcd.rpc_pb2 import Event as WireEvent
 from kvproto.etcd.rpc_pb2 import KeyValue, WatchResponse
 
-from kvstore.api.backend import StatePort
+from kvstore.api.backend import StateBackend
 from kvstore.state import Store
 from kvstore.state.history import Change
 from kvstore.state.validation import Interval
 
-__all__ = ["Event", "History", "Page", "PartialRevision", "Selection", "WatchLimits"]
+__all__ = ["Event", "HistoryCache", "Page", "PartialRevision", "Selection", "WatchLimits"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,10 +53,10 @@ class Selection(NamedTuple):
     keys: Interval
     puts: bool = True
     deletes: bool = True
-    previous: bool = False
+    prev_kv: bool = False
     """Each event with what its key had before."""
 
-    def wants(self, change: Change) -> bool:
+    def matches(self, change: Change) -> bool:
         start, end = self.keys
         if change.key < start or (end is not None and change.key >= end):
             return False
@@ -71,9 +71,9 @@ class Event:
         self._plain: bytes | None = None
         self._with_previous: bytes | None = None
 
-    def encoded(self, store: Store, *, previous: bool) -> bytes:
+    def encode(self, store: Store, *, prev_kv: bool) -> bytes:
         """A ``WatchResponse`` with this event alone."""
-        if previous and self.change.previous:
+        if prev_kv and self.change.previous:
             if self._with_previous is None:
                 self._with_previous = self._encode(store.key_value(self.change.previous))
             return self._with_previous
@@ -115,9 +115,9 @@ class Page(NamedTuple):
     events: list[Event]
 
 
-class History:
-    def __init__(self, port: StatePort, limits: WatchLimits) -> None:
-        self._port = port
+class HistoryCache:
+    def __init__(self, backend: StateBackend, limits: WatchLimits) -> None:
+        self._backend = backend
         self._limits = limits
         self._pages: deque[Page] = deque(maxlen=limits.pages_max)
 
@@ -126,7 +126,7 @@ class History:
         for page in self._pages:
             if page.start <= (revision, row) < page.end:
                 return page
-        changes = self._port.store.changes(
+        changes = self._backend.store.changes(
             from_revision=revision,
             from_row=row,
             rows_max=self._limits.page_rows_max,
@@ -135,7 +135,7 @@ class History:
         if not changes:  # the store's first revision, in which nothing has happened
             return Page((revision, row), (revision + 1, 0), [])
         page = Page(
-            (revision, row), self._port.store.position_after(changes[-1]), [Event(change) for change in changes]
+            (revision, row), self._backend.store.position_after(changes[-1]), [Event(change) for change in changes]
         )
         self._pages.append(page)
         return page

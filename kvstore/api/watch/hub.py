@@ -33,10 +33,10 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
 
-from kvstore.api.backend import StatePort
+from kvstore.api.backend import StateBackend
 from kvstore.api.errors import TooManyRequests
-from kvstore.api.watch.events import Event, History, PartialRevision, Selection, WatchLimits
-from kvstore.api.watch.intervals import Intervals
+from kvstore.api.watch.events import Event, HistoryCache, PartialRevision, Selection, WatchLimits
+from kvstore.api.watch.intervals import IntervalTree
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
 from kvstore.state.history import Change
@@ -46,9 +46,9 @@ from kvstore.state.work import BYTES_PER_UNIT
 
 __all__ = ["Hub", "Stream"]
 
-_EVENT_BYTES: Final = 500  # what an event weighs beside its key and value, roughly
+_EVENT_OVERHEAD_BYTES: Final = 500  # what an event weighs beside its key and value, roughly
 _BYTES_PER_COST: Final = 128 << 10  # assembling this much counts as one more response
-_TAKE_IN_ROWS_MAX: Final = 8192
+_INGEST_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
 _PAGE_COST: Final = 8  # looking through a page of history takes about as long as so many responses
 
@@ -62,12 +62,12 @@ _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 class Feed:
     """It has every event from ``start_revision`` on."""
 
-    __slots__ = ("_encoded", "_revisions", "selection", "start_revision", "waiting", "watches")
+    __slots__ = ("_encoded", "_revisions", "selection", "start_revision", "waiting", "watch_count")
 
     def __init__(self, selection: Selection, *, start_revision: int) -> None:
         self.selection = selection
         self.start_revision = start_revision
-        self.watches = 0
+        self.watch_count = 0
         """How many read it; without any it is dropped."""
         self.waiting: dict[Watch, None] = {}
         """Those that have read all there is."""
@@ -78,7 +78,7 @@ class Feed:
         self._revisions.append(revision)
         self._encoded.append(encoded)
 
-    def since(self, revision: int, *, until: int, bytes_max: int) -> tuple[list[bytes], int | None]:
+    def read(self, revision: int, *, until: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """The events from `revision` through `until`, and the revision to go on from; None: that is all there is.
 
         It ends with the revision in which ``bytes_max`` is reached. A revision is never divided.
@@ -103,7 +103,7 @@ class Feed:
             watch.next_revision = max(watch.next_revision, revision)
         return woken
 
-    def forget(self, *, before: int) -> None:
+    def trim(self, *, before: int) -> None:
         """Drops the events of the revisions below ``before``."""
         if before > self.start_revision:
             end = bisect_left(self._revisions, before)
@@ -116,16 +116,16 @@ class Watch:
     """``next_revision``: all before it was sent, or was not asked for."""
 
     __slots__ = (
+        "encoded_id",
         "feed",
         "fragment",
         "id",
         "is_closed",
-        "is_quiet",
+        "is_idle",
         "next_revision",
-        "owes_progress",
         "partial",
+        "progress_due",
         "stream",
-        "tag",
     )
 
     def __init__(self, stream: "Stream", watch_id: int, feed: Feed, *, next_revision: int, fragment: bool) -> None:
@@ -135,11 +135,11 @@ class Watch:
         self.next_revision = next_revision
         self.partial = PartialRevision()
         self.fragment = fragment
-        self.tag = WatchResponse(watch_id=watch_id).SerializeToString()
+        self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
         self.is_closed = False
-        self.is_quiet = True
+        self.is_idle = True
         """Nothing was sent since progress was last due."""
-        self.owes_progress = False
+        self.progress_due = False
 
 
 class Stream:
@@ -151,25 +151,25 @@ class Stream:
         self._deliver = deliver
         self._watches: dict[int, Watch] = {}
         self._next_id = 0
-        self._news: list[bytes] = []
+        self._control_responses: list[bytes] = []
         self._due: deque[Watch] = deque()
-        self._is_asking = False
+        self._is_ready = False
         self._is_queued = False
-        self._laggard: Watch | None = None
+        self._unsynced: Watch | None = None
 
     @property
-    def watches(self) -> int:
+    def watch_count(self) -> int:
         return len(self._watches)
 
     @property
     def has_unread(self) -> bool:
         """Whether there are responses other than events that the client has not taken yet."""
-        return bool(self._news)
+        return bool(self._control_responses)
 
     @property
     def is_full(self) -> bool:
         """Whether there are so many that its further requests should wait."""
-        return len(self._news) >= self._limits.unread_max
+        return len(self._control_responses) >= self._limits.unread_max
 
     # What the client wants
 
@@ -179,93 +179,95 @@ class Stream:
         start = request.start_revision
         keys = interval(request.key or b"\0", request.range_end)
         if start < 0:
-            self._refuse(Compacted.message)
+            self._reject_create(Compacted.message)
         elif keys.end is not None and keys.end <= keys.start:
-            self._refuse(_EMPTY_RANGE)
+            self._reject_create(_EMPTY_RANGE)
         elif request.watch_id in self._watches and request.watch_id:
-            self._refuse(_DUPLICATE_ID)
+            self._reject_create(_DUPLICATE_ID)
         elif self._hub.is_full:
-            self._refuse(TooManyRequests().text)
+            self._reject_create(TooManyRequests().message)
         else:
-            watch_id = request.watch_id or self._free_id()
-            self._tell(WatchResponse(watch_id=watch_id, created=True))
+            watch_id = request.watch_id or self._allocate_id()
+            self._send_control(WatchResponse(watch_id=watch_id, created=True))
             if 0 < start < store.compacted_revision:
-                self._tell(WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.compacted_revision))
+                self._send_control(
+                    WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.compacted_revision)
+                )
                 return
             selection = Selection(
                 keys,
                 puts=WatchCreateRequest.NOPUT not in request.filters,
                 deletes=WatchCreateRequest.NODELETE not in request.filters,
-                previous=request.prev_kv,
+                prev_kv=request.prev_kv,
             )
             watch = Watch(
                 self,
                 watch_id,
-                self._hub.join(selection),
+                self._hub.subscribe(selection),
                 next_revision=start or store.revision + 1,
                 fragment=request.fragment,
             )
             self._watches[watch_id] = watch
             if request.progress_notify:
-                self._hub.notify(watch)
-            self.look_at(watch)
+                self._hub.enable_progress(watch)
+            self.schedule(watch)
 
     def cancel(self, watch_id: int) -> None:
         """Of a watch that there is not, nothing is said."""
         watch = self._watches.get(watch_id)
         if watch is not None:
-            self._end(watch)
-            self._tell(WatchResponse(watch_id=watch_id, canceled=True))
+            self._remove(watch)
+            self._send_control(WatchResponse(watch_id=watch_id, canceled=True))
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         """Tells the client, with id -1, as soon as all its watches have received everything that is applied now."""
-        self._hub.ask_progress(self)
+        self._hub.request_progress(self)
 
-    def ask(self) -> None:
+    def mark_ready(self) -> None:
         """The client can take more."""
-        self._is_asking = True
-        self._queue()
+        self._is_ready = True
+        self._enqueue_if_ready()
 
     def close(self) -> None:
         for watch in list(self._watches.values()):
-            self._end(watch)
-        self._hub.closed(self)
+            self._remove(watch)
+        self._hub.remove_stream(self)
 
     # What the hub does with it
 
-    def look_at(self, watch: Watch) -> None:
+    def schedule(self, watch: Watch) -> None:
         """There may be something for this watch."""
         self._due.append(watch)
-        self._queue()
+        self._enqueue_if_ready()
 
     def serve(self) -> None:
         """Hands out what is next, if the client can take it; comes again if there is more to look for."""
         self._is_queued = False
-        responses, self._news = self._news, []
+        responses, self._control_responses = self._control_responses, []
         size = 0
-        while self._due and size < self._limits.response_bytes_max and self._hub.has_time:
-            found = self._next(self._due.popleft())
-            responses += found
-            size += sum(map(len, found))
+        while self._due and size < self._limits.response_bytes_max and self._hub.has_budget:
+            encoded = self._next_responses(self._due.popleft())
+            responses += encoded
+            size += sum(map(len, encoded))
         if responses:
             self._hub.charge(size_bytes=size)
-            self._is_asking = False
+            self._is_ready = False
             self._deliver(responses)
         else:
-            self._queue()
+            self._enqueue_if_ready()
 
-    def answer_progress(self) -> bool:
+    def try_send_progress(self) -> bool:
         """Whether all watches were in step, so that it could be said."""
-        if self._laggard is None or self._is_in_step(self._laggard):
-            self._laggard = next((watch for watch in self._watches.values() if not self._is_in_step(watch)), None)
-        if self._laggard is not None:
+        if self._unsynced is None or self._is_synced(self._unsynced):
+            self._unsynced = next((watch for watch in self._watches.values() if not self._is_synced(watch)), None)
+        if self._unsynced is not None:
             return False
-        self._tell(WatchResponse(watch_id=_NO_WATCH), revision=self._hub.revision)
+        self._send_control(WatchResponse(watch_id=_NO_WATCH), revision=self._hub.revision)
         return True
 
     # Parts
 
-    def _next(self, watch: Watch) -> list[bytes]:
+    def _next_responses(self, watch: Watch) -> list[bytes]:
         """The next response for this watch; more than one if it is in fragments, none if there is nothing to tell."""
         if watch.is_closed:
             return []
@@ -274,16 +276,18 @@ class Stream:
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
         if watch.next_revision < feed.start_revision or watch.partial.next_row:
             try:
-                encoded, next_revision = self._hub.past(
+                encoded, next_revision = self._hub.read_history(
                     feed.selection, watch.next_revision, watch.partial, bytes_max=self._limits.response_bytes_max
                 )
             except Compacted as compacted:
-                self._end(watch)
-                ended = WatchResponse(watch_id=watch.id, canceled=True, compact_revision=compacted.first_revision)
-                return [self._encoded(ended, self._hub.store.revision)]
+                self._remove(watch)
+                cancellation = WatchResponse(
+                    watch_id=watch.id, canceled=True, compact_revision=compacted.first_revision
+                )
+                return [self._encode(cancellation, self._hub.store.revision)]
             self._due.append(watch)
         else:
-            encoded, more_from = feed.since(
+            encoded, more_from = feed.read(
                 watch.next_revision, until=self._hub.revision, bytes_max=self._limits.response_bytes_max
             )
             if more_from is None:
@@ -294,109 +298,111 @@ class Stream:
                 self._due.append(watch)
         watch.next_revision = next_revision
         if encoded:
-            watch.is_quiet = watch.owes_progress = False
-        elif not watch.owes_progress or not self._is_in_step(watch):
+            watch.is_idle = watch.progress_due = False
+        elif not watch.progress_due or not self._is_synced(watch):
             return []
-        watch.owes_progress = False
-        head = self._hub.head(next_revision - 1) + watch.tag
+        watch.progress_due = False
+        prefix = self._hub.encode_header(next_revision - 1) + watch.encoded_id
         if watch.fragment and sum(map(len, encoded)) > self._limits.fragment_bytes_max:
-            return _fragments(head, encoded, bytes_max=self._limits.fragment_bytes_max)
-        return [b"".join((head, *encoded))]
+            return _fragments(prefix, encoded, bytes_max=self._limits.fragment_bytes_max)
+        return [b"".join((prefix, *encoded))]
 
-    def _is_in_step(self, watch: Watch) -> bool:
+    def _is_synced(self, watch: Watch) -> bool:
         """Whether it has received all that the hub has, and begins no later."""
         return watch in watch.feed.waiting and watch.next_revision <= self._hub.revision + 1
 
-    def _end(self, watch: Watch) -> None:
+    def _remove(self, watch: Watch) -> None:
         watch.is_closed = True
         del self._watches[watch.id]
-        if self._laggard is watch:
-            self._laggard = None
-        self._hub.leave(watch)
+        if self._unsynced is watch:
+            self._unsynced = None
+        self._hub.unsubscribe(watch)
 
-    def _free_id(self) -> int:
+    def _allocate_id(self) -> int:
         while self._next_id in self._watches:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
-    def _refuse(self, reason: str) -> None:
-        self._tell(WatchResponse(watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason))
+    def _reject_create(self, reason: str) -> None:
+        self._send_control(WatchResponse(watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason))
 
-    def _tell(self, response: WatchResponse, *, revision: int | None = None) -> None:
-        self._news.append(self._encoded(response, self._hub.store.revision if revision is None else revision))
-        self._queue()
+    def _send_control(self, response: WatchResponse, *, revision: int | None = None) -> None:
+        self._control_responses.append(
+            self._encode(response, self._hub.store.revision if revision is None else revision)
+        )
+        self._enqueue_if_ready()
 
-    def _encoded(self, response: WatchResponse, revision: int) -> bytes:
-        return self._hub.head(revision) + response.SerializeToString()
+    def _encode(self, response: WatchResponse, revision: int) -> bytes:
+        return self._hub.encode_header(revision) + response.SerializeToString()
 
-    def _queue(self) -> None:
+    def _enqueue_if_ready(self) -> None:
         """Lets the hub come by, if there is something to look for and a client who wants it."""
-        if self._is_asking and not self._is_queued and (self._news or self._due):
+        if self._is_ready and not self._is_queued and (self._control_responses or self._due):
             self._is_queued = True
-            self._hub.queue(self)
+            self._hub.enqueue(self)
 
 
-def _fragments(head: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> list[bytes]:
+def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> list[bytes]:
     """All but the last say that more belongs to them."""
-    mark = WatchResponse(fragment=True).SerializeToString()
+    fragment_flag = WatchResponse(fragment=True).SerializeToString()
     responses: list[bytes] = []
     part: list[bytes] = []
     size = 0
     for event in encoded:
         if part and size + len(event) > bytes_max:
-            responses.append(b"".join((head, mark, *part)))
+            responses.append(b"".join((prefix, fragment_flag, *part)))
             part, size = [], 0
         part.append(event)
         size += len(event)
-    responses.append(b"".join((head, *part)))
+    responses.append(b"".join((prefix, *part)))
     return responses
 
 
 class Hub:
-    def __init__(self, port: StatePort, limits: WatchLimits = WatchLimits()) -> None:  # noqa: B008 - frozen
+    def __init__(self, backend: StateBackend, limits: WatchLimits = WatchLimits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
-        self._port = port
-        self.revision = port.store.revision
+        self._backend = backend
+        self.revision = backend.store.revision
         """The feeds have all events up to here."""
         self._read_end = self.revision + 1  # changes from here on have not been taken in
         self._read_row = 0  # where to continue inside revision `_read_end`; 0: at its start
-        self._matched = self.revision  # the newest revision of which the feeds may have some events
+        self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
         self._touched: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
         self._pin: Pin | None = None
         self._pinned_until = 0
         self._inbox: deque[Change] = deque()
         self._inbox_bytes = 0  # of all that came since it was last empty
-        self._feeds: Intervals[dict[Selection, Feed]] = Intervals()
-        self._watches = 0
-        self._notified: dict[Watch, None] = {}
+        self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
+        self._watch_count = 0
+        self._progress_watches: dict[Watch, None] = {}
         self._woken: deque[Watch] = deque()
         self._queue: deque[Stream] = deque()
-        self._progress: dict[Stream, int] = {}
-        self._history = History(port, limits)
+        self._progress_requests: dict[Stream, int] = {}
+        self._history = HistoryCache(backend, limits)
         self._cost = 0
-        self._head = (0, b"")
+        self._cached_header = (0, b"")
         # Feeds forget by generations: once a new one is half of what may be kept, the one before it goes.
-        self._fresh: dict[Feed, None] = {}
-        self._old: dict[Feed, None] = {}
-        self._fresh_start = self.revision + 1
-        self._fresh_bytes = 0
+        self._young_feeds: dict[Feed, None] = {}
+        self._old_feeds: dict[Feed, None] = {}
+        self._young_start = self.revision + 1
+        self._young_bytes = 0
 
     # What the owner does
 
     def open(self, deliver: Callable[[list[bytes]], None]) -> Stream:
         return Stream(self, deliver)
 
-    def take_in(self) -> None:
+    def ingest(self) -> None:
         """After every turn that applied something: what it changed, as long as there is room for it.
 
         At once, so that a compaction can never come between a change and those who were waiting for it.
         """
         store = self.store
-        if not self._watches:
+        if not self._watch_count:
             self._restart_at(store.revision + 1)
             return
-        rows_max = len(self._inbox) + _TAKE_IN_ROWS_MAX
+        rows_max = len(self._inbox) + _INGEST_ROWS_MAX
         while self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
             if len(self._inbox) >= rows_max:
                 # Later steps read the rest. Until they have, a compaction must not remove it.
@@ -407,7 +413,7 @@ class Hub:
     def step(self) -> bool:
         """Does some of what there is to do; True if there is more."""
         self._cost = 0
-        self._head = (0, b"")
+        self._cached_header = (0, b"")
         if self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
             self._read()
         self._distribute()
@@ -416,11 +422,11 @@ class Hub:
         for _ in range(min(len(self._woken), self.limits.step_matches_max)):
             watch = self._woken.popleft()
             if not watch.is_closed:
-                watch.stream.look_at(watch)
-        while self._queue and self.has_time:
+                watch.stream.schedule(watch)
+        while self._queue and self.has_budget:
             self._queue.popleft().serve()
-        if self._progress:
-            self._answer_progress()
+        if self._progress_requests:
+            self._send_requested_progress()
         return self.has_work
 
     @property
@@ -429,24 +435,24 @@ class Hub:
 
     def notify_progress(self) -> None:
         """Watches that asked for it, and have been sent nothing since the last time, are told how far they are."""
-        for watch in self._notified:
-            if watch.is_quiet and not watch.owes_progress:
-                watch.owes_progress = True
+        for watch in self._progress_watches:
+            if watch.is_idle and not watch.progress_due:
+                watch.progress_due = True
                 self._woken.append(watch)
-            watch.is_quiet = True
+            watch.is_idle = True
 
     # What streams do
 
     @property
     def store(self) -> Store:
-        return self._port.store
+        return self._backend.store
 
     @property
     def is_full(self) -> bool:
-        return self._watches >= self.limits.watches_max
+        return self._watch_count >= self.limits.watches_max
 
     @property
-    def has_time(self) -> bool:
+    def has_budget(self) -> bool:
         """Whether this step may go on."""
         return self._cost < self.limits.step_responses_max
 
@@ -454,51 +460,51 @@ class Hub:
         """Count the assembly of large responses against this step."""
         self._cost += size_bytes // _BYTES_PER_COST
 
-    def queue(self, stream: Stream) -> None:
+    def enqueue(self, stream: Stream) -> None:
         """The stream will be served when it is its turn."""
         self._queue.append(stream)
 
-    def notify(self, watch: Watch) -> None:
+    def enable_progress(self, watch: Watch) -> None:
         """It wants to be told of progress from time to time."""
-        self._notified[watch] = None
+        self._progress_watches[watch] = None
 
-    def join(self, selection: Selection) -> Feed:
+    def subscribe(self, selection: Selection) -> Feed:
         """The feed of this selection, for one watch more."""
-        if not self._watches:
-            self.take_in()
-        self._watches += 1
+        if not self._watch_count:
+            self.ingest()
+        self._watch_count += 1
         feeds = self._feeds.get(selection.keys)
         if feeds is None:
             feeds = {}
             self._feeds.add(selection.keys, feeds)
         feed = feeds.get(selection)
         if feed is None:
-            feed = feeds[selection] = Feed(selection, start_revision=self._matched + 1)
-        feed.watches += 1
+            feed = feeds[selection] = Feed(selection, start_revision=self._matched_revision + 1)
+        feed.watch_count += 1
         return feed
 
-    def leave(self, watch: Watch) -> None:
-        self._watches -= 1
-        self._notified.pop(watch, None)
+    def unsubscribe(self, watch: Watch) -> None:
+        self._watch_count -= 1
+        self._progress_watches.pop(watch, None)
         feed = watch.feed
         feed.waiting.pop(watch, None)
-        feed.watches -= 1
-        if not feed.watches:
+        feed.watch_count -= 1
+        if not feed.watch_count:
             feeds = self._feeds.get(feed.selection.keys)
             assert feeds is not None, f"nobody knows the feed of {feed.selection}"
             del feeds[feed.selection]
             if not feeds:
                 self._feeds.remove(feed.selection.keys)
 
-    def ask_progress(self, stream: Stream) -> None:
+    def request_progress(self, stream: Stream) -> None:
         """The stream will be asked to tell it after each step, until it could."""
-        self._progress[stream] = self.store.revision
-        self._answer_progress()
+        self._progress_requests[stream] = self.store.revision
+        self._send_requested_progress()
 
-    def closed(self, stream: Stream) -> None:
-        self._progress.pop(stream, None)
+    def remove_stream(self, stream: Stream) -> None:
+        self._progress_requests.pop(stream, None)
 
-    def past(
+    def read_history(
         self, selection: Selection, revision: int, partial: PartialRevision, *, bytes_max: int
     ) -> tuple[list[bytes], int]:
         """The selected events of a page from this revision on, and the revision to go on from. Raises Compacted.
@@ -514,7 +520,7 @@ class Hub:
         size = 0
         for event in page.events:
             change = event.change
-            if not selection.wants(change) or (change.revision, change.row) < start:
+            if not selection.matches(change) or (change.revision, change.row) < start:
                 continue
             if change.revision != revision:
                 revision = change.revision
@@ -526,7 +532,7 @@ class Hub:
             elif size >= _STEP_BYTES_MAX:  # previous values can be far larger than the page
                 end = (revision, change.row)
                 break
-            partial.encoded.append(event.encoded(self.store, previous=selection.previous))
+            partial.encoded.append(event.encode(self.store, prev_kv=selection.prev_kv))
             size += len(partial.encoded[-1])
         next_revision, partial.next_row = end
         if next_revision != revision:
@@ -534,14 +540,14 @@ class Hub:
             partial.encoded.clear()
         return encoded, next_revision
 
-    def head(self, revision: int) -> bytes:
+    def encode_header(self, revision: int) -> bytes:
         """The beginning of a response: its header, encoded."""
         self._cost += 1
-        if self._head[0] != revision:
-            cluster_id, member_id, raft_term = self._port.header_fields()
+        if self._cached_header[0] != revision:
+            cluster_id, member_id, raft_term = self._backend.header_fields()
             header = ResponseHeader(cluster_id=cluster_id, member_id=member_id, raft_term=raft_term, revision=revision)
-            self._head = (revision, WatchResponse(header=header).SerializeToString())
-        return self._head[1]
+            self._cached_header = (revision, WatchResponse(header=header).SerializeToString())
+        return self._cached_header[1]
 
     # Parts
 
@@ -562,19 +568,19 @@ class Hub:
             self._skip_to(compacted.first_revision)
             return
         self._inbox += changes
-        self._inbox_bytes += sum(len(change.key) + len(change.value) + _EVENT_BYTES for change in changes)
+        self._inbox_bytes += sum(len(change.key) + len(change.value) + _EVENT_OVERHEAD_BYTES for change in changes)
         self._read_end, self._read_row = self.store.position_after(changes[-1])
 
-    def _answer_progress(self) -> None:
-        for stream in [stream for stream, revision in self._progress.items() if revision <= self.revision]:
-            if stream.answer_progress():
-                del self._progress[stream]
+    def _send_requested_progress(self) -> None:
+        for stream in [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]:
+            if stream.try_send_progress():
+                del self._progress_requests[stream]
 
     def _distribute(self) -> None:
         """Add events to the feeds that want them, and wake the watches if the step ends between two revisions."""
-        inbox, holding, store = self._inbox, self._feeds.holding, self.store
+        inbox, containing, store = self._inbox, self._feeds.containing, self.store
         touched, matches_max = self._touched, self.limits.step_matches_max
-        matches, revision = 0, self._matched
+        matches, revision = 0, self._matched_revision
         resumed = revision != self.revision
         while inbox and matches < 2 * matches_max:
             change = inbox[0]
@@ -584,18 +590,18 @@ class Hub:
                 revision = change.revision
             inbox.popleft()
             matches += 1
-            if not (found := holding(change.key)):
+            if not (found := containing(change.key)):
                 continue
             event = Event(change)
             for feeds in found:
                 for selection, feed in feeds.items():
                     if selection.puts if change.version else selection.deletes:
-                        encoded = event.encoded(store, previous=selection.previous)
+                        encoded = event.encode(store, prev_kv=selection.prev_kv)
                         feed.add(revision, encoded)
                         touched.setdefault(feed, revision)
                         matches += 1 + len(encoded) // BYTES_PER_UNIT
-                        self._fresh_bytes += len(encoded) + _EVENT_BYTES
-        self._matched = revision
+                        self._young_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
+        self._matched_revision = revision
         if not inbox:
             self._inbox_bytes = 0
         if revision == (inbox[0].revision if inbox else self._read_end):
@@ -603,23 +609,23 @@ class Hub:
         self.revision, self._touched = revision, {}
         for feed, first in touched.items():
             self._woken += feed.wake(revision=first)
-        self._fresh.update(dict.fromkeys(touched))
-        if self._fresh_bytes > self.limits.feed_bytes_max // 2:
-            self._forget()
+        self._young_feeds.update(dict.fromkeys(touched))
+        if self._young_bytes > self.limits.feed_bytes_max // 2:
+            self._trim_feeds()
 
-    def _forget(self) -> None:
-        for feed in self._old:
-            feed.forget(before=self._fresh_start)
-        self._old, self._fresh = self._fresh, {}
-        self._fresh_start = self.revision + 1
-        self._fresh_bytes = 0
+    def _trim_feeds(self) -> None:
+        for feed in self._old_feeds:
+            feed.trim(before=self._young_start)
+        self._old_feeds, self._young_feeds = self._young_feeds, {}
+        self._young_start = self.revision + 1
+        self._young_bytes = 0
 
     def _skip_to(self, revision: int) -> None:
         """The hub itself fell behind a compaction: the watches find out by themselves what they have missed."""
         for feeds in self._feeds:
             for feed in feeds.values():
                 self._woken += feed.wake(revision=self.revision + 1)
-                feed.forget(before=revision)
+                feed.trim(before=revision)
         self._restart_at(revision)
 
     def _restart_at(self, revision: int) -> None:
@@ -628,5 +634,5 @@ class Hub:
         self._touched.clear()
         self._inbox_bytes = self._read_row = 0
         self._read_end = revision
-        self.revision = self._matched = revision - 1
+        self.revision = self._matched_revision = revision - 1
         self._pin = None

@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 
 from kvstore.state.validation import Interval
 
-__all__ = ["Intervals"]
+__all__ = ["IntervalTree"]
 
 T = TypeVar("T")
 
@@ -19,7 +19,7 @@ _End = tuple[bool, bytes]
 """Orders the ends of intervals: no end is beyond every key."""
 
 
-class Intervals(Generic[T]):
+class IntervalTree(Generic[T]):
     """One item per interval."""
 
     def __init__(self) -> None:
@@ -53,23 +53,23 @@ class Intervals(Generic[T]):
         else:
             self._ranges = _remove(self._ranges, _order(span))
 
-    def holding(self, key: bytes) -> list[T]:
+    def containing(self, key: bytes) -> list[T]:
         """The items of all intervals that hold the key."""
         item = self._keys.get(key)
         found = [] if item is None else [item]
         if self._ranges is None:
             return found
-        here = (False, key)
-        waiting: list[_Node[T] | None] = [self._ranges]
-        while waiting:
-            node = waiting.pop()
-            if node is None or node.reach <= here:
+        point = (False, key)
+        stack: list[_Node[T] | None] = [self._ranges]
+        while stack:
+            node = stack.pop()
+            if node is None or node.max_end <= point:
                 continue
-            waiting.append(node.left)
+            stack.append(node.left)
             start, end = node.order
             if start <= key:
-                waiting.append(node.right)
-                if end > here:
+                stack.append(node.right)
+                if end > point:
                     found.append(node.item)
         return found
 
@@ -83,7 +83,7 @@ def _order(span: Interval) -> tuple[bytes, _End]:
 
 
 class _Node(Generic[T]):
-    __slots__ = ("item", "left", "order", "priority", "reach", "right")
+    __slots__ = ("item", "left", "max_end", "order", "priority", "right")
 
     def __init__(self, span: Interval, item: T) -> None:
         self.order = _order(span)
@@ -91,17 +91,17 @@ class _Node(Generic[T]):
         self.priority = hash(
             span
         )  # Python salts the hashes of bytes: nobody can choose keys that make a list of the tree
-        self.reach = self.order[1]
+        self.max_end = self.order[1]
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None
 
-    def measured(self) -> "_Node[T]":
+    def update_max_end(self) -> "_Node[T]":
         """Itself, once it knows again how far its subtree reaches."""
-        reach = self.order[1]
+        max_end = self.order[1]
         for child in (self.left, self.right):
-            if child is not None and child.reach > reach:
-                reach = child.reach
-        self.reach = reach
+            if child is not None and child.max_end > max_end:
+                max_end = child.max_end
+        self.max_end = max_end
         return self
 
 
@@ -110,23 +110,23 @@ def _insert(tree: "_Node[T] | None", node: "_Node[T]") -> "_Node[T]":
         return node
     if node.priority > tree.priority:
         node.left, node.right = _split(tree, node.order)
-        return node.measured()
+        return node.update_max_end()
     if node.order < tree.order:
         tree.left = _insert(tree.left, node)
     else:
         tree.right = _insert(tree.right, node)
-    return tree.measured()
+    return tree.update_max_end()
 
 
 def _remove(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "_Node[T] | None":
     assert tree is not None, f"{order} is not there"
     if tree.order == order:
-        return _joined(tree.left, tree.right)
+        return _merge(tree.left, tree.right)
     if order < tree.order:
         tree.left = _remove(tree.left, order)
     else:
         tree.right = _remove(tree.right, order)
-    return tree.measured()
+    return tree.update_max_end()
 
 
 def _split(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "tuple[_Node[T] | None, _Node[T] | None]":
@@ -135,16 +135,16 @@ def _split(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "tuple[_Node[T
         return None, None
     if tree.order < order:
         tree.right, after = _split(tree.right, order)
-        return tree.measured(), after
+        return tree.update_max_end(), after
     before, tree.left = _split(tree.left, order)
-    return before, tree.measured()
+    return before, tree.update_max_end()
 
 
-def _joined(before: "_Node[T] | None", after: "_Node[T] | None") -> "_Node[T] | None":
+def _merge(before: "_Node[T] | None", after: "_Node[T] | None") -> "_Node[T] | None":
     if before is None or after is None:
         return before or after
     if before.priority > after.priority:
-        before.right = _joined(before.right, after)
-        return before.measured()
-    after.left = _joined(before, after.left)
-    return after.measured()
+        before.right = _merge(before.right, after)
+        return before.update_max_end()
+    after.left = _merge(before, after.left)
+    return after.update_max_end()

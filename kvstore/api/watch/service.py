@@ -18,81 +18,83 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import WatchRequest
 
-from kvstore.api.backend import ReplicaPort
+from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.watch.hub import Hub
 from kvstore.state.errors import Code
 
-__all__ = ["PAUSE_S", "PROGRESS_INTERVAL_S", "Watches", "rest_s"]
+__all__ = ["PAUSE_S", "PROGRESS_INTERVAL_S", "WatchService", "step_delay_s"]
 
 PAUSE_S: Final = 0.0125
-_REST_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
+_DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
 
 
-def rest_s(*, worked_s: float, was_full: bool, was_written: bool) -> float:
+def step_delay_s(*, step_cpu_s: float, budget_spent: bool, had_writes: bool) -> float:
     """After a step. ``was_full``: it handed out as much as a step may; ``was_written``: since the step before it."""
-    if was_full and was_written:
-        return max(worked_s, PAUSE_S)
-    return worked_s if worked_s >= _REST_MIN_S else 0.0
+    if budget_spent and had_writes:
+        return max(step_cpu_s, PAUSE_S)
+    return step_cpu_s if step_cpu_s >= _DELAY_MIN_S else 0.0
 
 
 PROGRESS_INTERVAL_S: Final = 600.0
-_HEARD_AT_ONCE: Final = 4
+_REQUESTS_PER_YIELD: Final = 4
 
 
-class Stopped(ApiError):
+class ServerStopped(ApiError):
     """This node stops. The watch can go on at another one, after the last revision that the client has received."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: server stopped")
 
 
-class Watches(Service):
+class WatchService(Service):
     """``etcdserverpb.Watch``. All streams belong to one event loop."""
 
     def __init__(
         self,
-        port: ReplicaPort,
+        backend: Backend,
         *,
         progress_interval_s: float = PROGRESS_INTERVAL_S,
-        worked_s: Callable[[], float] = time.thread_time,
+        cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
         """``worked_s``: for how long the loop's thread has kept the processor busy so far."""
-        super().__init__(port)
-        self._hub = Hub(port)
-        self._conversations: dict[_Conversation, None] = {}
+        super().__init__(backend)
+        self._hub = Hub(backend)
+        self._calls: dict[_WatchCall, None] = {}
         self._progress_interval_s = progress_interval_s
-        self._progress: asyncio.TimerHandle | None = None
+        self._progress_timer: asyncio.TimerHandle | None = None
         self._step_handle: asyncio.Handle | None = None
-        self._was_written = False  # since the last step
-        self._worked_s = worked_s
-        port.watch_applied(self._applied)
+        self._had_writes = False  # since the last step
+        self._cpu_clock = cpu_clock
+        backend.watch_applied(self._on_applied)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[bytes]:
         """Encoded ``WatchResponse``s. Goes on after the client has closed its side, while it has watches.
 
         Raises ApiError.
         """
-        await self._admit(context)
-        if self._progress is None:
-            self._progress = asyncio.get_running_loop().call_later(self._progress_interval_s, self._notify_progress)
-        conversation = _Conversation(self, self._hub)
-        self._conversations[conversation] = None
-        reading = asyncio.ensure_future(conversation.read(requests, context.stopping))
-        reading.add_done_callback(conversation.reading_ended)
-        stop_telling = self._when_leaderless(lambda: conversation.fail(NoLeader())) if context.requires_leader else None
+        await self._check_call(context)
+        if self._progress_timer is None:
+            self._progress_timer = asyncio.get_running_loop().call_later(
+                self._progress_interval_s, self._notify_progress
+            )
+        call = _WatchCall(self, self._hub)
+        self._calls[call] = None
+        reader = asyncio.ensure_future(call.read(requests, context.stopping))
+        reader.add_done_callback(call.on_reader_done)
+        unsubscribe = self._on_no_leader(lambda: call.fail(NoLeader())) if context.requires_leader else None
         try:
-            while (responses := await conversation.next()) is not None:
+            while (responses := await call.next_responses()) is not None:
                 for response in responses:
                     yield response
         finally:
-            del self._conversations[conversation]
-            conversation.stream.close()
-            if stop_telling is not None:
-                stop_telling()
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
+            del self._calls[call]
+            call.stream.close()
+            if unsubscribe is not None:
+                unsubscribe()
+            reader.cancel()
+            await asyncio.gather(reader, return_exceptions=True)
 
     def wake(self) -> None:
         """The hub may have something to do."""
@@ -101,56 +103,62 @@ class Watches(Service):
 
     # Parts
 
-    def _applied(self) -> None:
-        self._was_written = True
-        self._hub.take_in()
+    def _on_applied(self) -> None:
+        self._had_writes = True
+        self._hub.ingest()
         self.wake()
 
     def _step(self) -> None:
-        begun = self._worked_s()
+        cpu_start_s = self._cpu_clock()
         try:
             self._hub.step()
         except Exception as error:  # a damaged state, or a fault: whoever watches goes on elsewhere
-            self._hub = Hub(self._port)
-            for conversation in list(self._conversations):
-                conversation.fail(error)
+            self._hub = Hub(self._backend)
+            for call in list(self._calls):
+                call.fail(error)
         # By the time that this is called, what the step handed out is on its way.
-        self._step_handle = asyncio.get_running_loop().call_soon(self._rest, begun)
+        self._step_handle = asyncio.get_running_loop().call_soon(self._pause, cpu_start_s)
 
-    def _rest(self, begun: float) -> None:
-        rest = rest_s(worked_s=self._worked_s() - begun, was_full=not self._hub.has_time, was_written=self._was_written)
-        self._was_written = False
-        if rest:
-            self._step_handle = asyncio.get_running_loop().call_later(rest, self._rested)
+    def _pause(self, cpu_start_s: float) -> None:
+        delay_s = step_delay_s(
+            step_cpu_s=self._cpu_clock() - cpu_start_s,
+            budget_spent=not self._hub.has_budget,
+            had_writes=self._had_writes,
+        )
+        self._had_writes = False
+        if delay_s:
+            self._step_handle = asyncio.get_running_loop().call_later(delay_s, self._resume)
         else:
-            self._rested()
+            self._resume()
 
-    def _rested(self) -> None:
+    def _resume(self) -> None:
         self._step_handle = None
         self.wake()
 
     def _notify_progress(self) -> None:
-        self._progress = None
-        if self._conversations:
-            self._progress = asyncio.get_running_loop().call_later(self._progress_interval_s, self._notify_progress)
+        self._progress_timer = None
+        if self._calls:
+            self._progress_timer = asyncio.get_running_loop().call_later(
+                self._progress_interval_s, self._notify_progress
+            )
             self._hub.notify_progress()
             self.wake()
 
 
-class _Conversation:
+class _WatchCall:
     """A stream of the hub, between a client's requests and the responses that it is ready to take."""
 
-    def __init__(self, service: Watches, hub: Hub) -> None:
+    def __init__(self, service: WatchService, hub: Hub) -> None:
         self._service = service
         self.stream = hub.open(self._deliver)
-        self._taking: asyncio.Future[list[bytes] | None] | None = None
+        self._waiter: asyncio.Future[list[bytes] | None] | None = None
         self._error: BaseException | None = None
         self._is_half_closed = False
-        self._room = asyncio.Event()
+        self._drained = asyncio.Event()
 
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
         """What the client wants, until it closes its side or this node stops."""
-        stream, heard = self.stream, 0
+        stream, count = self.stream, 0
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
@@ -158,51 +166,51 @@ class _Conversation:
                 case "cancel_request":
                     stream.cancel(request.cancel_request.watch_id)
                 case "progress_request":
-                    stream.ask_progress()
+                    stream.request_progress()
                 case _:
                     pass  # a kind that a newer client knows: as in etcd, the stream goes on
             self._service.wake()
-            heard += 1
-            if not heard % _HEARD_AT_ONCE:
+            count += 1
+            if not count % _REQUESTS_PER_YIELD:
                 await asyncio.sleep(0)  # a client may send thousands at once
             while stream.is_full:
-                self._room.clear()
-                await self._room.wait()
-        if stopping is not None and (stream.watches or stopping.done()):
+                self._drained.clear()
+                await self._drained.wait()
+        if stopping is not None and (stream.watch_count or stopping.done()):
             await asyncio.wait((stopping,))
-            raise Stopped
+            raise ServerStopped
 
-    def reading_ended(self, reading: "asyncio.Future[None]") -> None:
-        if reading.cancelled():
+    def on_reader_done(self, reader: "asyncio.Future[None]") -> None:
+        if reader.cancelled():
             return
-        if (error := reading.exception()) is not None:
+        if (error := reader.exception()) is not None:
             self.fail(error)
             return
         self._is_half_closed = True
-        if self._is_over and self._taking is not None and not self._taking.done():
-            self._taking.set_result(None)
+        if self._is_finished and self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
 
-    async def next(self) -> list[bytes] | None:
+    async def next_responses(self) -> list[bytes] | None:
         """The next responses; None once there will be none. Raises what ended the conversation."""
         if self._error is not None:
             raise self._error
-        if self._is_over:
+        if self._is_finished:
             return None
-        self._taking = asyncio.get_running_loop().create_future()
-        self.stream.ask()
+        self._waiter = asyncio.get_running_loop().create_future()
+        self.stream.mark_ready()
         self._service.wake()
-        return await self._taking
+        return await self._waiter
 
     def fail(self, error: BaseException) -> None:
         self._error = error
-        if self._taking is not None and not self._taking.done():
-            self._taking.set_exception(error)
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_exception(error)
 
     @property
-    def _is_over(self) -> bool:
-        return self._is_half_closed and not self.stream.watches and not self.stream.has_unread
+    def _is_finished(self) -> bool:
+        return self._is_half_closed and not self.stream.watch_count and not self.stream.has_unread
 
     def _deliver(self, responses: list[bytes]) -> None:
-        self._room.set()
-        if self._taking is not None and not self._taking.done():
-            self._taking.set_result(responses)
+        self._drained.set()
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(responses)

@@ -20,12 +20,24 @@ from google.protobuf.message import Message
 
 from kvstore.api import ApiError, Context, Method
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher
-from kvstore.frontend.gateway.json_codec import Converter, http_status, text_of_refusal, text_of_stream_refusal
-from kvstore.frontend.gateway.probes import Page, Pages
+from kvstore.frontend.gateway.json_codec import Converter
+from kvstore.frontend.gateway.json_codec import encode_error
+from kvstore.frontend.gateway.json_codec import encode_stream_error
+from kvstore.frontend.gateway.json_codec import http_status
+from kvstore.frontend.gateway.probes import HttpResponse
+from kvstore.frontend.gateway.probes import Probes
 from kvstore.net.http2 import BufferQuota
 from kvstore.state.errors import Code
 
-__all__ = ["BODY_BYTES_MAX", "HEAD_BYTES_MAX", "IDLE_S", "PREFIXES", "REQUEST_S", "HttpClient", "json_routes"]
+__all__ = [
+    "BODY_BYTES_MAX",
+    "HEAD_BYTES_MAX",
+    "IDLE_TIMEOUT_S",
+    "PREFIXES",
+    "REQUEST_TIMEOUT_S",
+    "HttpConnection",
+    "json_routes",
+]
 
 PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
 
@@ -82,67 +94,67 @@ HEAD_BYTES_MAX: Final = 64 << 10
 _RECEIVED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """Of a request, and of those that came before their turn."""
 
-REQUEST_S: Final = 30.0
-IDLE_S: Final = 300.0
+REQUEST_TIMEOUT_S: Final = 30.0
+IDLE_TIMEOUT_S: Final = 300.0
 
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
-_NOT_FOUND: Final = Page(404, _TEXT, b"Not Found\n")
-_POST_ONLY: Final = Page(405, _TEXT, b"Method Not Allowed\n")
-_HEAD_TOO_LARGE: Final = Page(431, _TEXT, b"Request Header Fields Too Large\n")
-_TOO_LARGE: Final = Page(413, _TEXT, b"etcdserver: request is too large\n")
-_INTERNAL_ERROR: Final = Page(500, _TEXT, b"Internal Server Error; see the server's log\n")
-_AMBIGUOUS: Final = Page(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
+_NOT_FOUND: Final = HttpResponse(404, _TEXT, b"Not Found\n")
+_POST_ONLY: Final = HttpResponse(405, _TEXT, b"Method Not Allowed\n")
+_HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too Large\n")
+_TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
+_INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
+_AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
 
-class HttpClient(asyncio.Protocol):
+class HttpConnection(asyncio.Protocol):
     """``gone`` is called when the connection has ended."""
 
     def __init__(
         self,
         dispatcher: Dispatcher,
         routes: Mapping[str, Method],
-        pages: Pages,
+        probes: Probes,
         converter: Converter,
-        gone: Callable[[], None],
+        on_closed: Callable[[], None],
     ) -> None:
         self._dispatcher = dispatcher
         self._admission = Admission(dispatcher)
         self._routes = routes
-        self._pages = pages
+        self._probes = probes
         self._converter = converter
-        self._tell_gone = gone
+        self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
         self._transport: asyncio.Transport | None = None
         self._request: h11.Request | None = None
         self._body = bytearray()
-        self._held = BufferQuota(dispatcher.held)
-        self._answering: asyncio.Task[None] | None = None
-        self._streams = False
-        self._timer = self._loop.call_later(REQUEST_S, self._give_up)
+        self._receive_budget = BufferQuota(dispatcher.receive_budget)
+        self._handler_task: asyncio.Task[None] | None = None
+        self._is_streaming = False
+        self._timer = self._loop.call_later(REQUEST_TIMEOUT_S, self._give_up)
         self._is_between_requests = False
         self._last_request_at = 0.0
         self._can_write = asyncio.Event()
         self._can_write.set()
-        self._gone: asyncio.Future[None] = self._loop.create_future()
+        self._closed: asyncio.Future[None] = self._loop.create_future()
 
     # The end
 
-    def end_streams(self) -> None:
+    def half_close_streams(self) -> None:
         """Those of JSON have their requests from the start; their handlers know that the server stops."""
 
     def close(self) -> None:
         """After the answer that is on its way."""
-        if self._answering is None and self._transport is not None:
+        if self._handler_task is None and self._transport is not None:
             self._transport.close()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
         """Returns when nothing is left of it; cuts it off when the time is up."""
-        await asyncio.wait((self._gone,), timeout=timeout_s)
+        await asyncio.wait((self._closed,), timeout=timeout_s)
         if self._transport is not None:
             self._transport.abort()
-        await asyncio.wait((self._gone, *((self._answering,) if self._answering else ())))
+        await asyncio.wait((self._closed, *((self._handler_task,) if self._handler_task else ())))
 
     def abort(self) -> None:
         """At once, with all that waits for it."""
@@ -154,7 +166,7 @@ class HttpClient(asyncio.Protocol):
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while one is being answered."""
         assert self._transport is not None
-        return None if self._answering or self._transport.get_write_buffer_size() else self._last_request_at
+        return None if self._handler_task or self._transport.get_write_buffer_size() else self._last_request_at
 
     # The socket
 
@@ -162,17 +174,17 @@ class HttpClient(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's are none by descent
 
     def data_received(self, data: bytes) -> None:
-        if not self._held.add(len(data)) or self._held.bytes > _RECEIVED_BYTES_MAX:
+        if not self._receive_budget.add(len(data)) or self._receive_budget.bytes > _RECEIVED_BYTES_MAX:
             self._give_up()
             return
-        self._count()
+        self._report_buffered()
         assert self._transport is not None
         if self._transport.is_closing():
             return
         if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
             self._is_between_requests = False
             self._last_request_at = self._loop.time()
-            self._wait_at_most(REQUEST_S)
+            self._set_timeout(REQUEST_TIMEOUT_S)
         self._http.receive_data(data)
         self._read()
 
@@ -180,36 +192,36 @@ class HttpClient(asyncio.Protocol):
         """Who closes its side may still wait for an answer; a stream would go on for nobody."""
         self._http.receive_data(b"")
         self._read()
-        return self._answering is not None and not self._streams
+        return self._handler_task is not None and not self._is_streaming
 
     def pause_writing(self) -> None:
         self._can_write.clear()
-        self._count()
+        self._report_buffered()
 
     def resume_writing(self) -> None:
         self._can_write.set()
-        self._count()
+        self._report_buffered()
 
     def connection_lost(self, _error: Exception | None) -> None:
         self._timer.cancel()
-        self._held.add(-self._held.bytes)
-        self._dispatcher.unread.count(self, 0)
-        if self._answering is not None:
-            self._answering.cancel()
-        self._gone.set_result(None)
-        self._tell_gone()
+        self._receive_budget.add(-self._receive_budget.bytes)
+        self._dispatcher.buffers.update(self, 0)
+        if self._handler_task is not None:
+            self._handler_task.cancel()
+        self._closed.set_result(None)
+        self._on_closed()
 
-    def _count(self) -> None:
+    def _report_buffered(self) -> None:
         """What it has not ended, or not read."""
         assert self._transport is not None
         unread_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
-        self._dispatcher.unread.count(self, self._held.bytes + unread_bytes)
+        self._dispatcher.buffers.update(self, self._receive_budget.bytes + unread_bytes)
 
     def _give_up(self) -> None:
         """A request that does not come whole, or none at all, or too much at once."""
         self.abort()
 
-    def _wait_at_most(self, seconds: float) -> None:
+    def _set_timeout(self, seconds: float) -> None:
         self._timer.cancel()
         self._timer = self._loop.call_later(seconds, self._give_up)
 
@@ -217,11 +229,11 @@ class HttpClient(asyncio.Protocol):
 
     def _read(self) -> None:
         """Until there is a whole request, or nothing more to read."""
-        while self._answering is None:
+        while self._handler_task is None:
             try:
                 event = self._http.next_event()
             except h11.RemoteProtocolError as error:
-                self._refuse(Page(error.error_status_hint, _TEXT, f"{error!s:.200}\n".encode()))
+                self._reject_and_close(HttpResponse(error.error_status_hint, _TEXT, f"{error!s:.200}\n".encode()))
                 return
             match event:
                 case h11.Request():
@@ -231,134 +243,134 @@ class HttpClient(asyncio.Protocol):
                         len(event.target) + sum(len(name) + len(value) for name, value in event.headers)
                         > HEAD_BYTES_MAX
                     ):
-                        self._refuse(_HEAD_TOO_LARGE)
+                        self._reject_and_close(_HEAD_TOO_LARGE)
                         return
                     names = {name for name, _ in event.headers}
                     if {b"content-length", b"transfer-encoding"} <= names:
-                        self._refuse(_AMBIGUOUS)
+                        self._reject_and_close(_AMBIGUOUS)
                         return
                 case h11.Data():
                     self._body += event.data
                     if len(self._body) > BODY_BYTES_MAX:
-                        self._refuse(_TOO_LARGE)
+                        self._reject_and_close(_TOO_LARGE)
                         return
                 case h11.EndOfMessage():
                     self._timer.cancel()
                     assert self._request is not None, "it began"
-                    answering = self._answer(self._request, bytes(self._body))
-                    self._answering = self._loop.create_task(answering)
+                    answering = self._handle_request(self._request, bytes(self._body))
+                    self._handler_task = self._loop.create_task(answering)
                     self._body.clear()
                 case h11.ConnectionClosed():
-                    self._end()
+                    self._close_transport()
                     return
                 case _:  # more has to come, or the answer comes first
                     if self._http.they_are_waiting_for_100_continue:
                         self._send(h11.InformationalResponse(status_code=100, headers=[]))
                     return
 
-    def _refuse(self, page: Page) -> None:
+    def _reject_and_close(self, response: HttpResponse) -> None:
         """What cannot be understood, or is too much: the rest of it will not be read."""
         if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-            self._send_page(page)
-        self._end()
+            self._send_response(response)
+        self._close_transport()
 
-    def _end(self) -> None:
+    def _close_transport(self) -> None:
         self._timer.cancel()
         assert self._transport is not None
         self._transport.close()
 
-    async def _answer(self, request: h11.Request, body: bytes) -> None:
+    async def _handle_request(self, request: h11.Request, body: bytes) -> None:
         target, _, query = request.target.decode("latin-1").partition("?")
         route = self._routes.get(target)
         method = None if route is None else self._dispatcher.methods[route.path]
         try:
             if request.method in (b"GET", b"HEAD"):
-                page = await self._page(target, query)
-                self._send_page(page or (_NOT_FOUND if method is None else _POST_ONLY))
+                response = await self._handle_get(target, query)
+                self._send_response(response or (_NOT_FOUND if method is None else _POST_ONLY))
             elif method is None:
-                self._send_page(_NOT_FOUND)
+                self._send_response(_NOT_FOUND)
             elif request.method != b"POST":
-                self._send_page(_POST_ONLY)
+                self._send_response(_POST_ONLY)
             elif method.handler is not None:
-                self._send_page(
-                    await self._answer_one(method, body, _context(request, self._dispatcher, self._converter))
+                self._send_response(
+                    await self._handle_unary(method, body, _context(request, self._dispatcher, self._converter))
                 )
             else:
-                await self._answer_stream(method, body, _context(request, self._dispatcher, self._converter))
+                await self._handle_stream(method, body, _context(request, self._dispatcher, self._converter))
             await self._can_write.wait()
         except Exception:
             logger.exception("HTTP request failed", extra={"path": target[:200]})
-            self._refuse(_INTERNAL_ERROR)
+            self._reject_and_close(_INTERNAL_ERROR)
             return
         finally:
-            self._answering, self._streams = None, False
-        self._go_on()
+            self._handler_task, self._is_streaming = None, False
+        self._start_next_request()
 
-    def _go_on(self) -> None:
+    def _start_next_request(self) -> None:
         """To the next request, which may be here already."""
         if self._dispatcher.stopping.done() or self._http.our_state is not h11.DONE:
-            self._end()
+            self._close_transport()
             return
         self._http.start_next_cycle()
-        self._held.add(len(self._http.trailing_data[0]) - self._held.bytes)
-        self._count()
+        self._receive_budget.add(len(self._http.trailing_data[0]) - self._receive_budget.bytes)
+        self._report_buffered()
         self._request = None
         self._last_request_at = self._loop.time()
-        self._is_between_requests = not self._held.bytes
-        self._wait_at_most(IDLE_S if self._is_between_requests else REQUEST_S)
+        self._is_between_requests = not self._receive_budget.bytes
+        self._set_timeout(IDLE_TIMEOUT_S if self._is_between_requests else REQUEST_TIMEOUT_S)
         self._read()
 
-    async def _page(self, path: str, query: str) -> Page | None:
+    async def _handle_get(self, path: str, query: str) -> HttpResponse | None:
         try:
-            return await self._pages.get(path, query)
+            return await self._probes.get(path, query)
         except Exception as error:
-            refusal = self._dispatcher.api_error(error, path)
-            return Page(http_status(refusal), _JSON, text_of_refusal(refusal))
+            api_error = self._dispatcher.to_api_error(error, path)
+            return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
-    async def _answer_one(self, method: Method, body: bytes, context: Context) -> Page:
+    async def _handle_unary(self, method: Method, body: bytes, context: Context) -> HttpResponse:
         try:
-            requests = await self._converter.requests_in(body, method)
+            requests = await self._converter.decode_requests(body, method)
             if len(requests) != 1:
                 raise ApiError(Code.INVALID_ARGUMENT, f"{len(requests)} values in the body, where one is expected")
-            response = await self._admission.answer(method, requests[0], len(body), context)
-            return Page(200, _JSON, await self._converter.text_of(response))
+            response = await self._admission.call_unary(method, requests[0], len(body), context)
+            return HttpResponse(200, _JSON, await self._converter.encode_message(response))
         except Exception as error:
-            refusal = self._dispatcher.refusal_of(error, method)
-            return Page(http_status(refusal), _JSON, text_of_refusal(refusal))
+            api_error = self._dispatcher.record_failure(error, method)
+            return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
-    async def _answer_stream(self, method: Method, body: bytes, context: Context) -> None:
-        self._streams, begun = True, False
+    async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:
+        self._is_streaming, head_sent = True, False
         try:
             handle = self._admission.stream_handler(method)
-            requests = _each(await self._converter.requests_in(body, method))
-            with self._admission.stream(method):
+            requests = _async_iter(await self._converter.decode_requests(body, method))
+            with self._admission.track_stream(method):
                 async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # generators all
-                    async for answer in responses:
-                        response = method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
-                        if not begun:
-                            begun = True
+                    async for item in responses:
+                        response = method.response_class.FromString(item) if isinstance(item, bytes) else item
+                        if not head_sent:
+                            head_sent = True
                             self._send(_head(200, _JSON))
-                        text = await self._converter.text_of(response)
+                        text = await self._converter.encode_message(response)
                         self._send(h11.Data(data=b'{"result":%b}\n' % text))
                         await self._can_write.wait()
         except Exception as error:
-            refusal = self._dispatcher.refusal_of(error, method)
-            if not begun:
-                begun = True
-                self._send(_head(http_status(refusal), _JSON))
-            self._send(h11.Data(data=text_of_stream_refusal(refusal) + b"\n"))
-        if not begun:
+            api_error = self._dispatcher.record_failure(error, method)
+            if not head_sent:
+                head_sent = True
+                self._send(_head(http_status(api_error), _JSON))
+            self._send(h11.Data(data=encode_stream_error(api_error) + b"\n"))
+        if not head_sent:
             self._send(_head(200, _JSON))
         self._send(h11.EndOfMessage())
 
     # Answers
 
-    def _send_page(self, page: Page) -> None:
-        head = _head(page.status, page.content_type, len(page.body))
+    def _send_response(self, response: HttpResponse) -> None:
+        head = _head(response.status, response.content_type, len(response.body))
         if self._request is not None and self._request.method == b"HEAD":
             self._send(head, h11.EndOfMessage())
         else:
-            self._send(head, h11.Data(data=page.body), h11.EndOfMessage())
+            self._send(head, h11.Data(data=response.body), h11.EndOfMessage())
 
     def _send(self, *events: h11.Event) -> None:
         """In one piece."""
@@ -377,7 +389,7 @@ def _head(status: int, content_type: str, length: int | None = None) -> h11.Resp
     return h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
 
 
-async def _each(requests: Iterable[Message]) -> AsyncIterator[Message]:
+async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:
     for request in requests:
         yield request
 
@@ -389,4 +401,4 @@ def _context(request: h11.Request, dispatcher: Dispatcher, converter: Converter)
         key = name.decode("ascii").removeprefix("grpc-metadata-")
         if key == "authorization" or key != name.decode("ascii"):
             metadata.append((key, value.decode("latin-1")))
-    return Context(metadata=metadata, stopping=dispatcher.stopping, has_room=converter.has_room)
+    return Context(metadata=metadata, stopping=dispatcher.stopping, has_capacity=converter.has_capacity)

@@ -27,11 +27,11 @@ from kvstore.api import ApiError, Method
 __all__ = [
     "VALUES_MAX",
     "Converter",
+    "decode_requests",
+    "encode_error",
+    "encode_message",
+    "encode_stream_error",
     "http_status",
-    "requests_in",
-    "text_of",
-    "text_of_refusal",
-    "text_of_stream_refusal",
 ]
 
 _HTTP_STATUS: Final = {
@@ -54,27 +54,27 @@ _HTTP_STATUS: Final = {
 VALUES_MAX: Final = 1024
 """In one body."""
 
-_BEGINNING: Final = re.compile(r"[^ \t\r\n]")
+_NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)
 """Either alphabet; ends of lines are allowed, as by etcd."""
 
 _decoder: Final = json.JSONDecoder()
 
 
-def text_of(message: Message) -> bytes:
+def encode_message(message: Message) -> bytes:
     """One line, without its end."""
-    return _dumped(json_format.MessageToDict(message, preserving_proto_field_name=True))
+    return _dump(json_format.MessageToDict(message, preserving_proto_field_name=True))
 
 
-def requests_in(body: bytes, method: Method) -> list[Message]:
+def decode_requests(body: bytes, method: Method) -> list[Message]:
     """One message per JSON value; an empty body is an empty message. Raises ApiError."""
     requests: list[Message] = []
     try:
-        text, at = body.decode("utf-8"), 0
-        while (beginning := _BEGINNING.search(text, at)) is not None:
+        text, position = body.decode("utf-8"), 0
+        while (start := _NON_WHITESPACE.search(text, position)) is not None:
             if len(requests) == VALUES_MAX:
                 raise ApiError(Code.INVALID_ARGUMENT, f"more than {VALUES_MAX} values in the body")
-            value, at = _decoder.raw_decode(text, beginning.start())
+            value, position = _decoder.raw_decode(text, start.start())
             _check(value, method.request_class.DESCRIPTOR)
             requests.append(json_format.ParseDict(value, method.request_class(), ignore_unknown_fields=True))
     except (json_format.ParseError, AttributeError, TypeError, ValueError, RecursionError) as error:
@@ -83,27 +83,27 @@ def requests_in(body: bytes, method: Method) -> list[Message]:
     return requests or [method.request_class()]
 
 
-def _check(value: object, kind: Any) -> None:
+def _check(value: object, descriptor: Any) -> None:
     """Raises ValueError for text that protobuf's parser would drop, or drop parts of. ``kind`` is a descriptor."""
     if not isinstance(value, dict):
         raise ValueError("an object is expected")
-    fields = _checked_fields(kind)
-    for name, given in value.items():
+    fields = _checked_fields(descriptor)
+    for name, field_value in value.items():
         expected = fields.get(name)
-        if expected is None or given is None:
+        if expected is None or field_value is None:
             continue
-        for one in given if isinstance(given, list) else (given,):
+        for item in field_value if isinstance(field_value, list) else (field_value,):
             if not isinstance(expected, re.Pattern):
-                _check(one, expected)
-            elif isinstance(one, str) and not expected.fullmatch(one):
-                raise ValueError(f"{name} cannot be {one[:40]!r}")
+                _check(item, expected)
+            elif isinstance(item, str) and not expected.fullmatch(item):
+                raise ValueError(f"{name} cannot be {item[:40]!r}")
 
 
 @cache
-def _checked_fields(kind: Any) -> dict[str, Any]:
+def _checked_fields(descriptor: Any) -> dict[str, Any]:
     """What messages, enums and bytes are made of, by both names that JSON may call them: a descriptor, or a pattern."""
     fields: dict[str, Any] = {}
-    for field in kind.fields:
+    for field in descriptor.fields:
         if field.enum_type is not None:
             expected = re.compile("|".join([*field.enum_type.values_by_name, r"-?[0-9]+"]))
         else:
@@ -113,22 +113,22 @@ def _checked_fields(kind: Any) -> dict[str, Any]:
     return fields
 
 
-def http_status(refusal: ApiError) -> int:
-    return _HTTP_STATUS.get(refusal.code, 500)
+def http_status(api_error: ApiError) -> int:
+    return _HTTP_STATUS.get(api_error.code, 500)
 
 
-def text_of_refusal(refusal: ApiError) -> bytes:
+def encode_error(api_error: ApiError) -> bytes:
     """As etcd's gateway says it: the text twice, and gRPC's number."""
-    return _dumped({"error": refusal.text, "message": refusal.text, "code": refusal.code.value})
+    return _dump({"error": api_error.message, "message": api_error.message, "code": api_error.code.value})
 
 
-def text_of_stream_refusal(refusal: ApiError) -> bytes:
+def encode_stream_error(api_error: ApiError) -> bytes:
     """The last object of a stream."""
-    code, http_code = refusal.code.value, http_status(refusal)
-    return _dumped({"error": {"grpc_code": code, "http_code": http_code, "message": refusal.text}})
+    code, http_code = api_error.code.value, http_status(api_error)
+    return _dump({"error": {"grpc_code": code, "http_code": http_code, "message": api_error.message}})
 
 
-def _dumped(value: object) -> bytes:
+def _dump(value: object) -> bytes:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode("utf-8")
 
 
@@ -145,16 +145,16 @@ class Converter:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="json")
         self._queued_bytes = 0
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Return whether another response, which may be large, can wait for conversion."""
         return self._queued_bytes <= _QUEUED_BYTES_MAX
 
-    async def requests_in(self, body: bytes, method: Method) -> list[Message]:
+    async def decode_requests(self, body: bytes, method: Method) -> list[Message]:
         """Raises ApiError."""
-        return await self._run(len(body), lambda: requests_in(body, method))
+        return await self._run(len(body), lambda: decode_requests(body, method))
 
-    async def text_of(self, message: Message) -> bytes:
-        return await self._run(message.ByteSize(), lambda: text_of(message))
+    async def encode_message(self, message: Message) -> bytes:
+        return await self._run(message.ByteSize(), lambda: encode_message(message))
 
     async def _run(self, size: int, work: Callable[[], Result]) -> Result:
         if size < _LARGE_BYTES:

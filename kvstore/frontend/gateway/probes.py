@@ -16,7 +16,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
 from kvstore.api.errors import Quarantined
 
-__all__ = ["Page", "Pages"]
+__all__ = ["HttpResponse", "Probes"]
 
 _PROBE_TIMEOUT_S: Final = 2.0
 _JSON: Final = "application/json"
@@ -32,7 +32,7 @@ class _CheckFailed(Exception):
     pass
 
 
-class Page(NamedTuple):
+class HttpResponse(NamedTuple):
     """An HTTP response."""
 
     status: int
@@ -40,7 +40,7 @@ class Page(NamedTuple):
     body: bytes
 
 
-class Pages:
+class Probes:
     """Answers GET requests.
 
     Args:
@@ -61,18 +61,20 @@ class Pages:
             },
         }
 
-    async def get(self, path: str, query: str) -> Page | None:
+    async def get(self, path: str, query: str) -> HttpResponse | None:
         """Return the page at `path`, or None if there is none."""
         parameters = parse_qs(query, keep_blank_values=True)
         excluded, verbose = parameters.get("exclude", []), "verbose" in parameters
         match path.split("/"):
             case ["", "version"]:
-                return _json_page(200, {"etcdserver": ETCD_API_VERSION, "etcdcluster": ETCD_API_VERSION})
+                return _json_response(200, {"etcdserver": ETCD_API_VERSION, "etcdcluster": ETCD_API_VERSION})
             case ["", "metrics"]:
-                return Page(200, CONTENT_TYPE_LATEST, generate_latest(self._metrics))
+                return HttpResponse(200, CONTENT_TYPE_LATEST, generate_latest(self._metrics))
             case ["", "health"]:
                 reason = await self._health(excluded, serializable=parameters.get("serializable", [""])[0] == "true")
-                return _json_page(503 if reason else 200, {"health": "false" if reason else "true", "reason": reason})
+                return _json_response(
+                    503 if reason else 200, {"health": "false" if reason else "true", "reason": reason}
+                )
             case ["", probe] if probe in self._checks:
                 checks = {name: check for name, check in self._checks[probe].items() if name not in excluded}
                 return await _run_checks(checks, verbose=verbose)
@@ -123,7 +125,7 @@ class Pages:
         return await method.handler(method.request_class(**fields), Context(_PROBE_TIMEOUT_S))
 
 
-async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> Page:
+async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:
     report, failed = "", False
     for name, check in checks.items():
         try:
@@ -134,13 +136,13 @@ async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> Page:
         else:
             report += f"[+]{name} ok\n"
     if failed:
-        return Page(503, _TEXT, report.encode())
-    return Page(200, _TEXT, f"{report if verbose else ''}ok\n".encode())
+        return HttpResponse(503, _TEXT, report.encode())
+    return HttpResponse(200, _TEXT, f"{report if verbose else ''}ok\n".encode())
 
 
 def _alarms(status: Any) -> list[tuple[int, str]]:
-    return [(int(found[1]), found[2]) for error in status.errors if (found := _ALARM.match(error))]
+    return [(int(match[1]), match[2]) for error in status.errors if (match := _ALARM.match(error))]
 
 
-def _json_page(status: int, value: object) -> Page:
-    return Page(status, _JSON, json.dumps(value, separators=(",", ":")).encode())
+def _json_response(status: int, value: object) -> HttpResponse:
+    return HttpResponse(status, _JSON, json.dumps(value, separators=(",", ":")).encode())

@@ -20,13 +20,13 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
 
-from kvstore.api.backend import HeaderFields, ReplicaPort
+from kvstore.api.backend import Backend, HeaderFields
 from kvstore.api.base import Context
-from kvstore.api.concurrency import Locks, WaitingLines
+from kvstore.api.concurrency import LockService, WaitQueues
 from kvstore.api.errors import ApiError
-from kvstore.api.kv import Kv
-from kvstore.api.lease import Leases
-from kvstore.api.watch import Watches
+from kvstore.api.kv import KvService
+from kvstore.api.lease import LeaseService
+from kvstore.api.watch import WatchService
 from kvstore.paxos.types import NodeId
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -192,9 +192,9 @@ class LockHandler:
         self._loop = loop
         self._backend = port = _Backend(node_id, store, handler, loop, post)
         backend = cast("ReplicaPort", port)  # these services ask for nothing else
-        kv = Kv(backend)
-        queues = WaitingLines(backend, kv, Leases(backend), Watches(backend, worked_s=lambda: 0.0))
-        self._locks = Locks(kv, queues)
+        kv = KvService(backend)
+        queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend, cpu_clock=lambda: 0.0))
+        self._locks = LockService(kv, queues)
         self._calls: dict[Call, asyncio.Task[Any]] = {}
         self._applied_end = store.applied_end
 
@@ -255,7 +255,7 @@ class _Backend:
         reply: Message = await self._request(entry)
         return reply
 
-    async def linearizable(self) -> None:
+    async def read_barrier(self) -> None:
         await self._request(RangeRequest(key=b"\0", count_only=True))
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
@@ -301,5 +301,5 @@ def _reply_of(task: "asyncio.Task[Any]") -> Reply:
     if error is None:
         return cast("Reply", task.result())
     if isinstance(error, ApiError):
-        return Unknown(error.text)
+        return Unknown(error.message)
     raise error

@@ -59,7 +59,7 @@ class WatchServer:
         return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
 
     def on_iteration_end(self) -> None:
-        self.hub.take_in()
+        self.hub.ingest()
         self.drain()
 
     def drain(self) -> None:
@@ -160,8 +160,8 @@ class Watcher:
         )
         self._request.start_revision = self.revision + 1
         stream.create(self._request)
-        stream.ask_progress()
-        stream.ask()
+        stream.request_progress()
+        stream.mark_ready()
 
     def _receive(self, connection: int, responses: Sequence[bytes]) -> None:
         stream = self._stream
@@ -170,7 +170,7 @@ class Watcher:
         for encoded in responses:
             self._on_response(WatchResponse.FromString(encoded))
         pause_s = self._rng.random() * self.reconnect_s / 2 if self._rng.random() < _SLOW_CHANCE else 0.0
-        self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.ask()))
+        self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.mark_ready()))
 
     def _on_response(self, response: WatchResponse) -> None:
         if response.created or self._canceled:

@@ -8,47 +8,52 @@ from kvstore.api.watch.hub import Hub
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import entry
 
-__all__ = ["Client", "World", "brief"]
+__all__ = ["Client", "HubHarness", "format_event"]
 
 
 class Client:
     """Takes what comes, as soon as it comes; with ``reads`` False not any more."""
 
     def __init__(self, hub: Hub) -> None:
-        self.stream = hub.open(self._take)
+        self.stream = hub.open(self._receive)
         self.responses: list[WatchResponse] = []
-        self.reads = True
-        self.stream.ask()
+        self.is_reading = True
+        self.stream.mark_ready()
 
-    def read_on(self) -> None:
-        self.reads = True
-        self.stream.ask()
+    def resume(self) -> None:
+        self.is_reading = True
+        self.stream.mark_ready()
 
     def watch(self, key: bytes, range_end: bytes = b"", **options) -> None:
         self.stream.create(WatchCreateRequest(key=key, range_end=range_end, **options))
 
     def take(self) -> list[WatchResponse]:
         """What has come since the last time."""
-        taken, self.responses = self.responses, []
-        return taken
+        responses, self.responses = self.responses, []
+        return responses
 
     def events(self, watch_id: int = 0) -> list[str]:
         """In short, of what has come since the last time; other responses are left out."""
-        return [brief(event) for response in self.take() if response.watch_id == watch_id for event in response.events]
+        return [
+            format_event(event)
+            for response in self.take()
+            if response.watch_id == watch_id
+            for event in response.events
+        ]
 
-    def _take(self, responses: list[bytes]) -> None:
+    def _receive(self, responses: list[bytes]) -> None:
         self.responses += map(WatchResponse.FromString, responses)
-        if self.reads:
-            self.stream.ask()
+        if self.is_reading:
+            self.stream.mark_ready()
 
 
-class World:
+class HubHarness:
     """``step`` runs only where a story says so: ``settle`` until there is nothing more to do."""
 
     def __init__(self, **limits: int) -> None:
         self.replica = FakeReplica()
         self.hub = Hub(self.replica, WatchLimits(**limits))
-        self.replica.watch_applied(self.hub.take_in)
+        self.replica.watch_applied(self.hub.ingest)
 
     @property
     def revision(self) -> int:
@@ -59,20 +64,20 @@ class World:
 
     def write(self, *commands) -> None:
         """In one turn, without a step of the hub."""
-        self.replica.apply_all([one if isinstance(one, Entry) else entry(one) for one in commands])
+        self.replica.apply_all([command if isinstance(command, Entry) else entry(command) for command in commands])
 
     def settle(self) -> None:
         while self.hub.step():
             pass
 
-    def do(self, *commands) -> None:
+    def write_and_settle(self, *commands) -> None:
         """Each in a turn of its own, and what comes of it."""
         for command in commands:
             self.write(command)
             self.settle()
 
 
-def brief(event: Event) -> str:
+def format_event(event: Event) -> str:
     """``revision key=value``, or ``revision -key`` for a deletion; ``(value)`` is what there was before."""
     kv = event.kv
     text = f"-{kv.key.decode()}" if event.type == Event.DELETE else f"{kv.key.decode()}={kv.value.decode()}"

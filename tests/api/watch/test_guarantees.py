@@ -11,7 +11,7 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Event, KeyValue, WatchCreateRequest, WatchResponse
 
-from tests.api.watch.hubs import Client, World
+from tests.api.watch.hubs import Client, HubHarness
 from tests.state.helpers import delete, put, txn
 
 KEYS = [b"a", b"aa", b"b", b"c"]
@@ -21,7 +21,7 @@ ENDS = [b"", b"", b"aa", b"b", b"d", b"\0"]
 class Record:
     """All that ever happened, also what was compacted since; kept by other means than the store's own."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: HubHarness) -> None:
         self._store = world.replica.store
         self._next = 2
         self._kvs: dict[bytes, KeyValue] = {}
@@ -49,7 +49,7 @@ class Record:
 class Watcher:
     """One logical watch over any number of streams."""
 
-    def __init__(self, world: World, rng: Random) -> None:
+    def __init__(self, world: HubHarness, rng: Random) -> None:
         self._world = world
         store = world.replica.store
         self._request = WatchCreateRequest(
@@ -137,7 +137,7 @@ def write(rng: Random) -> list[object]:
 def play(seed: int, *, compacts: bool) -> list[Watcher]:
     """A story to its end, when everybody has read everything."""
     rng = Random(seed)
-    world = World(
+    world = HubHarness(
         response_bytes_max=rng.choice([1, 300, 64 << 10]),
         fragment_bytes_max=rng.choice([1, 500, 2 << 20]),
         inbox_bytes_max=32 << 20 if compacts else rng.choice([1, 5000, 32 << 20]),
@@ -163,10 +163,10 @@ def play(seed: int, *, compacts: bool) -> list[Watcher]:
                 rng.choice(watchers).resume()
             case 7 if watchers:
                 client = rng.choice(watchers).client
-                if client.reads:
-                    client.reads = False
+                if client.is_reading:
+                    client.is_reading = False
                 else:
-                    client.read_on()
+                    client.resume()
                 world.hub.notify_progress()
             case 8 if compacts and rng.random() < 0.3 and store.revision > store.compacted_revision + 5:
                 at = rng.randint(store.compacted_revision + 1, store.revision)
@@ -174,8 +174,8 @@ def play(seed: int, *, compacts: bool) -> list[Watcher]:
                 while rng.random() < 0.9 and store.collect_garbage(rows_max=3):
                     pass
     for watcher in watchers:
-        watcher.client.read_on()
-        watcher.client.stream.ask_progress()
+        watcher.client.resume()
+        watcher.client.stream.request_progress()
     world.settle()
     for watcher in watchers:
         watcher.look()
@@ -205,13 +205,13 @@ def test_a_compaction_ends_only_watches_that_were_behind_it() -> None:
 
 def test_a_response_is_what_protobuf_would_have_made_of_it() -> None:
     """Encoded parts that are joined are the same bytes as the whole, encoded at once."""
-    world = World()
+    world = HubHarness()
     raw: list[bytes] = []
     stream = world.hub.open(raw.extend)
     stream.create(WatchCreateRequest(key=b"a", range_end=b"c", watch_id=1000, prev_kv=True))
     for _ in range(2):
-        world.do(put(b"a", b"1"))
-        stream.ask()
+        world.write_and_settle(put(b"a", b"1"))
+        stream.mark_ready()
         world.settle()
 
     assert len(raw) == 3

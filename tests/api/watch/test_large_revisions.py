@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.api.watch.hubs import World, brief
+from tests.api.watch.hubs import HubHarness, format_event
 from tests.state.helpers import compact, delete, put
 
 KEYS = [b"k%02d" % n for n in range(40)]
@@ -10,7 +10,7 @@ KEYS = [b"k%02d" % n for n in range(40)]
 
 @pytest.mark.parametrize("joins_after_steps", [0, 1, 5, 100])
 def test_large_revision_is_delivered_whole(joins_after_steps):
-    world = World(page_rows_max=3, step_matches_max=2)
+    world = HubHarness(page_rows_max=3, step_matches_max=2)
     world.write(*(put(key, b"v") for key in KEYS))
     revision = world.revision + 1
     live, same_feed, own_feed = world.client(), world.client(), world.client()
@@ -25,13 +25,13 @@ def test_large_revision_is_delivered_whole(joins_after_steps):
     deletions = [f"{revision} -{key.decode()} (v)" for key in KEYS]
     last = [f"{revision + 1} k=next"]
     for client in (live, same_feed, own_feed):
-        responses = [list(map(brief, response.events)) for response in client.take() if response.events]
+        responses = [list(map(format_event, response.events)) for response in client.take() if response.events]
         assert responses in ([deletions, last], [deletions + last])
 
 
 def test_compaction_does_not_overtake_a_revision_that_is_being_taken_in(monkeypatch):
-    monkeypatch.setattr("kvstore.api.watch.hub._TAKE_IN_ROWS_MAX", 3)
-    world = World(page_rows_max=3, step_matches_max=2)
+    monkeypatch.setattr("kvstore.api.watch.hub._INGEST_ROWS_MAX", 3)
+    world = HubHarness(page_rows_max=3, step_matches_max=2)
     world.write(*map(put, KEYS))
     client = world.client()
     client.watch(b"k", b"l")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.api.watch.service import PAUSE_S, rest_s
+from kvstore.api.watch.service import PAUSE_S, step_delay_s
 
 
 @pytest.mark.parametrize(
@@ -17,4 +17,4 @@ from kvstore.api.watch.service import PAUSE_S, rest_s
     ],
 )
 def test_rests(worked_s: float, was_full: bool, was_written: bool, rest: float) -> None:
-    assert rest_s(worked_s=worked_s, was_full=was_full, was_written=was_written) == rest
+    assert step_delay_s(step_cpu_s=worked_s, budget_spent=was_full, had_writes=was_written) == rest

@@ -15,12 +15,12 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api import ApiError, Context
-from kvstore.api.watch import Watches
+from kvstore.api.watch import WatchService
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.service import PAUSE_S
 from kvstore.state.errors import Code, StateCorrupt
 from tests.api.fake_replica import FakeReplica
-from tests.api.watch.hubs import brief
+from tests.api.watch.hubs import format_event
 from tests.state.helpers import put
 from tests.waiting import until
 
@@ -30,7 +30,7 @@ HAS_LEADER = (("hasleader", "true"),)
 class Call:
     """A client's call: ``send`` requests, ``receive`` responses, ``half_close`` its side."""
 
-    def __init__(self, service: Watches, context: Context) -> None:
+    def __init__(self, service: WatchService, context: Context) -> None:
         self._requests: asyncio.Queue[WatchRequest | None] = asyncio.Queue()
         self._responses = service.watch(self._incoming(), context)
 
@@ -64,7 +64,7 @@ class Call:
 class Node:
     def __init__(self, **options: float) -> None:
         self.replica = FakeReplica()
-        self.service = Watches(self.replica, **options)
+        self.service = WatchService(self.replica, **options)
         self.stopping = asyncio.get_running_loop().create_future()
 
     def call(self, *, metadata=()) -> Call:
@@ -81,7 +81,7 @@ def test_a_conversation():
         call.create(b"a", watch_id=5)
         assert (await call.receive()).created
         node.put(b"a", b"1")
-        assert brief((await call.receive()).events[0]) == "2 a=1"
+        assert format_event((await call.receive()).events[0]) == "2 a=1"
         call.send(progress_request=WatchProgressRequest())
         progress = await call.receive()
         assert (progress.watch_id, progress.header.revision) == (-1, 2)
@@ -130,7 +130,7 @@ def test_a_client_that_has_closed_its_side_is_served_until_it_has_no_watch():
         call.half_close()
         assert (await call.receive()).created
         node.put(b"a", b"1")
-        assert brief((await call.receive()).events[0]) == "2 a=1"
+        assert format_event((await call.receive()).events[0]) == "2 a=1"
         await call.close()
 
         refused = node.call()
@@ -156,7 +156,7 @@ def test_a_node_that_stops_sends_its_watchers_elsewhere():
 
         with pytest.raises(ApiError) as caught:
             await call.receive()
-        assert (caught.value.code, caught.value.text) == (Code.UNAVAILABLE, "etcdserver: server stopped")
+        assert (caught.value.code, caught.value.message) == (Code.UNAVAILABLE, "etcdserver: server stopped")
 
     asyncio.run(story())
 
@@ -171,15 +171,15 @@ def test_who_wants_a_leader_is_sent_away_when_nobody_leads():
             call.create(b"a")
             assert (await call.receive()).created
 
-        node.replica.leads = False
-        node.replica.tell_leadership()
+        node.replica.has_leader = False
+        node.replica.notify_leadership()
 
         for call in (careful, node.call(metadata=HAS_LEADER)):
             with pytest.raises(ApiError) as caught:
                 await call.receive()
-            assert caught.value.text == "etcdserver: no leader"
+            assert caught.value.message == "etcdserver: no leader"
         node.put(b"a", b"1")
-        assert brief((await careless.receive()).events[0]) == "2 a=1"
+        assert format_event((await careless.receive()).events[0]) == "2 a=1"
         await careless.close()
 
     asyncio.run(story())

@@ -16,8 +16,6 @@ from kvproto.session_pb2 import Leader
 from kvstore.api.errors import ApiError
 from kvstore.state import Result, Store
 
-__all__ = ["Backend", "ConfiguredMember", "HeaderFields", "NodeStatus", "SessionSink", "SnapshotData", "StateBackend"]
-
 SessionSink = Callable[[Sequence[tuple[int, Result]]], None]
 """Is called with the answers to a session's requests, as (sequence, result), once for all answers of a turn.
 

@@ -33,17 +33,6 @@ from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.state.errors import Code
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
-__all__ = [
-    "DEADLINE_CHECK_S",
-    "NO_LEADER_DELAY_S",
-    "REQUEST_TIMEOUT_S",
-    "Context",
-    "Deadlines",
-    "NoLeaderMonitor",
-    "Service",
-    "yield_to_requests",
-]
-
 _LEADER_KEY = "hasleader"
 _LEADER_VALUE = "true"
 _CLUSTER_ID_KEY = "kvstore-cluster-id"

@@ -20,8 +20,6 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
 from kvstore.state.errors import Code
 
-__all__ = ["ClusterService"]
-
 
 class MembershipChangeUnsupported(ApiError):
     def __init__(self) -> None:

@@ -68,8 +68,6 @@ from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
 from kvstore.state.errors import Code
 
-__all__ = ["WAITERS_MAX", "ElectionService", "KeyDeleted", "LockService", "WaitQueues", "_queue_range", "_watch_events"]
-
 
 async def _watch_events(
     watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context

@@ -7,20 +7,6 @@ may have been applied.
 
 from kvstore.state.errors import Code, RequestRejected
 
-__all__ = [
-    "ApiError",
-    "ClusterIdMismatch",
-    "LeaderTransferTimedOut",
-    "LeadershipLost",
-    "NoLeader",
-    "NotProposed",
-    "NotReady",
-    "Quarantined",
-    "SnapshotFailed",
-    "TimedOut",
-    "TooManyRequests",
-]
-
 
 class ApiError(Exception):
     """The one exception that handlers raise. ``code`` and ``text`` are what the client sees."""

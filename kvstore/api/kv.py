@@ -38,16 +38,6 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 from kvstore.state.work import Work, finish
 
-__all__ = [
-    "BATCH_BYTES_MAX",
-    "BATCH_REQUESTS_MAX",
-    "BatchHandler",
-    "BatchResponses",
-    "BatchedKvService",
-    "KvService",
-    "is_plain_get",
-]
-
 T = TypeVar("T")
 
 

@@ -29,8 +29,6 @@ from kvstore.api.errors import ApiError
 from kvstore.state.errors import RequestRejected
 from kvstore.state.work import Work
 
-__all__ = ["RENEWALS_MAX", "LeaseService"]
-
 RENEWALS_MAX: Final = 1024
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""

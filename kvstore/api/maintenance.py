@@ -26,8 +26,6 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
 from kvstore.state.errors import Code, RequestRejected
 
-__all__ = ["ETCD_API_VERSION", "MaintenanceService"]
-
 ETCD_API_VERSION = "3.4.0"
 """The API that is spoken, not this software's version: clients parse it as a plain dotted version and compare."""
 

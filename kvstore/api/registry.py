@@ -25,8 +25,6 @@ from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 from kvstore.state.validation import is_plain_put
 
-__all__ = ["Handler", "Method", "StreamHandler", "all_methods", "etcd_methods"]
-
 StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes]]
 """Takes the messages that come in; gives those that go out until the call ends, or raises ApiError.
 

@@ -27,8 +27,7 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
-from kvproto.session_pb2 import ClientBatch, Open, Read, ServerBatch
-from kvproto.session_pb2 import Refusal as WireRefusal
+from kvproto.session_pb2 import ClientBatch, Error, Open, Read, ServerBatch
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, NoLeaderMonitor, Service
@@ -37,19 +36,6 @@ from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.errors import Code, RequestRejected, ResponseDropped
 from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, check_delete_range, check_put, check_size, check_txn
 from kvstore.state.work import Work
-
-__all__ = [
-    "BYTES_MAX",
-    "PUT_BATCH_MAX",
-    "READ_BYTES_MAX",
-    "REQUESTS_MAX",
-    "WRITE_BYTES_MAX",
-    "Reader",
-    "ResponseBuffer",
-    "SessionService",
-    "_StreamReads",
-    "_fill_error",
-]
 
 READ_BYTES_MAX: Final = 8 << 20
 """Answers to reads beyond this wait until the client has read what is there."""
@@ -103,12 +89,12 @@ class ResponseBuffer:
             await self._drained.wait()
 
 
-def _fill_error(wire: WireRefusal, rejection: Rejection) -> None:
+def _fill_error(wire: Error, rejection: Rejection) -> None:
     """The refusal as it travels."""
     wire.code = rejection.code
-    wire.text = rejection.message
+    wire.message = rejection.message
     wire.session_expired = rejection.session_expired
-    wire.unknown = rejection.outcome_unknown
+    wire.outcome_unknown = rejection.outcome_unknown
 
 
 _GET_OVERHEAD_BYTES: Final = 32
@@ -191,7 +177,7 @@ class _StreamReads:
     def _buffer_gets(self, gets: Iterator[tuple[int, bytes]]) -> None:
         """As many as there is room for."""
         get, buffer = self._backend.store.get, self._buffer
-        results = buffer.batch.found
+        results = buffer.batch.get_results
         count = size = 0
         for number, key in gets:
             try:
@@ -255,7 +241,7 @@ class _StreamReads:
         for number in numbers:
             response = self._buffer.batch.reads.add()
             response.number = number
-            _fill_error(response.refusal, rejection)
+            _fill_error(response.error, rejection)
             self._on_complete(1)
         self._buffer.wake()
 
@@ -407,7 +393,13 @@ class _Stream:
             if reader.done():
                 reader.result()
             batch = self._take_batch()
-            if batch.put_sequences or batch.writes or batch.reads or batch.found.numbers or batch.HasField("leader"):
+            if (
+                batch.put_sequences
+                or batch.writes
+                or batch.reads
+                or batch.get_results.numbers
+                or batch.HasField("leader")
+            ):
                 yield batch
             if reader.done() and not self._in_flight:
                 return
@@ -485,7 +477,7 @@ class _Stream:
             case TxnResponse():
                 response.txn.CopyFrom(result)
             case Rejection():
-                _fill_error(response.refusal, result)
+                _fill_error(response.error, result)
             case _:
                 raise AssertionError(f"a client's request was answered with {result}")
 

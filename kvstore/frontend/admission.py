@@ -36,22 +36,6 @@ from kvstore.net.http2 import BufferQuota
 from kvstore.state.errors import Code, StateCorrupt
 from kvstore.state.validation import REQUEST_BYTES_MAX
 
-__all__ = [
-    "BUFFERED_BYTES_MAX",
-    "IN_FLIGHT_BYTES_MAX",
-    "IN_FLIGHT_MAX",
-    "MESSAGE_BYTES_MAX",
-    "STREAMS_MAX",
-    "Admission",
-    "BufferTracker",
-    "Dispatcher",
-    "FrontendMetrics",
-    "Quota",
-    "QuotaShare",
-    "Stopping",
-    "parse_request",
-]
-
 
 class Quota:
     """``most`` there are, ``taken`` of them now."""

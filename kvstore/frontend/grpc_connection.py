@@ -26,18 +26,9 @@ from typing import Any, Final, NamedTuple, assert_never
 from google.protobuf.message import Message
 from kvproto.status import Code
 
-from kvstore.api import ApiError
-from kvstore.api import BATCH_BYTES_MAX
-from kvstore.api import BATCH_REQUESTS_MAX
-from kvstore.api import Context
-from kvstore.api import Method
-from kvstore.api import StreamHandler
-from kvstore.frontend.admission import Admission
-from kvstore.frontend.admission import Dispatcher
-from kvstore.frontend.admission import MESSAGE_BYTES_MAX
-from kvstore.frontend.admission import parse_request
-from kvstore.net import Http2Socket
-from kvstore.net import StreamWriter
+from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler
+from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher, parse_request
+from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     CallReceived,
     Calls,
@@ -49,8 +40,6 @@ from kvstore.net.http2 import (
     MessageReceived,
     RequestHead,
 )
-
-__all__ = ["UNREAD_BYTES_MAX", "GrpcConnection", "StreamCall", "UnaryCalls", "_CallTasks"]
 
 
 class _CallTasks:

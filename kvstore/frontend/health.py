@@ -13,8 +13,6 @@ from grpc_health.v1 import health_pb2
 from kvstore.api import ApiError, Context, Method, TooManyRequests
 from kvstore.state.errors import Code
 
-__all__ = ["WATCHERS_MAX", "HealthService"]
-
 WATCHERS_MAX: Final = 1024
 
 _Status = health_pb2.HealthCheckResponse

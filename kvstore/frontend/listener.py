@@ -28,8 +28,6 @@ from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
 from kvstore.state.errors import StateCorrupt
 
-__all__ = ["SNIFF_TIMEOUT_S", "TCP_TIMEOUT_S", "Frontend", "_Connection", "_Connections", "_ProtocolSniffer"]
-
 SNIFF_TIMEOUT_S: Final = 10.0
 
 

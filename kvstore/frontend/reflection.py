@@ -18,8 +18,6 @@ from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 
 from kvstore.api import Method
 
-__all__ = ["reflection_method"]
-
 
 def reflection_method(methods: Collection[Method]) -> Method:
     """The method that tells of these methods, and of itself."""

@@ -50,7 +50,7 @@ class Gets(_message.Message):
     def __init__(self, numbers: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ServerBatch(_message.Message):
-    __slots__ = ("opened", "put_sequences", "put_revisions", "put_counts", "writes", "reads", "leader", "header", "found")
+    __slots__ = ("opened", "put_sequences", "put_revisions", "put_counts", "writes", "reads", "leader", "header", "get_results")
     OPENED_FIELD_NUMBER: _ClassVar[int]
     PUT_SEQUENCES_FIELD_NUMBER: _ClassVar[int]
     PUT_REVISIONS_FIELD_NUMBER: _ClassVar[int]
@@ -59,19 +59,19 @@ class ServerBatch(_message.Message):
     READS_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
-    FOUND_FIELD_NUMBER: _ClassVar[int]
+    GET_RESULTS_FIELD_NUMBER: _ClassVar[int]
     opened: Opened
     put_sequences: _containers.RepeatedScalarFieldContainer[int]
     put_revisions: _containers.RepeatedScalarFieldContainer[int]
     put_counts: _containers.RepeatedScalarFieldContainer[int]
-    writes: _containers.RepeatedCompositeFieldContainer[WriteAnswer]
-    reads: _containers.RepeatedCompositeFieldContainer[ReadAnswer]
+    writes: _containers.RepeatedCompositeFieldContainer[WriteResponse]
+    reads: _containers.RepeatedCompositeFieldContainer[ReadResponse]
     leader: Leader
     header: _rpc_pb2.ResponseHeader
-    found: Found
-    def __init__(self, opened: _Optional[_Union[Opened, _Mapping]] = ..., put_sequences: _Optional[_Iterable[int]] = ..., put_revisions: _Optional[_Iterable[int]] = ..., put_counts: _Optional[_Iterable[int]] = ..., writes: _Optional[_Iterable[_Union[WriteAnswer, _Mapping]]] = ..., reads: _Optional[_Iterable[_Union[ReadAnswer, _Mapping]]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., found: _Optional[_Union[Found, _Mapping]] = ...) -> None: ...
+    get_results: GetResults
+    def __init__(self, opened: _Optional[_Union[Opened, _Mapping]] = ..., put_sequences: _Optional[_Iterable[int]] = ..., put_revisions: _Optional[_Iterable[int]] = ..., put_counts: _Optional[_Iterable[int]] = ..., writes: _Optional[_Iterable[_Union[WriteResponse, _Mapping]]] = ..., reads: _Optional[_Iterable[_Union[ReadResponse, _Mapping]]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., get_results: _Optional[_Union[GetResults, _Mapping]] = ...) -> None: ...
 
-class Found(_message.Message):
+class GetResults(_message.Message):
     __slots__ = ("numbers", "values", "create_revisions", "mod_revisions", "versions", "leases")
     NUMBERS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
@@ -109,40 +109,40 @@ class Leader(_message.Message):
     is_this_node: bool
     def __init__(self, node_id: _Optional[int] = ..., client_urls: _Optional[_Iterable[str]] = ..., is_this_node: bool = ...) -> None: ...
 
-class WriteAnswer(_message.Message):
-    __slots__ = ("sequence", "put", "delete_range", "txn", "refusal")
+class WriteResponse(_message.Message):
+    __slots__ = ("sequence", "put", "delete_range", "txn", "error")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
     DELETE_RANGE_FIELD_NUMBER: _ClassVar[int]
     TXN_FIELD_NUMBER: _ClassVar[int]
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     put: _rpc_pb2.PutResponse
     delete_range: _rpc_pb2.DeleteRangeResponse
     txn: _rpc_pb2.TxnResponse
-    refusal: Refusal
-    def __init__(self, sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutResponse, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ...) -> None: ...
+    error: Error
+    def __init__(self, sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutResponse, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
-class ReadAnswer(_message.Message):
-    __slots__ = ("number", "range", "txn", "refusal")
+class ReadResponse(_message.Message):
+    __slots__ = ("number", "range", "txn", "error")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
     TXN_FIELD_NUMBER: _ClassVar[int]
-    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     number: int
     range: _rpc_pb2.RangeResponse
     txn: _rpc_pb2.TxnResponse
-    refusal: Refusal
-    def __init__(self, number: _Optional[int] = ..., range: _Optional[_Union[_rpc_pb2.RangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ...) -> None: ...
+    error: Error
+    def __init__(self, number: _Optional[int] = ..., range: _Optional[_Union[_rpc_pb2.RangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
-class Refusal(_message.Message):
-    __slots__ = ("code", "text", "session_expired", "unknown")
+class Error(_message.Message):
+    __slots__ = ("code", "message", "session_expired", "outcome_unknown")
     CODE_FIELD_NUMBER: _ClassVar[int]
-    TEXT_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
     SESSION_EXPIRED_FIELD_NUMBER: _ClassVar[int]
-    UNKNOWN_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_UNKNOWN_FIELD_NUMBER: _ClassVar[int]
     code: int
-    text: str
+    message: str
     session_expired: bool
-    unknown: bool
-    def __init__(self, code: _Optional[int] = ..., text: _Optional[str] = ..., session_expired: bool = ..., unknown: bool = ...) -> None: ...
+    outcome_unknown: bool
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., session_expired: bool = ..., outcome_unknown: bool = ...) -> None: ...

@@ -2,8 +2,6 @@
 
 import enum
 
-__all__ = ["Code"]
-
 
 class Code(enum.IntEnum):
     """A gRPC status code with its number on the wire (https://grpc.io/docs/guides/status-codes/).

@@ -5,13 +5,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 
 from kvproto.command_pb2 import Entry
-from kvproto.session_pb2 import ClientBatch, Gets, Open, Read, ServerBatch, WriteAnswer
+from kvproto.session_pb2 import ClientBatch, Gets, Open, Read, ServerBatch, WriteResponse
 
 from kvstore.api import Context
 from kvstore.api.session import SessionService
 from tests.api.fake_replica import FakeReplica
-
-__all__ = ["SessionClient", "run", "session_client"]
 
 WAIT_S = 20.0
 
@@ -48,7 +46,7 @@ class SessionClient:
         async with asyncio.timeout(WAIT_S):
             return await anext(self._out)
 
-    async def receive_write(self) -> WriteAnswer:
+    async def receive_write(self) -> WriteResponse:
         while not (batch := await self.receive()).writes:
             pass
         (response,) = batch.writes

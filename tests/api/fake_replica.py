@@ -12,8 +12,6 @@ from kvproto.session_pb2 import Leader
 from kvstore.api import ApiError, ConfiguredMember, HeaderFields, NodeStatus, SessionSink
 from kvstore.state import PutBatchResult, Rejection, Result, SessionOpened, Store
 
-__all__ = ["FakeReplica"]
-
 
 class FakeSnapshot:
     """A ``StateCopy`` in memory."""

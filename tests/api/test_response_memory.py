@@ -72,7 +72,12 @@ def test_stream_drops_large_write_responses_that_pile_up(monkeypatch):
         async with session_client(await filled(1)) as talk:
             await talk.open()
             talk.send(*(talk.write(n, txn=txn(success=[put(b"a"), get(b"k0")])) for n in range(1, 5)))
-            assert [answer.refusal.unknown for answer in (await talk.receive()).writes] == [False, False, True, True]
+            assert [answer.error.outcome_unknown for answer in (await talk.receive()).writes] == [
+                False,
+                False,
+                True,
+                True,
+            ]
             talk.send(talk.write(5, txn=txn(success=[put(b"a"), get(b"k0")])))
             assert (await talk.receive_write()).txn.succeeded
 

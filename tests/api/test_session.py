@@ -59,7 +59,7 @@ def test_a_run_of_puts_is_answered_as_a_run():
             again = await talk.receive()
             assert (again.put_sequences, again.put_revisions, again.put_counts) == ([3, 4, 6], [4, 5, 6], [1, 1, 1])
             (refused,) = again.writes
-            assert (refused.sequence, refused.refusal.text) == (5, "etcdserver: key is not provided")
+            assert (refused.sequence, refused.error.message) == (5, "etcdserver: key is not provided")
 
     run(story)
 
@@ -83,7 +83,7 @@ def test_a_run_that_is_too_large_is_refused_put_by_put():
             large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
             talk.send(talk.write(7, put_batch=large))
             answers = await talk.receive()
-            assert [(one.sequence, one.refusal.text) for one in answers.writes] == [
+            assert [(one.sequence, one.error.message) for one in answers.writes] == [
                 (7, "etcdserver: request is too large"),
                 (8, "etcdserver: request is too large"),
             ]
@@ -140,8 +140,8 @@ def test_what_could_not_succeed_is_refused_at_once_and_costs_no_slot():
             if not answers.put_sequences:
                 answers.MergeFrom(await talk.receive())
             (refused,) = answers.writes
-            assert (refused.sequence, refused.refusal.code) == (1, 3)
-            assert refused.refusal.text == "etcdserver: key is not provided"
+            assert (refused.sequence, refused.error.code) == (1, 3)
+            assert refused.error.message == "etcdserver: key is not provided"
             assert list(answers.put_sequences) == [2]
             assert [entry.sequence for entry in replica.proposed] == [2]
 
@@ -156,7 +156,7 @@ def test_an_expired_session_says_so():
             replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
             talk.send(talk.write(1, put=put(b"a")))
             (answer,) = (await talk.receive()).writes
-            assert (answer.sequence, answer.refusal.session_expired, answer.refusal.code) == (1, True, 9)
+            assert (answer.sequence, answer.error.session_expired, answer.error.code) == (1, True, 9)
 
     run(story)
 
@@ -185,8 +185,8 @@ def test_a_write_that_nobody_leads_is_handed_back_as_not_done():
             await replica.has_waiters.wait()
             replica.notify_leadership()
             answer = await talk.receive_write()
-            assert (answer.sequence, answer.refusal.code, answer.refusal.text) == (1, 14, "etcdserver: no leader")
-            assert not answer.refusal.unknown
+            assert (answer.sequence, answer.error.code, answer.error.message) == (1, 14, "etcdserver: no leader")
+            assert not answer.error.outcome_unknown
             assert replica.withdrawn == [(1, 1)]
 
     run(story)
@@ -209,7 +209,7 @@ def test_where_nobody_has_led_for_long_a_new_stream_hands_back_at_once():
         await second.open()
         second.send(second.write(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
         answer = await second.receive_write()
-        assert answer.refusal.text == "etcdserver: no leader"
+        assert answer.error.message == "etcdserver: no leader"
         assert not replica.proposed
 
         replica.has_leader = True

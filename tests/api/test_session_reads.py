@@ -44,7 +44,7 @@ def test_gets_travel_in_columns():
             talk.get([1, 2, 3, 4], [b"a", b"b", b"", b"c"])
             answers = await talk.receive()
             assert replica.read_barriers == before + 1
-            found = answers.found
+            found = answers.get_results
             columns = (found.values, found.create_revisions, found.mod_revisions, found.versions, found.leases)
             assert list(zip(found.numbers, *columns, strict=True)) == [
                 (1, b"3", 2, 4, 2, 0),
@@ -52,7 +52,7 @@ def test_gets_travel_in_columns():
                 (4, b"", 0, 0, 0, 0),
             ]
             (refused,) = answers.reads
-            assert (refused.number, refused.refusal.text) == (3, "etcdserver: key is not provided")
+            assert (refused.number, refused.error.message) == (3, "etcdserver: key is not provided")
 
     run(story)
 
@@ -68,7 +68,7 @@ def test_what_gets_find_is_made_as_it_is_read():
             talk.get(range(1, 11), [b"a"] * 10)
             numbers = []
             while len(numbers) < 10:
-                found = (await talk.receive()).found
+                found = (await talk.receive()).get_results
                 assert sum(map(len, found.values)) <= READ_BYTES_MAX + (1 << 20)
                 assert len(found.numbers) < 10
                 numbers += found.numbers
@@ -119,6 +119,6 @@ def test_a_read_that_cannot_be_answered_is_refused(read, text):
             await talk.open()
             talk.send(reads=(read,))
             (answer,) = (await talk.receive()).reads
-            assert text in answer.refusal.text
+            assert text in answer.error.message
 
     run(story)

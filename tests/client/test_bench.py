@@ -84,8 +84,8 @@ def test_errors_are_counted_and_end_with_exit_code_3(monkeypatch):
         answers = server.store.answer(taken)
         for entry in batch.entries:
             if not entry.sequence % 2:
-                refusal = answers.writes.add(sequence=entry.sequence).refusal
-                refusal.code, refusal.text = 8, "etcdserver: too many requests"
+                refusal = answers.writes.add(sequence=entry.sequence).error
+                refusal.code, refusal.message = 8, "etcdserver: too many requests"
         return answers
 
     with stream_server(None, every_other, for_ever=True) as server:

@@ -12,8 +12,6 @@ from kvstore.api import Method, etcd_methods
 from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica
 
-__all__ = ["Server", "rpc_error", "serve"]
-
 
 @dataclass
 class Server:

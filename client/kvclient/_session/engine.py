@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from random import Random
 from typing import Any, Final
 
-from kvproto.session_pb2 import ClientBatch, Opened, ReadAnswer, Refusal, ServerBatch, WriteAnswer
+from kvproto.session_pb2 import ClientBatch, Error, Opened, ReadResponse, ServerBatch, WriteResponse
 
 from kvclient import errors
 from kvclient._calls import parse_put
@@ -130,8 +130,8 @@ class SessionEngine:
         self._window.last_activity_at = now
         for put_batch in zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=False):
             self._on_put_results(*put_batch)
-        if batch.HasField("found"):
-            self._reads.on_get_results(batch.found, self._window, self._results)
+        if batch.HasField("get_results"):
+            self._reads.on_get_results(batch.get_results, self._window, self._results)
             self._backoff.reset()
         for write in batch.writes:
             call = self._writes.by_sequence.get(write.sequence)
@@ -359,10 +359,10 @@ class SessionEngine:
             self._writes.remove(call)
         return call.state is _SENT
 
-    def _on_response(self, call: PendingCall, response: WriteAnswer | ReadAnswer, now: float) -> None:
-        kind = response.WhichOneof("answer")
-        if kind == "refusal":
-            self._on_rejection(call, response.refusal, now)
+    def _on_response(self, call: PendingCall, response: WriteResponse | ReadResponse, now: float) -> None:
+        kind = response.WhichOneof("response")
+        if kind == "error":
+            self._on_rejection(call, response.error, now)
             return
         self._backoff.reset()
         try:
@@ -377,16 +377,16 @@ class SessionEngine:
         failure = Failure(Code.INTERNAL, f"unreadable answer: {message}", self.endpoint)
         self._fail(call, pending.call_error(failure, maybe_applied=not call.is_read, is_read=call.is_read))
 
-    def _on_rejection(self, call: PendingCall, rejection: Refusal, now: float) -> None:
-        failure = Failure(to_error_code(rejection.code), rejection.text, self.endpoint)
+    def _on_rejection(self, call: PendingCall, rejection: Error, now: float) -> None:
+        failure = Failure(to_error_code(rejection.code), rejection.message, self.endpoint)
         if rejection.session_expired and not call.is_read:
-            self._on_session_expired(call, rejection.text, now)
+            self._on_session_expired(call, rejection.message, now)
         elif failure.code is Code.UNAVAILABLE:
-            call.in_doubt = call.in_doubt or rejection.unknown  # another copy will tell
+            call.in_doubt = call.in_doubt or rejection.outcome_unknown  # another copy will tell
             call.failure = failure
             call.state = _QUEUED if call.is_read else _RETRY
             self._backoff.add(call, now)
-        elif rejection.unknown and not call.is_read:
+        elif rejection.outcome_unknown and not call.is_read:
             self._fail(call, pending.call_error(failure, maybe_applied=True, is_read=False))
         else:
             # These verdicts hold for every copy of the request.

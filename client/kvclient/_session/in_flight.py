@@ -34,7 +34,7 @@ from collections import deque
 from random import Random
 from typing import Any, Final
 
-from kvproto.session_pb2 import Found, Opened
+from kvproto.session_pb2 import GetResults, Opened
 
 from kvclient._retry import BACKOFF_INITIAL_S
 from kvclient._session.pending import Kind, PendingCall, State
@@ -143,7 +143,7 @@ class InFlightReads:
         self.by_number: dict[int, PendingCall] = {}
         self.next_number = 1
 
-    def on_get_results(self, response: Found, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
+    def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
         """Answers to gets, in columns: gives their room back, and adds those that somebody waits for to ``done``."""
         reads = self.by_number
         numbers, values, versions, leases = response.numbers, response.values, response.versions, response.leases

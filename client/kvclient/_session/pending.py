@@ -21,7 +21,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-from kvproto.session_pb2 import ClientBatch, Read, ReadAnswer, WriteAnswer
+from kvproto.session_pb2 import ClientBatch, Read, ReadResponse, WriteResponse
 
 from kvclient import _calls, errors
 from kvclient._calls import Call, parse_get, parse_put
@@ -181,7 +181,7 @@ def _encode_read(call: PendingCall, read: Read) -> None:
             raise AssertionError(f"no read: {request}")
 
 
-def parse_response(call: PendingCall, response: WriteAnswer | ReadAnswer, kind: str | None) -> Any:
+def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, kind: str | None) -> Any:
     """The result in an answer whose set field is ``kind``; raises ValueError if it answers something else."""
     expected = _response_field(call)
     if kind != expected:

@@ -20,8 +20,6 @@ from kvstore.state import Store
 from kvstore.state.history import Change
 from kvstore.state.validation import Interval
 
-__all__ = ["Event", "HistoryCache", "Page", "PartialRevision", "Selection", "WatchLimits"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchLimits:

@@ -44,8 +44,6 @@ from kvstore.state.revisions import Pin
 from kvstore.state.validation import interval
 from kvstore.state.work import BYTES_PER_UNIT
 
-__all__ = ["Hub", "Stream"]
-
 _EVENT_OVERHEAD_BYTES: Final = 500  # what an event weighs beside its key and value, roughly
 _BYTES_PER_COST: Final = 128 << 10  # assembling this much counts as one more response
 _INGEST_ROWS_MAX: Final = 8192

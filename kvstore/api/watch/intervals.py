@@ -11,8 +11,6 @@ from typing import Generic, TypeVar
 
 from kvstore.state.validation import Interval
 
-__all__ = ["IntervalTree"]
-
 T = TypeVar("T")
 
 _End = tuple[bool, bytes]

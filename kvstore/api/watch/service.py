@@ -24,8 +24,6 @@ from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.watch.hub import Hub
 from kvstore.state.errors import Code
 
-__all__ = ["PAUSE_S", "PROGRESS_INTERVAL_S", "WatchService", "step_delay_s"]
-
 PAUSE_S: Final = 0.0125
 _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
 

@@ -20,24 +20,10 @@ from google.protobuf.message import Message
 
 from kvstore.api import ApiError, Context, Method
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher
-from kvstore.frontend.gateway.json_codec import Converter
-from kvstore.frontend.gateway.json_codec import encode_error
-from kvstore.frontend.gateway.json_codec import encode_stream_error
-from kvstore.frontend.gateway.json_codec import http_status
-from kvstore.frontend.gateway.probes import HttpResponse
-from kvstore.frontend.gateway.probes import Probes
+from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_stream_error, http_status
+from kvstore.frontend.gateway.probes import HttpResponse, Probes
 from kvstore.net.http2 import BufferQuota
 from kvstore.state.errors import Code
-
-__all__ = [
-    "BODY_BYTES_MAX",
-    "HEAD_BYTES_MAX",
-    "IDLE_TIMEOUT_S",
-    "PREFIXES",
-    "REQUEST_TIMEOUT_S",
-    "HttpConnection",
-    "json_routes",
-]
 
 PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
 

@@ -24,16 +24,6 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
 
-__all__ = [
-    "VALUES_MAX",
-    "Converter",
-    "decode_requests",
-    "encode_error",
-    "encode_message",
-    "encode_stream_error",
-    "http_status",
-]
-
 _HTTP_STATUS: Final = {
     Code.CANCELLED: 408,
     Code.INVALID_ARGUMENT: 400,

@@ -16,8 +16,6 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
 from kvstore.api.errors import Quarantined
 
-__all__ = ["HttpResponse", "Probes"]
-
 _PROBE_TIMEOUT_S: Final = 2.0
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"

@@ -20,7 +20,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
 
-from kvstore.api.backend import Backend, HeaderFields
+from kvstore.api.backend import HeaderFields
 from kvstore.api.base import Context
 from kvstore.api.concurrency import LockService, WaitQueues
 from kvstore.api.errors import ApiError

@@ -8,8 +8,6 @@ from kvstore.api.watch.hub import Hub
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import entry
 
-__all__ = ["Client", "HubHarness", "format_event"]
-
 
 class Client:
     """Takes what comes, as soon as it comes; with ``reads`` False not any more."""

@@ -11,7 +11,7 @@ from kvclient._session.pending import PendingCall
 from kvclient.errors import Code
 from kvclient.keys import single_key
 from kvclient.transaction import Compare, Put, TransactionBuilder
-from kvproto.session_pb2 import ClientBatch, Opened, Refusal, ServerBatch
+from kvproto.session_pb2 import ClientBatch, Error, Opened, ServerBatch
 
 from tests.client.session.runs import add_puts, apart
 
@@ -94,9 +94,9 @@ class Driven:
             add_puts(batch, int(name[1:]), revision)
         self.receive(batch)
 
-    def refuse(self, sequence: int, refusal: Refusal) -> None:
+    def refuse(self, sequence: int, refusal: Error) -> None:
         batch = ServerBatch()
-        batch.writes.add(sequence=sequence).refusal.CopyFrom(refusal)
+        batch.writes.add(sequence=sequence).error.CopyFrom(refusal)
         self.receive(batch)
 
     def lose(self, failure: Failure | None = LOST) -> None:
@@ -113,8 +113,8 @@ class Driven:
             call.future.all.append(outcome)
 
 
-def unavailable(text: str = NO_LEADER, *, unknown: bool = False) -> Refusal:
-    return Refusal(code=14, text=text, unknown=unknown)
+def unavailable(text: str = NO_LEADER, *, unknown: bool = False) -> Error:
+    return Error(code=14, message=text, outcome_unknown=unknown)
 
 
-EXPIRED = Refusal(code=5, text="kvstore: session expired", session_expired=True, unknown=True)
+EXPIRED = Error(code=5, message="kvstore: session expired", session_expired=True, outcome_unknown=True)

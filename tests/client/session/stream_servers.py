@@ -57,8 +57,8 @@ class Store:
         answers = ServerBatch()
         for entry in reversed(batch.entries):
             if entry.session not in self.sessions:
-                refusal = answers.writes.add(sequence=entry.sequence).refusal
-                refusal.code, refusal.text, refusal.session_expired = 5, "kvstore: session expired", True
+                refusal = answers.writes.add(sequence=entry.sequence).error
+                refusal.code, refusal.message, refusal.session_expired = 5, "kvstore: session expired", True
                 continue
             answer = self._write(entry)
             if isinstance(answer, rpc.PutResponse):

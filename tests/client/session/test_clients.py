@@ -42,11 +42,11 @@ def refusing(code: int, text: str):
     def act(server, batch):
         answers = ServerBatch()
         for entry in batch.entries:
-            refusal = answers.writes.add(sequence=entry.sequence).refusal
-            refusal.code, refusal.text = code, text
+            refusal = answers.writes.add(sequence=entry.sequence).error
+            refusal.code, refusal.message = code, text
         for read in batch.reads:
-            refusal = answers.reads.add(number=read.number).refusal
-            refusal.code, refusal.text = code, text
+            refusal = answers.reads.add(number=read.number).error
+            refusal.code, refusal.message = code, text
         return answers
 
     return act

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from kvclient import errors
 from kvproto.command_pb2 import Entry
-from kvproto.session_pb2 import ClientBatch, Refusal, ServerBatch, WriteAnswer
+from kvproto.session_pb2 import ClientBatch, Error, ServerBatch, WriteResponse
 
 from tests.client.session.calls import EXPIRED, Driven, put, txn, unavailable
 from tests.client.session.runs import add_puts
 
 REQUESTS_MAX = 5
-OVERLOAD = Refusal(code=8, text="etcdserver: too many requests")
+OVERLOAD = Error(code=8, message="etcdserver: too many requests")
 
 
 class Servers:
@@ -44,7 +44,7 @@ class Servers:
     def expire(self, session: int) -> None:
         self.sessions.pop(session, None)
 
-    def apply(self, entry: Entry, unanswered_from: int) -> int | Refusal:
+    def apply(self, entry: Entry, unanswered_from: int) -> int | Error:
         """The revision, the first time and every time."""
         answers = self.sessions.get(entry.session)
         if answers is None:
@@ -52,7 +52,7 @@ class Servers:
         floor = max(self.floors[entry.session], min(unanswered_from, entry.sequence) - 1)
         self.floors[entry.session] = floor
         if entry.sequence <= floor:
-            return Refusal(code=9, text="kvstore: the answer was forgotten", unknown=True)
+            return Error(code=9, message="kvstore: the answer was forgotten", outcome_unknown=True)
         if entry.sequence not in answers:
             key = entry.put.key if entry.HasField("put") else entry.txn.success[0].request_put.key
             self.revision += 1
@@ -63,7 +63,7 @@ class Servers:
 
 class Stream:
     def __init__(self) -> None:
-        self.answers: list[WriteAnswer] = []
+        self.answers: list[WriteResponse] = []
         self.unanswered = 0
 
 
@@ -156,10 +156,10 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     def answers(self, batch, refused, refusal):
         for number, entry in enumerate(batch.entries):
-            answer = WriteAnswer(sequence=entry.sequence)
+            answer = WriteResponse(sequence=entry.sequence)
             outcome = refusal if number < refused else self.servers.apply(entry, batch.unanswered_from)
-            if isinstance(outcome, Refusal):
-                answer.refusal.CopyFrom(outcome)
+            if isinstance(outcome, Error):
+                answer.error.CopyFrom(outcome)
             elif entry.HasField("put"):
                 answer.put.header.revision = outcome
             else:
@@ -252,7 +252,7 @@ def test_a_plain_story_of_the_model():
     later = Entry(session=session, sequence=2)
     later.put.key = b"b"
     assert servers.apply(later, 2) == 2
-    assert servers.apply(entry, 1).unknown
+    assert servers.apply(entry, 1).outcome_unknown
     servers.expire(session)
     assert servers.apply(later, 2).session_expired
     assert servers.applied == {b"a": 1, b"b": 1}

@@ -5,7 +5,7 @@ from kvclient import errors
 from kvclient._session.engine import DisconnectReason
 from kvclient._session.in_flight import FAILOVER_AFTER_S, WRITE_RETRY_MARGIN_S
 from kvclient.results import PutResult
-from kvproto.session_pb2 import Refusal, ServerBatch
+from kvproto.session_pb2 import Error, ServerBatch
 
 from tests.client.session.calls import EXPIRED, Driven, get, put, unavailable
 
@@ -27,7 +27,7 @@ def test_a_refusal_says_that_nothing_was_done(driven, code, text, kind):
     driven.submit(call)
     driven.open()
     driven.take()
-    driven.refuse(1, Refusal(code=code, text=text))
+    driven.refuse(1, Error(code=code, message=text))
     assert type(call.future.one) is kind
     assert call.future.one.text == text
     driven.submit(put())
@@ -45,7 +45,7 @@ def test_a_refused_copy_says_nothing_of_another(driven):
         driven.lose()
         driven.open()
         driven.take()
-        driven.refuse(1, Refusal(code=code, text="etcdserver: no"))
+        driven.refuse(1, Error(code=code, message="etcdserver: no"))
         assert type(call.future.one) is kind
 
 
@@ -57,7 +57,7 @@ def test_too_expensive_is_final_even_for_a_resent_write(driven):
     driven.lose()
     driven.open()
     driven.take()
-    driven.refuse(1, Refusal(code=8, text="etcdserver: request is too expensive: the response would exceed"))
+    driven.refuse(1, Error(code=8, message="etcdserver: request is too expensive: the response would exceed"))
     assert type(call.future.one) is errors.ResourceExhausted
 
 
@@ -66,7 +66,7 @@ def test_a_fate_that_the_server_does_not_know_is_unknown(driven):
     driven.submit(call)
     driven.open()
     driven.take()
-    driven.refuse(1, Refusal(code=9, text="kvstore: forgotten", unknown=True))
+    driven.refuse(1, Error(code=9, message="kvstore: forgotten", outcome_unknown=True))
     assert type(call.future.one) is errors.UnknownOutcome
 
 
@@ -174,7 +174,7 @@ def test_a_read_refused_for_now_is_asked_again(driven):
     driven.open()
     driven.take()
     batch = ServerBatch()
-    batch.reads.add(number=1).refusal.CopyFrom(unavailable("etcdserver: request timed out"))
+    batch.reads.add(number=1).error.CopyFrom(unavailable("etcdserver: request timed out"))
     driven.receive(batch)
     driven.wait(0.02)
     assert [read.number for read in driven.take().reads] == [2]

@@ -2,7 +2,7 @@
 
 from kvclient._session.pending import PUT_BATCH_MAX
 from kvclient.results import KeyValue, PutResult
-from kvproto.session_pb2 import Found, ServerBatch
+from kvproto.session_pb2 import GetResults, ServerBatch
 
 from tests.client.session.calls import delete, get, put
 from tests.client.session.runs import add_puts
@@ -34,11 +34,11 @@ def test_gets_share_two_columns_and_so_do_their_answers(driven):
     batch = driven.engine.take_batch(driven.now)
     assert (list(batch.gets.numbers), list(batch.gets.keys)) == ([1, 2, 3], [b"a", b"b", b"c"])
     driven.engine.abandon(calls[2])
-    found = Found(numbers=[3, 2, 1, 9], values=[b"x", b"", b"y", b"z"], versions=[1, 0, 2, 1])
+    found = GetResults(numbers=[3, 2, 1, 9], values=[b"x", b"", b"y", b"z"], versions=[1, 0, 2, 1])
     found.create_revisions.extend([5, 0, 6, 5])
     found.mod_revisions.extend([5, 0, 7, 5])
     found.leases.extend([0, 0, 8, 0])
-    driven.receive(ServerBatch(found=found))
+    driven.receive(ServerBatch(get_results=found))
     assert [call.future.all for call in calls] == [[KeyValue(b"a", b"y", 6, 7, 2, 8)], [None], []]
     driven.submit(get(), get(), get())
     assert len(driven.take().reads) == 3

@@ -28,9 +28,7 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvstore.api import ApiError, all_methods
 from kvstore.bootstrap import SnapshotNeeded, mark_log_rolled_back, open_log, open_store, recover_replica
 from kvstore.frontend import Frontend
-from kvstore.membership.bootstrap import BootstrapFailure
-from kvstore.membership.bootstrap import ClusterBootstrap
-from kvstore.membership.bootstrap import ClusterIdentity
+from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot

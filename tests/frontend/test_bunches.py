@@ -6,11 +6,9 @@ from contextlib import asynccontextmanager
 from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 
-from kvstore.frontend.admission import Quota
-from kvstore.frontend.admission import QuotaShare
+from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.sim.workloads.actions import expand_entries
-from tests.frontend.fronts import Server
-from tests.frontend.fronts import serve
+from tests.frontend.fronts import Server, serve
 from tests.net.http2.peer import HEADERS, Peer
 from tests.state.helpers import entry, get, put
 from tests.waiting import until

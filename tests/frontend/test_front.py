@@ -17,8 +17,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api import ApiError, Method
-from kvstore.frontend import Frontend
-from kvstore.frontend import MESSAGE_BYTES_MAX
+from kvstore.frontend import MESSAGE_BYTES_MAX, Frontend
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX

@@ -20,7 +20,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
 
-from kvstore.api.backend import HeaderFields
+from kvstore.api.backend import Backend, HeaderFields
 from kvstore.api.base import Context
 from kvstore.api.concurrency import LockService, WaitQueues
 from kvstore.api.errors import ApiError
@@ -191,7 +191,7 @@ class LockHandler:
     ) -> None:
         self._loop = loop
         self._backend = port = _Backend(node_id, store, handler, loop, post)
-        backend = cast("ReplicaPort", port)  # these services ask for nothing else
+        backend = cast("Backend", port)  # these services ask for nothing else
         kv = KvService(backend)
         queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend, cpu_clock=lambda: 0.0))
         self._locks = LockService(kv, queues)

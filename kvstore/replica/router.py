@@ -102,7 +102,8 @@ class Router:
         if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
             self._writes.resend_overdue(now)
         if self._leases.has_queued:
-            leader = self._config.node_id if self._paxos.is_leader and self._leases.leads else self._available_leader()
+            is_leader = self._paxos.is_leader and self._leases.is_leader
+            leader = self._config.node_id if is_leader else self._available_leader()
             if leader is not None:
                 self._leases.dispatch(leader, now)
         if self._reads.has_queued:

@@ -103,7 +103,7 @@ def test_a_prefix_holds_the_keys_that_begin_with_it_and_no_other(prefix, key):
     assert inside(prefix_range(prefix), key) == key.startswith(prefix)
 
 
-@given(start=KEYS | st.just(b""), end=st.zero() | KEYS.filter(lambda key: key != b"\0"), key=KEYS)
+@given(start=KEYS | st.just(b""), end=st.none() | KEYS.filter(lambda key: key != b"\0"), key=KEYS)
 def test_a_range_holds_the_keys_from_its_start_to_before_its_end(start, end, key):
     assert inside(bounded_range(start, end), key) == (start <= key and (end is None or key < end))
 

@@ -75,7 +75,7 @@ def _promises(draw: st.DrawFn) -> Promise:
         entries.append(AcceptedEntry(Slot(slot), draw(BALLOTS), draw(VALUES)))
         slot += 1
     ends = st.integers(max(slot, from_slot + 1), NUMBER_MAX).map(Slot)
-    return Promise(draw(BALLOTS), Slot(from_slot), tuple(entries), draw(st.zero() | ends), draw(SLOTS), draw(SLOTS))
+    return Promise(draw(BALLOTS), Slot(from_slot), tuple(entries), draw(st.none() | ends), draw(SLOTS), draw(SLOTS))
 
 
 @st.composite
@@ -107,7 +107,7 @@ BATCHES = _batches()
 BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
     PreVote: st.builds(PreVote, NUMBERS),
     PreVoteReply: st.builds(PreVoteReply, NUMBERS, st.booleans(), BALLOTS | st.just(ZERO_BALLOT), SLOTS),
-    Prepare: st.builds(Prepare, BALLOTS, SLOTS, st.zero() | BALLOTS),
+    Prepare: st.builds(Prepare, BALLOTS, SLOTS, st.none() | BALLOTS),
     Promise: _promises(),
     Accept: st.builds(Accept, BALLOTS, st.integers(0, NUMBER_MAX - 1).map(Slot), VALUES, SLOTS),
     Accepted: _accepted(),

@@ -108,7 +108,7 @@ class MixedLoad:
         return CompareAndSwap(key, "value", expected, value)
 
     async def _operation(self, client: AsyncClient, name: str, action: Action, seen: dict[bytes, bytes | None]) -> None:
-        ticket = self._recorder.invoked(name, action, at=time.monotonic())
+        ticket = self._recorder.record_invocation(name, action, at=time.monotonic())
         outcome: linearizability.Outcome
         try:
             outcome = await _ask(client, action)
@@ -119,7 +119,7 @@ class MixedLoad:
             outcome = linearizability.Unknown(error.message)
         except KvError as error:
             outcome = linearizability.Failed(error.message)
-        self._recorder.returned(ticket, outcome, at=time.monotonic())
+        self._recorder.record_return(ticket, outcome, at=time.monotonic())
 
 
 async def _ask(client: AsyncClient, action: Action) -> Response:

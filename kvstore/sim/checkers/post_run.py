@@ -104,7 +104,7 @@ class PostRunChecker:
         for slot in sorted(slots):
             for command in slots[slot]:
                 identity = (command.session, command.sequence)
-                if command.refused or isinstance(command.action, Opaque) or (command.session and identity in applied):
+                if command.rejected or isinstance(command.action, Opaque) or (command.session and identity in applied):
                     continue
                 applied[identity] = None
                 yield model, model.apply(command.action).changes

@@ -168,7 +168,7 @@ def try_graph(job: tuple[Graph, int]) -> GraphResult:
     try:
         stage.start_with_leader(graph.leader)
         _let_fall_behind(stage, graph)
-        led = len(stage.recorder.led)
+        led = len(stage.recorder.leader_ballots)
         world.heal()
         world.connect_only(graph.lanes)
         cut_at = world.scheduler.now
@@ -187,7 +187,7 @@ def try_graph(job: tuple[Graph, int]) -> GraphResult:
         world.check_histories()
     except InvariantViolation as broken:
         mistake = str(broken)
-    return GraphResult(graph, progress_s, bound_s, len(stage.recorder.led) - led, mistake)
+    return GraphResult(graph, progress_s, bound_s, len(stage.recorder.leader_ballots) - led, mistake)
 
 
 def _let_fall_behind(stage: Stage, graph: Graph) -> None:

@@ -19,8 +19,8 @@ from kvstore.paxos.messages import Transfer
 from kvstore.paxos.types import Ballot, NodeId
 from kvstore.replica.replica import Replica
 from kvstore.sim import InvariantViolation, World, WorldConfig
-from kvstore.sim.diagrams.labels import Kind
-from kvstore.sim.diagrams.recording import NEWS_S, Arrow, FaultSpan, Mark, MarkKind, Recorder
+from kvstore.sim.diagrams.labels import MessageKind
+from kvstore.sim.diagrams.recording import CAUSE_WINDOW_S, Arrow, FaultSpan, Mark, MarkKind, Recorder
 from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded
 from kvstore.sim.engine.process import Process, ProcessState
 from kvstore.sim.linearizability.history import Failed, Unknown
@@ -35,17 +35,17 @@ _ROUTE: Final = 11
 HEADING: Final = f"{'time in ms':>11}  {'from → to':<{_ROUTE}}  {'message':<{_WHAT}}  what it caused"
 
 _COLORS: Final = {
-    Kind.PREPARE: "blue",
-    Kind.PROMISE: "cyan",
-    Kind.ACCEPT: "yellow",
-    Kind.ACCEPTED: "green",
-    Kind.NACK: "red",
-    Kind.SUSPECT: "magenta",
-    Kind.HEARTBEAT: "bright_black",
-    Kind.CATCH_UP: "bright_cyan",
-    Kind.FORWARD: "bright_magenta",
-    Kind.TRANSFER: "bright_blue",
-    Kind.CLIENT: "white",
+    MessageKind.PREPARE: "blue",
+    MessageKind.PROMISE: "cyan",
+    MessageKind.ACCEPT: "yellow",
+    MessageKind.ACCEPTED: "green",
+    MessageKind.NACK: "red",
+    MessageKind.PRE_VOTE: "magenta",
+    MessageKind.HEARTBEAT: "bright_black",
+    MessageKind.CATCH_UP: "bright_cyan",
+    MessageKind.FORWARD: "bright_magenta",
+    MessageKind.TRANSFER: "bright_blue",
+    MessageKind.CLIENT: "white",
 }
 
 
@@ -64,7 +64,7 @@ class Story:
     def hear(self, event: Event) -> None:
         """To be called after the recorder heard of ``event``."""
         if self.has_begun:
-            self._tell_until(event.at - NEWS_S)
+            self._tell_until(event.at - CAUSE_WINDOW_S)
 
     def begin(self) -> None:
         """The recorder forgot the past."""
@@ -75,7 +75,7 @@ class Story:
         self._tell_until(float("inf"))
 
     def _tell_until(self, time: float) -> None:
-        order = self._recorder.order
+        order = self._recorder.timeline
         while self._told < len(order):
             item = order[self._told]
             if _time_of(item) > time:
@@ -103,10 +103,10 @@ def line_of(item: Arrow | Mark | FaultSpan) -> str:
 def _arrow_line(arrow: Arrow) -> str:
     text = f"{arrow.text} (a copy)" if arrow.copy_of is not None else arrow.text
     color = _COLORS[arrow.kind]
-    if arrow.kind is Kind.CLIENT:
+    if arrow.kind is MessageKind.CLIENT:
         return _line(_time_of(arrow), f"{arrow.sender} → {arrow.to}", text, "", color=color)
-    if arrow.lost:
-        return _line(_time_of(arrow), f"{arrow.sender} ↛ {arrow.to}", text, f"nothing: {arrow.lost}", color=color)
+    if arrow.error:
+        return _line(_time_of(arrow), f"{arrow.sender} ↛ {arrow.to}", text, f"nothing: {arrow.error}", color=color)
     effects = ", ".join(dict.fromkeys(mark.text for mark in arrow.effects))
     caused = f"{arrow.to} {effects}" if effects else ""
     return _line(_time_of(arrow), f"{arrow.sender} → {arrow.to}", text, caused, color=color)
@@ -121,8 +121,8 @@ def _line(at: float, route: str, what: str, caused: str, *, color: str | None = 
 def _time_of(item: Arrow | Mark | FaultSpan) -> float:
     match item:
         case Arrow():
-            assert item.landed_at is not None
-            return item.landed_at
+            assert item.ended_at is not None
+            return item.ended_at
         case Mark():
             return item.at
         case FaultSpan():
@@ -159,7 +159,7 @@ class Stage:
         self.seed = seed
         self.world = World(seed, config)
         self.recorder = Recorder(self.world.node_ids, self.world.consensus.configuration_at)
-        self.world.trace.subscribe(self.recorder.hear)
+        self.world.trace.subscribe(self.recorder.record)
         self.story = Story(self.recorder, tell or (lambda _line: None), heartbeats=heartbeats)
         self.world.trace.subscribe(self.story.hear)
         self._watched: list[Callable[[Event], bool]] = []
@@ -201,7 +201,7 @@ class Stage:
         for process in self.world.processes.values():
             process.commit_state()
         self.decided_before = self.world.consensus.decided_end
-        self.recorder.forget_the_past()
+        self.recorder.reset_timeline()
         self.story.begin()
         self.note(text)
 

@@ -21,10 +21,10 @@ from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli.director import HEADING, Stage, teaching_config
 from kvstore.sim.cli.options import EXIT_BROKEN, FAULTS, plain_console, version
 from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
-from kvstore.sim.diagrams.labels import value_words
-from kvstore.sim.diagrams.mermaid import mermaid
+from kvstore.sim.diagrams.labels import format_value
+from kvstore.sim.diagrams.mermaid import render_mermaid
 from kvstore.sim.diagrams.recording import Recorder
-from kvstore.sim.diagrams.svg import html, svg
+from kvstore.sim.diagrams.svg import render_html, render_svg
 
 __all__ = ["LogRow", "Outcome", "play", "run", "show"]
 
@@ -93,13 +93,13 @@ def play(stage: Stage, acts: Callable[[Stage], None], *, story: list[str]) -> Ou
         law=broken.invariant if broken else "",
         detail=broken.detail if broken else "",
         last_events=str(broken) if broken else "",
-        messages=dict(sorted(recorder.sent.items())),
-        lost=dict(sorted(recorder.lost.items())),
+        messages=dict(sorted(recorder.sent_counts.items())),
+        lost=dict(sorted(recorder.drop_counts.items())),
         heartbeats_untold=stage.story.heartbeats_untold,
         faults=dict(sorted(faults.items())),
         checked=dict(world.tracker.checks),
         answered=sum(client.completed for client in world.clients),
-        leader_ballots=tuple(recorder.led),
+        leader_ballots=tuple(recorder.leader_ballots),
         simulated_s=world.scheduler.now,
     )
 
@@ -109,8 +109,8 @@ def _log(stage: Stage) -> tuple[LogRow, ...]:
     return tuple(
         LogRow(
             slot=slot,
-            ballot=str(stage.recorder.chosen_at.get(slot, "")),
-            value=value_words(consensus.chosen[slot]),
+            ballot=str(stage.recorder.chosen_ballots.get(slot, "")),
+            value=format_value(consensus.chosen[slot]),
             decided_by=tuple(node for node, log in consensus.logs.items() if slot in log),
         )
         for slot in sorted(consensus.chosen)
@@ -148,9 +148,9 @@ def _counts(counts: dict[str, int]) -> str:
 
 NODES_MAX: Final = 9
 DIAGRAMS: Final[dict[str, Callable[[Recorder, str], str]]] = {
-    ".mmd": lambda recorder, _title: mermaid(recorder),
-    ".svg": svg,
-    ".html": html,
+    ".mmd": lambda recorder, _title: render_mermaid(recorder),
+    ".svg": render_svg,
+    ".html": render_html,
 }
 
 

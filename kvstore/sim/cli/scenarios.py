@@ -171,7 +171,7 @@ def _gap(stage: Stage) -> None:
     stage.cut("1 no longer reaches 2 and 3", [(1, 2), (1, 3)])
     stage.put("alice", 1, "x", "1", timeouts=12.0)
     stage.until_event("an Accept was lost", lambda e: isinstance(e, MessageDropped) and isinstance(e.message, Accept))
-    stage.until("both were", lambda: sum(stage.recorder.lost.values()) >= 2)
+    stage.until("both were", lambda: sum(stage.recorder.drop_counts.values()) >= 2)
     stage.heal()
     stage.put("bob", 1, "y", "2", timeouts=12.0)
     stage.until_event("a follower has accepted the second slot", _accepted(2, 3, proposer=1))

@@ -40,17 +40,17 @@ from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response
 
 __all__ = [
-    "Kind",
-    "action_words",
-    "kind_of",
-    "message_words",
-    "outcome_words",
-    "slots_words",
-    "value_words",
+    "MessageKind",
+    "classify_message",
+    "format_action",
+    "format_message",
+    "format_outcome",
+    "format_slots",
+    "format_value",
 ]
 
 
-class Kind(enum.Enum):
+class MessageKind(enum.Enum):
     """What a message is for. The value is how legends name it."""
 
     PREPARE = "Prepare"
@@ -58,7 +58,7 @@ class Kind(enum.Enum):
     ACCEPT = "Accept"
     ACCEPTED = "Accepted"
     NACK = "Nack"
-    SUSPECT = "PreVote, PreVoteReply"
+    PRE_VOTE = "PreVote, PreVoteReply"
     HEARTBEAT = "Heartbeat, HeartbeatReply"
     CATCH_UP = "CatchUp, Decided"
     FORWARD = "Forward, ReadIndex"
@@ -66,33 +66,33 @@ class Kind(enum.Enum):
     CLIENT = "clients"
 
 
-def kind_of(message: AnyMessage) -> Kind:
+def classify_message(message: AnyMessage) -> MessageKind:
     match message:
         case Prepare():
-            return Kind.PREPARE
+            return MessageKind.PREPARE
         case Promise():
-            return Kind.PROMISE
+            return MessageKind.PROMISE
         case Accept():
-            return Kind.ACCEPT
+            return MessageKind.ACCEPT
         case Accepted():
-            return Kind.ACCEPTED
+            return MessageKind.ACCEPTED
         case Nack():
-            return Kind.NACK
+            return MessageKind.NACK
         case PreVote() | PreVoteReply():
-            return Kind.SUSPECT
+            return MessageKind.PRE_VOTE
         case Heartbeat() | HeartbeatReply():
-            return Kind.HEARTBEAT
+            return MessageKind.HEARTBEAT
         case CatchUp() | Decided() | SnapshotOffer() | StateDigest():
-            return Kind.CATCH_UP
+            return MessageKind.CATCH_UP
         case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | LeaseTtl() | LeaseTtlReply():
-            return Kind.FORWARD
+            return MessageKind.FORWARD
         case Transfer():
-            return Kind.TRANSFER
+            return MessageKind.TRANSFER
         case _:
             assert_never(message)
 
 
-def message_words(message: AnyMessage) -> str:
+def format_message(message: AnyMessage) -> str:
     match message:
         case PreVote():
             return "Suspect: I hear no leader, do you?"
@@ -102,11 +102,11 @@ def message_words(message: AnyMessage) -> str:
             return f"Prepare {ballot} from slot {from_slot}"
         case Promise():
             more = "" if message.next_slot is None else ", and more"
-            return f"Promise {message.ballot}: accepted {_entries(message.accepted)}{more}"
+            return f"Promise {message.ballot}: accepted {_format_entries(message.accepted)}{more}"
         case Accept():
-            return f"Accept {message.ballot} slot {message.slot}: {value_words(message.value)}"
+            return f"Accept {message.ballot} slot {message.slot}: {format_value(message.value)}"
         case Accepted(ballot, start, end):
-            return f"Accepted {ballot} {slots_words(start, end)}"
+            return f"Accepted {ballot} {format_slots(start, end)}"
         case Nack(promised):
             return f"Nack: promised {promised}"
         case Heartbeat():
@@ -116,13 +116,13 @@ def message_words(message: AnyMessage) -> str:
         case CatchUp(from_slot):
             return f"CatchUp from slot {from_slot}"
         case Decided(entries):
-            return f"Decided: {_entries(entries)}"
+            return f"Decided: {_format_entries(entries)}"
         case SnapshotOffer(first_slot):
             return f"SnapshotOffer from slot {first_slot}"
         case Transfer(ballot):
             return f"Transfer {ballot}: lead, please"
         case Forward():
-            return f"Forward: {_batch(message.batch)}"
+            return f"Forward: {_format_batch(message.batch)}"
         case ForwardRejected():
             return "ForwardRefused: nothing of it was proposed"
         case StateDigest():
@@ -140,19 +140,19 @@ def message_words(message: AnyMessage) -> str:
             assert_never(message)
 
 
-def value_words(value: Value) -> str:
+def format_value(value: Value) -> str:
     match value:
         case Noop():
             return "no-op"
         case Configuration():
             return f"configuration {value.epoch}"
         case Payload(data):
-            return _batch(CommandBatch.FromString(data))
+            return _format_batch(CommandBatch.FromString(data))
         case _:
             assert_never(value)
 
 
-def action_words(action: Action | LeaseOrLockRequest | None) -> str:
+def format_action(action: Action | LeaseOrLockRequest | None) -> str:
     match action:
         case None:
             return "open a session"
@@ -178,7 +178,7 @@ def action_words(action: Action | LeaseOrLockRequest | None) -> str:
             assert_never(action)
 
 
-def outcome_words(outcome: Outcome | Reply) -> str:
+def format_outcome(outcome: Outcome | Reply) -> str:
     match outcome:
         case Response():
             return f"done, revision {outcome.revision}"
@@ -192,21 +192,21 @@ def outcome_words(outcome: Outcome | Reply) -> str:
             return type(outcome).__name__
 
 
-def slots_words(start: Slot, end: Slot) -> str:
+def format_slots(start: Slot, end: Slot) -> str:
     """Of the slots [start, end)."""
     return f"slot {start}" if end - start == 1 else f"slots {start} to {end - 1}"
 
 
-def _entries(entries: Iterable[AcceptedEntry | DecidedEntry]) -> str:
-    listed = [f"slot {e.slot} at {e.ballot} {value_words(e.value)}" for e in entries]
-    return ", ".join(listed) or "nothing"
+def _format_entries(entries: Iterable[AcceptedEntry | DecidedEntry]) -> str:
+    labels = [f"slot {e.slot} at {e.ballot} {format_value(e.value)}" for e in entries]
+    return ", ".join(labels) or "nothing"
 
 
-def _batch(batch: CommandBatch) -> str:
-    return ", ".join(map(_entry, batch.entries))
+def _format_batch(batch: CommandBatch) -> str:
+    return ", ".join(map(_format_command, batch.entries))
 
 
-def _entry(entry: Entry) -> str:
+def _format_command(entry: Entry) -> str:
     match entry.WhichOneof("command"):
         case "put":
             return f"put {_text(entry.put.key)}={_text(entry.put.value)}"
@@ -215,9 +215,9 @@ def _entry(entry: Entry) -> str:
         case "txn":
             return f"compare and swap {_text(entry.txn.compare[0].key)}" if entry.txn.compare else "transaction"
         case "lease_grant":
-            return action_words(entry.lease_grant)
+            return format_action(entry.lease_grant)
         case "lease_revoke":
-            return action_words(entry.lease_revoke)
+            return format_action(entry.lease_revoke)
         case "expire_leases":
             return f"end leases {' '.join(map(str, entry.expire_leases.ids)) or 'of nobody'}"
         case other:

@@ -12,26 +12,44 @@ sight while time scrolls by.
 from html import escape
 from typing import Final
 
-from kvstore.sim.diagrams.labels import Kind
-from kvstore.sim.diagrams.layout import LANE_PX, SILENT, TOP_PX, Layout, Placed, Span, is_broken, spans_of
+from kvstore.sim.diagrams.labels import MessageKind
+from kvstore.sim.diagrams.layout import (
+    NODE_PX,
+    TOP_PX,
+    UNLABELED,
+    Layout,
+    Placement,
+    StateSpan,
+    find_state_spans,
+    is_broken,
+)
 from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Recorder
 
-__all__ = ["COLORS", "DOTS", "LABELS", "STYLE", "drawing", "html", "sign", "svg"]
+__all__ = [
+    "_COLORS",
+    "_LEGEND_SYMBOLS",
+    "_STYLE",
+    "_SYMBOLS",
+    "_draw_diagram",
+    "_draw_symbol",
+    "render_html",
+    "render_svg",
+]
 
-COLORS: Final = {
-    Kind.PREPARE: "#2563eb",
-    Kind.PROMISE: "#0891b2",
-    Kind.ACCEPT: "#d97706",
-    Kind.ACCEPTED: "#15803d",
-    Kind.NACK: "#dc2626",
-    Kind.SUSPECT: "#9333ea",
-    Kind.HEARTBEAT: "#6b7280",
-    Kind.CATCH_UP: "#0f766e",
-    Kind.FORWARD: "#be185d",
-    Kind.TRANSFER: "#4338ca",
-    Kind.CLIENT: "#111827",
+_COLORS: Final = {
+    MessageKind.PREPARE: "#2563eb",
+    MessageKind.PROMISE: "#0891b2",
+    MessageKind.ACCEPT: "#d97706",
+    MessageKind.ACCEPTED: "#15803d",
+    MessageKind.NACK: "#dc2626",
+    MessageKind.PRE_VOTE: "#9333ea",
+    MessageKind.HEARTBEAT: "#6b7280",
+    MessageKind.CATCH_UP: "#0f766e",
+    MessageKind.FORWARD: "#be185d",
+    MessageKind.TRANSFER: "#4338ca",
+    MessageKind.CLIENT: "#111827",
 }
-DOTS: Final = {
+_SYMBOLS: Final = {
     MarkKind.PROMISED: ("square", "#0891b2"),
     MarkKind.ACCEPTED: ("square", "#15803d"),
     MarkKind.CHOSEN: ("star", "#15803d"),
@@ -42,10 +60,10 @@ DOTS: Final = {
     MarkKind.STARTED: ("triangle", "#15803d"),
     MarkKind.PAUSED: ("square", "#d97706"),
     MarkKind.RESUMED: ("triangle", "#d97706"),
-    MarkKind.STANDS: ("triangle", "#2563eb"),
-    MarkKind.LEADS: ("triangle", "#d97706"),
+    MarkKind.CANDIDATE: ("triangle", "#2563eb"),
+    MarkKind.LEADER: ("triangle", "#d97706"),
 }
-LABELS: Final = {
+_LEGEND_SYMBOLS: Final = {
     "promise on disk": ("square", "#0891b2"),
     "acceptance on disk": ("square", "#15803d"),
     "… by which the value is chosen": ("star", "#15803d"),
@@ -55,7 +73,7 @@ LABELS: Final = {
 }
 _LABEL_CHARS: Final = 39
 _HEADING_PX: Final = 26
-STYLE: Final = """
+_STYLE: Final = """
 text { font: 11.5px ui-sans-serif, system-ui, "Segoe UI", "DejaVu Sans", sans-serif; fill: #1f2937; }
 .halo { paint-order: stroke; stroke: #fff; stroke-width: 5px; stroke-linejoin: round; }
 .lane { stroke: #9ca3af; stroke-width: 1.5; }
@@ -72,64 +90,70 @@ text { font: 11.5px ui-sans-serif, system-ui, "Segoe UI", "DejaVu Sans", sans-se
 """
 
 
-def svg(recorder: Recorder, title: str) -> str:
+def render_svg(recorder: Recorder, title: str) -> str:
     """A whole file, with a heading and a legend."""
     layout = Layout(recorder)
-    legend, legend_px = _legend(layout.width)
+    legend, legend_px = _draw_legend(layout.width)
     top = _HEADING_PX + legend_px
     width, height = layout.width, layout.height + top
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width:.0f} {height:.0f}" '
         f'width="{width:.0f}" height="{height:.0f}">\n'
-        f"<style>{STYLE}</style>\n"
+        f"<style>{_STYLE}</style>\n"
         f'<rect width="100%" height="100%" fill="#fff"/>\n'
         f'<text x="16" y="22" class="note">{escape(title)}</text>\n{legend}\n'
-        f'<g transform="translate(0 {top})">\n{drawing(layout)}\n</g>\n</svg>\n'
+        f'<g transform="translate(0 {top})">\n{_draw_diagram(layout)}\n</g>\n</svg>\n'
     )
 
 
-def drawing(layout: Layout, *, heads: bool = True) -> str:
+def _draw_diagram(layout: Layout, *, headings: bool = True) -> str:
     """``heads``: with the names of the lanes. What is written lies above all that is drawn."""
     recorder = layout.recorder
-    parts = [_markers()]
+    parts = [_define_arrowheads()]
     bottom = layout.height - 16
-    for lane in layout.lanes:
-        x = layout.x(lane)
-        name = f"node {lane}" if lane in recorder.nodes else lane
-        if heads:
+    for participant in layout.participants:
+        x = layout.x(participant)
+        name = f"node {participant}" if participant in recorder.nodes else participant
+        if headings:
             parts.append(f'<text class="head" x="{x:.1f}" y="{TOP_PX - 24}">{escape(name)}</text>')
-        dash = "" if lane in recorder.nodes else ' stroke-dasharray="2 4"'
+        dash = "" if participant in recorder.nodes else ' stroke-dasharray="2 4"'
         parts.append(f'<line class="lane" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP_PX - 14}" y2="{bottom:.1f}"{dash}/>')
-    parts += [_span(layout, span) for span in spans_of(recorder)]
-    parts += [_fault_bar(layout, span, index) for index, span in enumerate(recorder.faults)]
+    parts += [_draw_state_span(layout, span) for span in find_state_spans(recorder)]
+    parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recorder.faults)]
     parts += [
         f'<text class="time" x="98" y="{y + 4:.1f}">⋮ {seconds * 1000:.0f} ms pass ⋮</text>'
         for y, seconds in layout.breaks
     ]
-    parts += [_idle(layout, arrow) for arrow in recorder.arrows if arrow.is_idle]
-    arrows = [(placed, placed.item) for placed in layout.placed if isinstance(placed.item, Arrow)]
-    parts += [_arrow(layout, arrow, placed) for placed, arrow in arrows]
-    parts += [_arrow_label(layout, arrow, placed) for placed, arrow in arrows]
-    parts += [_placed(layout, placed) for placed in layout.placed if not isinstance(placed.item, Arrow)]
-    parts += _clock(layout)
+    parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recorder.arrows if arrow.is_idle]
+    arrows = [(placement, placement.item) for placement in layout.placements if isinstance(placement.item, Arrow)]
+    parts += [_draw_arrow(layout, arrow, placement) for placement, arrow in arrows]
+    parts += [_draw_arrow_label(layout, arrow, placement) for placement, arrow in arrows]
+    parts += [
+        _draw_annotation(layout, placement) for placement in layout.placements if not isinstance(placement.item, Arrow)
+    ]
+    parts += _draw_timestamps(layout)
     return "\n".join(part for part in parts if part)
 
 
-def _placed(layout: Layout, placed: Placed) -> str:
-    match placed.item:
+def _draw_annotation(layout: Layout, placement: Placement) -> str:
+    match placement.item:
         case Mark(kind=MarkKind.NOTE):
-            return _band(layout, placed.y, placed.item.text, "note", "#f3f4f6")
+            return _draw_banner(layout, placement.y, placement.item.text, "note", "#f3f4f6")
         case Mark():
-            return _mark(layout, placed.item, placed.y)
+            return _draw_mark(layout, placement.item, placement.y)
         case FaultSpan():
-            text = f"{placed.item.kind} is over" if placed.ends else f"{placed.item.kind}: {placed.item.text}"
-            return _band(layout, placed.y, text, "fault", "#fef2f2")
+            text = (
+                f"{placement.item.kind} is over"
+                if placement.is_fault_end
+                else f"{placement.item.kind}: {placement.item.text}"
+            )
+            return _draw_banner(layout, placement.y, text, "fault", "#fef2f2")
         case _:
             return ""
 
 
-def _band(layout: Layout, y: float, text: str, style: str, color: str) -> str:
-    left = layout.x(layout.lanes[0]) - 60
+def _draw_banner(layout: Layout, y: float, text: str, style: str, color: str) -> str:
+    left = layout.x(layout.participants[0]) - 60
     return (
         f'<rect x="{left:.1f}" y="{y - 12:.1f}" width="{layout.width - left - 10:.1f}" height="19" rx="4" '
         f'fill="{color}" fill-opacity=".92"/>'
@@ -137,21 +161,21 @@ def _band(layout: Layout, y: float, text: str, style: str, color: str) -> str:
     )
 
 
-def _arrow(layout: Layout, arrow: Arrow, placed: Placed) -> str:
+def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
     x1, x2 = layout.x(arrow.sender), layout.x(arrow.to)
     direction = 1 if x2 > x1 else -1
-    color = COLORS[arrow.kind]
+    color = _COLORS[arrow.kind]
     if is_broken(arrow, layout.recorder):
-        end = x1 + direction * LANE_PX * 0.62
-        tail, marker = sign("cross", end, placed.y, color), ""
+        end = x1 + direction * NODE_PX * 0.62
+        tail, marker = _draw_symbol("cross", end, placement.y, color), ""
     else:
         end = x2 - 5 * direction
         tail, marker = "", f' marker-end="url(#m-{arrow.kind.name})"'
-    line = f'x1="{x1:.1f}" y1="{placed.from_y:.1f}" x2="{end:.1f}" y2="{placed.y:.1f}"'
-    return _group(arrow, f'<line class="wide" {line}/><line {line} stroke="{color}"{marker}/>{tail}')
+    line = f'x1="{x1:.1f}" y1="{placement.from_y:.1f}" x2="{end:.1f}" y2="{placement.y:.1f}"'
+    return _wrap_arrow(arrow, f'<line class="wide" {line}/><line {line} stroke="{color}"{marker}/>{tail}')
 
 
-def _arrow_label(layout: Layout, arrow: Arrow, placed: Placed) -> str:
+def _draw_arrow_label(layout: Layout, arrow: Arrow, placement: Placement) -> str:
     """Where it arrives, or where it leaves if it never does."""
     x1, x2 = layout.x(arrow.sender), layout.x(arrow.to)
     direction = 1 if x2 > x1 else -1
@@ -163,51 +187,51 @@ def _arrow_label(layout: Layout, arrow: Arrow, placed: Placed) -> str:
         text += " (a copy)"
     if broken:
         text += f", to {arrow.to}"
-    text = _short(text)
-    place = f'x="{x:.1f}" y="{placed.y - 4:.1f}" text-anchor="{anchor}" style="fill:{COLORS[arrow.kind]}"'
-    return _group(arrow, f'<text class="halo" {place}>{escape(text)}</text>')
+    text = _truncate(text)
+    place = f'x="{x:.1f}" y="{placement.y - 4:.1f}" text-anchor="{anchor}" style="fill:{_COLORS[arrow.kind]}"'
+    return _wrap_arrow(arrow, f'<text class="halo" {place}>{escape(text)}</text>')
 
 
-def _group(arrow: Arrow, content: str) -> str:
-    client = " client" if arrow.kind is Kind.CLIENT else ""
-    return f'<g class="arrow k-{arrow.kind.name}{client}"><title>{escape(_tip(arrow))}</title>{content}</g>'
+def _wrap_arrow(arrow: Arrow, content: str) -> str:
+    client = " client" if arrow.kind is MessageKind.CLIENT else ""
+    return f'<g class="arrow k-{arrow.kind.name}{client}"><title>{escape(_format_tooltip(arrow))}</title>{content}</g>'
 
 
-def _idle(layout: Layout, arrow: Arrow) -> str:
-    if arrow.landed_at is None:
+def _draw_idle_heartbeat(layout: Layout, arrow: Arrow) -> str:
+    if arrow.ended_at is None:
         return ""
     x1, x2 = layout.x(arrow.sender), layout.x(arrow.to)
-    x2 = x1 + (x2 - x1) * 0.3 if arrow.lost else x2
-    y1, y2 = layout.y(arrow.sent_at), layout.y(arrow.landed_at)
-    marker = "" if arrow.lost else f' marker-end="url(#m-{arrow.kind.name})"'
+    x2 = x1 + (x2 - x1) * 0.3 if arrow.error else x2
+    y1, y2 = layout.y(arrow.sent_at), layout.y(arrow.ended_at)
+    marker = "" if arrow.error else f' marker-end="url(#m-{arrow.kind.name})"'
     return (
-        f'<g class="arrow idle k-{arrow.kind.name}"><title>{escape(_tip(arrow))}</title>'
-        f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" stroke="{COLORS[arrow.kind]}"{marker}/></g>'
+        f'<g class="arrow idle k-{arrow.kind.name}"><title>{escape(_format_tooltip(arrow))}</title>'
+        f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" stroke="{_COLORS[arrow.kind]}"{marker}/></g>'
     )
 
 
-def _tip(arrow: Arrow) -> str:
-    landed = "" if arrow.landed_at is None else f" – {arrow.landed_at * 1000:.3f}"
-    lines = [f"{arrow.sender} → {arrow.to}, {arrow.sent_at * 1000:.3f}{landed} ms", arrow.full]
-    if arrow.lost:
-        lines.append(f"never arrived: {arrow.lost}" if arrow.kind is not Kind.CLIENT else arrow.lost)
+def _format_tooltip(arrow: Arrow) -> str:
+    landed = "" if arrow.ended_at is None else f" – {arrow.ended_at * 1000:.3f}"
+    lines = [f"{arrow.sender} → {arrow.to}, {arrow.sent_at * 1000:.3f}{landed} ms", arrow.detail]
+    if arrow.error:
+        lines.append(f"never arrived: {arrow.error}" if arrow.kind is not MessageKind.CLIENT else arrow.error)
     lines += [f"{mark.node} {mark.text}" for mark in arrow.effects]
     return "\n".join(lines)
 
 
-def _mark(layout: Layout, mark: Mark, y: float) -> str:
+def _draw_mark(layout: Layout, mark: Mark, y: float) -> str:
     x = layout.x(mark.node)
-    dot = DOTS.get(mark.kind)
-    shape = sign(dot[0], x, y, dot[1]) if dot else ""
+    symbol = _SYMBOLS.get(mark.kind)
+    shape = _draw_symbol(symbol[0], x, y, symbol[1]) if symbol else ""
     tip = f"{mark.at * 1000:.3f} ms: {mark.node} {mark.text}"
     label = ""
-    if mark.kind not in SILENT:
-        text = _short(_fact(mark))
+    if mark.kind not in UNLABELED:
+        text = _truncate(_format_mark(mark))
         label = f'<text class="fact halo" x="{x + 11:.1f}" y="{y + 4:.1f}">{escape(text)}</text>'
     return f'<g class="mark"><title>{escape(tip)}</title>{shape}{label}</g>' if shape or label else ""
 
 
-def _fact(mark: Mark) -> str:
+def _format_mark(mark: Mark) -> str:
     """The lane says who."""
     first, last = mark.slots or (0, 0)
     slots = f"slot {first}" if last - first == 1 else f"slots {first} to {last - 1}"
@@ -218,15 +242,15 @@ def _fact(mark: Mark) -> str:
             return f"accepts {slots}: chosen"
         case MarkKind.DECIDED:
             return f"decides, applies {slots}"
-        case MarkKind.LEADS:
+        case MarkKind.LEADER:
             return f"leads in ballot {mark.ballot}"
-        case MarkKind.STANDS:
+        case MarkKind.CANDIDATE:
             return f"stands in ballot {mark.ballot}"
         case _:
             return mark.text
 
 
-def sign(shape: str, x: float, y: float, color: str) -> str:
+def _draw_symbol(shape: str, x: float, y: float, color: str) -> str:
     match shape:
         case "square":
             return f'<rect x="{x - 4:.1f}" y="{y - 4:.1f}" width="8" height="8" fill="{color}" stroke="#fff"/>'
@@ -244,20 +268,20 @@ def sign(shape: str, x: float, y: float, color: str) -> str:
             return f'<path d="{path}" stroke="{color}" stroke-width="2.4" fill="none"/>'
 
 
-def _span(layout: Layout, span: Span) -> str:
-    x, y1, y2 = layout.x(span.lane), layout.y(span.since), layout.y(span.until)
-    tip = f"<title>{escape(f'node {span.lane} {span.what} {span.text}'.strip())}</title>"
-    if span.what in {"leads", "stands"}:
+def _draw_state_span(layout: Layout, span: StateSpan) -> str:
+    x, y1, y2 = layout.x(span.participant), layout.y(span.since), layout.y(span.until)
+    tip = f"<title>{escape(f'node {span.participant} {span.state} {span.ballot}'.strip())}</title>"
+    if span.state in {"leads", "stands"}:
         height = max(2.0, y2 - y1)
         place = f'x="{x - 6:.1f}" y="{y1:.1f}" width="12" height="{height:.1f}" rx="3"'
-        return f'<rect class="{span.what}" {place}>{tip}</rect>'
+        return f'<rect class="{span.state}" {place}>{tip}</rect>'
     line = f'x1="{x:.1f}" x2="{x:.1f}" y1="{y1:.1f}" y2="{y2:.1f}"'
-    below = f'<line class="down" {line}/>' if span.what == "down" else ""
-    style = "down2" if span.what == "down" else "paused"
+    below = f'<line class="down" {line}/>' if span.state == "down" else ""
+    style = "down2" if span.state == "down" else "paused"
     return f'{below}<line class="{style}" {line}>{tip}</line>'
 
 
-def _fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
+def _draw_fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
     x = 104 + 6 * (index % 7)
     y1 = layout.y(span.since)
     y2 = layout.y(span.until if span.until is not None else layout.recorder.now)
@@ -267,35 +291,35 @@ def _fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
     )
 
 
-def _clock(layout: Layout) -> list[str]:
+def _draw_timestamps(layout: Layout) -> list[str]:
     """A time every now and then."""
     parts: list[str] = []
     last = 0.0
-    taken = [y for y, _ in layout.breaks]
-    for placed in layout.placed:
-        at = placed.item.landed_at if isinstance(placed.item, Arrow) else None
-        if at is None or placed.y < last + 38 or any(abs(placed.y - y) < 14 for y in taken):
+    break_ys = [y for y, _ in layout.breaks]
+    for placement in layout.placements:
+        at = placement.item.ended_at if isinstance(placement.item, Arrow) else None
+        if at is None or placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in break_ys):
             continue
-        last = placed.y
-        parts.append(f'<text class="time" x="92" y="{placed.y + 4:.1f}">{at * 1000:.1f} ms</text>')
+        last = placement.y
+        parts.append(f'<text class="time" x="92" y="{placement.y + 4:.1f}">{at * 1000:.1f} ms</text>')
     return parts
 
 
-def _markers() -> str:
+def _define_arrowheads() -> str:
     heads = "".join(
         f'<marker id="m-{kind.name}" viewBox="0 0 10 10" refX="9" refY="5" markerWidth="7" markerHeight="7" '
         f'orient="auto-start-reverse"><path d="M0 0L10 5L0 10z" fill="{color}"/></marker>'
-        for kind, color in COLORS.items()
+        for kind, color in _COLORS.items()
     )
     return f"<defs>{heads}</defs>"
 
 
-def _legend(width: float) -> tuple[str, int]:
+def _draw_legend(width: float) -> tuple[str, int]:
     """And how high it is."""
     parts: list[str] = []
     x, y = 16.0, 18.0
-    entries: list[tuple[str, str, str]] = [(kind.value, "line", color) for kind, color in COLORS.items()]
-    entries += [(text, shape, color) for text, (shape, color) in LABELS.items()]
+    entries: list[tuple[str, str, str]] = [(kind.value, "line", color) for kind, color in _COLORS.items()]
+    entries += [(text, shape, color) for text, (shape, color) in _LEGEND_SYMBOLS.items()]
     entries += [("leads", "bar", "#fbbf24"), ("stands", "bar", "#93c5fd")]
     for text, shape, color in entries:
         entry_px = 40 + 6.4 * len(text)
@@ -303,18 +327,18 @@ def _legend(width: float) -> tuple[str, int]:
             x, y = 16.0, y + 20
         match shape:
             case "line":
-                drawn = f'<line x1="{x}" x2="{x + 20}" y1="{y - 4}" y2="{y - 4}" stroke="{color}" stroke-width="2.5"/>'
+                sample = f'<line x1="{x}" x2="{x + 20}" y1="{y - 4}" y2="{y - 4}" stroke="{color}" stroke-width="2.5"/>'
             case "bar":
-                drawn = f'<rect x="{x + 4}" y="{y - 11}" width="12" height="14" rx="3" fill="{color}"/>'
+                sample = f'<rect x="{x + 4}" y="{y - 11}" width="12" height="14" rx="3" fill="{color}"/>'
             case _:
-                drawn = sign(shape, x + 11, y - 4, color)
-        parts.append(f'{drawn}<text x="{x + 26:.1f}" y="{y}">{escape(text)}</text>')
+                sample = _draw_symbol(shape, x + 11, y - 4, color)
+        parts.append(f'{sample}<text x="{x + 26:.1f}" y="{y}">{escape(text)}</text>')
         x += entry_px
     height = int(y + 14)
     return f'<g transform="translate(0 {_HEADING_PX})">{"".join(parts)}</g>', height
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     return text if len(text) <= _LABEL_CHARS else text[: _LABEL_CHARS - 1] + "…"
 
 
@@ -375,32 +399,33 @@ for (const box of document.querySelectorAll(".legend input")) {
 """
 
 
-def html(recorder: Recorder, title: str) -> str:
+def render_html(recorder: Recorder, title: str) -> str:
     layout = Layout(recorder)
-    used = dict.fromkeys(arrow.kind for arrow in recorder.arrows)
+    used_kinds = dict.fromkeys(arrow.kind for arrow in recorder.arrows)
     kinds = "".join(
         f'<label><input type="checkbox" checked value="k-{kind.name}"><i style="background:{color}"></i>'
         f"{escape(kind.value)}</label>"
-        for kind, color in COLORS.items()
-        if kind in used
+        for kind, color in _COLORS.items()
+        if kind in used_kinds
     )
-    signs = "".join(
-        f'<span><svg width="18" height="18">{sign(shape, 9, 9, color)}</svg>{escape(text)}</span>'
-        for text, (shape, color) in LABELS.items()
+    symbols = "".join(
+        f'<span><svg width="18" height="18">{_draw_symbol(shape, 9, 9, color)}</svg>{escape(text)}</span>'
+        for text, (shape, color) in _LEGEND_SYMBOLS.items()
     )
     bars = '<span><b style="background:#fbbf24"></b>leads</span><span><b style="background:#93c5fd"></b>stands</span>'
     names = "".join(
-        f'<span style="left:{layout.x(lane):.0f}px">{escape(f"node {lane}" if lane in recorder.nodes else lane)}</span>'
-        for lane in layout.lanes
+        f'<span style="left:{layout.x(participant):.0f}px">'
+        f"{escape(f'node {participant}' if participant in recorder.nodes else participant)}</span>"
+        for participant in layout.participants
     )
     width, height = layout.width, layout.height - _CROP_PX
     return (
         f'<!DOCTYPE html>\n<html lang="en"><head><meta charset="utf-8"><title>{escape(title)}</title>\n'
-        f"<style>{_PAGE_STYLE}{STYLE}</style></head>\n<body>\n"
+        f"<style>{_PAGE_STYLE}{_STYLE}</style></head>\n<body>\n"
         f'<header style="min-width:{width:.0f}px"><h1>{escape(title)}</h1>\n'
-        f'<div class="legend">{kinds}{signs}{bars}</div>\n'
+        f'<div class="legend">{kinds}{symbols}{bars}</div>\n'
         f'<div class="lanes">{names}</div></header>\n'
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width:.0f}" height="{height:.0f}" '
-        f'viewBox="0 {_CROP_PX} {width:.0f} {height:.0f}">\n{drawing(layout, heads=False)}\n</svg>\n'
+        f'viewBox="0 {_CROP_PX} {width:.0f} {height:.0f}">\n{_draw_diagram(layout, headings=False)}\n</svg>\n'
         f'<div id="tip"></div>\n<script>{_SCRIPT}</script>\n</body></html>\n'
     )

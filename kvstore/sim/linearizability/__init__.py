@@ -6,12 +6,12 @@ all judge by ``model``, which shares nothing with the store. Nothing here knows 
 
 from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, Opaque
 from kvstore.sim.linearizability.history import (
+    Anomaly,
     Failed,
     History,
     Operation,
     Outcome,
     Recorder,
-    Rule,
     Unknown,
     Verdict,
     Violation,
@@ -41,6 +41,7 @@ from kvstore.sim.linearizability.search_checker import search
 
 __all__ = [
     "Action",
+    "Anomaly",
     "Command",
     "CompareAndSwap",
     "Delete",
@@ -59,7 +60,6 @@ __all__ = [
     "Range",
     "Recorder",
     "Response",
-    "Rule",
     "Unknown",
     "Verdict",
     "Violation",

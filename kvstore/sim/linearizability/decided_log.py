@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from kvstore.sim.linearizability.history import History, Request, Rule, Violation
+from kvstore.sim.linearizability.history import Anomaly, History, Request, Violation
 from kvstore.sim.linearizability.model import Action, EndLease, Model, Response
 
 __all__ = ["Command", "Explained", "LoggedSlot", "Opaque", "explain_by_logs"]
@@ -34,8 +34,8 @@ class Command:
     action: Action | EndLease | Opaque
     session: int = 0
     sequence: int = 0
-    refused: bool = False
-    asked: bool = True
+    rejected: bool = False
+    from_client: bool = True
 
 
 LoggedSlot = tuple[int, tuple[Command, ...]]
@@ -82,10 +82,10 @@ def _merged(logs: Mapping[Hashable, Iterable[LoggedSlot]]) -> tuple[dict[int, tu
             first = first_replica.setdefault(slot, replica)
             if decided != tuple(commands):
                 expected, actual = f"{first}: {decided}", f"{replica}: {tuple(commands)}"
-                violations.append(Violation(Rule.AGREEMENT, (), expected, actual, slot=slot))
+                violations.append(Violation(Anomaly.LOG_DIVERGENCE, (), expected, actual, slot=slot))
     if slots:
         violations.extend(
-            Violation(Rule.LOG_WHOLE, (), "every slot up to the last", "a hole", slot=slot)
+            Violation(Anomaly.MISSING_SLOT, (), "every slot up to the last", "a hole", slot=slot)
             for slot in range(min(slots), max(slots))
             if slot not in slots
         )
@@ -102,13 +102,13 @@ class _Replay:
         self._model = Model(revision=history.revision, entries=history.entries)
         self._observers: dict[int, list[Request]] = defaultdict(list)
         for request in requests:
-            if request.response is not None and not request.effective and not request.identity:
+            if request.response is not None and not request.changed_state and not request.session_key:
                 self._observers[request.response.revision].append(request)
         self._observe()
 
     def run(self, slot: int, command: Command) -> None:
         identity = (command.session, command.sequence)
-        if command.refused or isinstance(command.action, Opaque) or identity in self.by_identity:
+        if command.rejected or isinstance(command.action, Opaque) or identity in self.by_identity:
             return
         applied = self._model.apply(command.action)
         run = _Run(slot, command, applied.response, bool(applied.changes))
@@ -143,26 +143,26 @@ class _Matching:
         self._replay = replay
         self._owned: set[int] = set()  # revisions
         for request in requests:
-            if request.identity is not None:
-                self._match_session(request, request.identity)
-            elif request.response is not None and request.effective:
+            if request.session_key is not None:
+                self._match_session(request, request.session_key)
+            elif request.response is not None and request.changed_state:
                 self._match_revision(request, request.response)
         for request in replay.unseen():
-            self._violate(Rule.RESPONSE, (request,), f"at most revision {replay.revision}", request.response)
+            self._violate(Anomaly.WRONG_RESPONSE, (request,), f"at most revision {replay.revision}", request.response)
         self._match_rest(requests)
 
     def _match_session(self, request: Request, identity: tuple[int, int]) -> None:
         run = self._replay.by_identity.get(identity)
         if run is None:
             if request.response is not None:
-                self._violate(Rule.ACKNOWLEDGED, (request,), f"{identity} in the log", "it was never decided")
+                self._violate(Anomaly.LOST_WRITE, (request,), f"{identity} in the log", "it was never decided")
             return
         revision = run.response.revision
         self._owned.add(revision if run.effective else 0)
         if run.command.action != request.action:
-            self._violate(Rule.THIN_AIR, (request,), request.action, run.command.action, run)
+            self._violate(Anomaly.PHANTOM_WRITE, (request,), request.action, run.command.action, run)
         elif request.failed:
-            self._violate(Rule.NEVER, (request,), "not in the log", run.command.action, run)
+            self._violate(Anomaly.FAILED_WRITE_APPLIED, (request,), "not in the log", run.command.action, run)
         elif request.response is None:
             if run.effective:
                 self.explained.unknown_writes[revision] = request
@@ -173,7 +173,7 @@ class _Matching:
         run = self._replay.by_revision.get(response.revision)
         if run is None or run.command.session or run.command.action != request.action:
             actual = "nothing" if run is None else run.command
-            self._violate(Rule.ACKNOWLEDGED, (request,), request.action, actual, run)
+            self._violate(Anomaly.LOST_WRITE, (request,), request.action, actual, run)
             return
         self._owned.add(response.revision)
         if not response.matches(run.response):
@@ -183,12 +183,12 @@ class _Matching:
         """Gives each revision that nobody owns yet to an unknown write that does the same."""
         unknown: dict[Action, list[Request]] = defaultdict(list)
         for request in sorted(requests, key=lambda request: -request.invoked_at):
-            if request.unknown and request.identity is None:
+            if request.unknown and request.session_key is None:
                 unknown[request.action].append(request)
         others: dict[Action, list[Request]] | None = None
         for revision, run in self._replay.by_revision.items():
             action = run.command.action
-            if revision in self._owned or not run.command.asked:
+            if revision in self._owned or not run.command.from_client:
                 continue
             assert not isinstance(action, EndLease | Opaque)
             if not run.command.session and unknown[action]:
@@ -200,7 +200,7 @@ class _Matching:
             self._violate(blame(same), tuple(same[:2]), "one request for each change", run.command, run)
 
     def _violate(
-        self, rule: Rule, requests: tuple[Request, ...], expected: object, actual: object, run: _Run | None = None
+        self, rule: Anomaly, requests: tuple[Request, ...], expected: object, actual: object, run: _Run | None = None
     ) -> None:
         operations = tuple(operation for request in requests for operation in request.operations)
         slot = None if run is None else run.slot
@@ -211,14 +211,14 @@ class _Matching:
 def differs(request: Request, expected: Response) -> Violation:
     response = request.response
     assert response is not None
-    return Violation(Rule.RESPONSE, request.operations, expected, response, revision=response.revision)
+    return Violation(Anomaly.WRONG_RESPONSE, request.operations, expected, response, revision=response.revision)
 
 
-def blame(same: list[Request]) -> Rule:
+def blame(same: list[Request]) -> Anomaly:
     """Which rule a change breaks for which there is no request left, though these ask for the same."""
     if not same:
-        return Rule.THIN_AIR
-    return Rule.NEVER if all(request.failed for request in same) else Rule.ONCE
+        return Anomaly.PHANTOM_WRITE
+    return Anomaly.FAILED_WRITE_APPLIED if all(request.failed for request in same) else Anomaly.DUPLICATE_WRITE
 
 
 def _by_action(requests: list[Request]) -> dict[Action, list[Request]]:

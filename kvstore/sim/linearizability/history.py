@@ -37,17 +37,17 @@ from enum import Enum
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
 
 __all__ = [
+    "Anomaly",
     "Failed",
     "History",
     "Operation",
     "Outcome",
     "Recorder",
     "Request",
-    "Rule",
     "Unknown",
     "Verdict",
     "Violation",
-    "merge",
+    "merge_retries",
 ]
 
 
@@ -127,12 +127,12 @@ class Recorder:
         self._open: dict[int, _Open] = {}
         self._invoked = 0
 
-    def invoked(self, client: str, action: Action, *, at: float, session: int = 0, sequence: int = 0) -> int:
+    def record_invocation(self, client: str, action: Action, *, at: float, session: int = 0, sequence: int = 0) -> int:
         self._invoked += 1
         self._open[self._invoked] = _Open(client, at, action, session, sequence)
         return self._invoked
 
-    def returned(self, number: int, outcome: Outcome, *, at: float) -> Operation:
+    def record_return(self, number: int, outcome: Outcome, *, at: float) -> Operation:
         """Ends an open operation. Raises KeyError if it is not open."""
         operation = _operation(self._open.pop(number), outcome, returned_at=at)
         self._history.operations.append(operation)
@@ -148,24 +148,24 @@ def _operation(one: _Open, outcome: Outcome, *, returned_at: float | None) -> Op
     return Operation(one.client, one.invoked_at, returned_at, one.action, outcome, one.session, one.sequence)
 
 
-class Rule(Enum):
-    AGREEMENT = "replicas decided different commands for one slot"
-    LOG_WHOLE = "a slot is recorded by no replica"
-    RESPONSE = "an answer is not the model's"
-    UNIQUE_REVISION = "two writes were answered with one revision"
-    REAL_TIME = "what had returned before another was invoked took effect after it"
-    ACKNOWLEDGED = "an acknowledged write did not take effect"
-    ONCE = "a write took effect twice"
-    NEVER = "a write that definitely failed took effect"
-    THIN_AIR = "no operation explains a change"
-    SAME_ANSWER = "one (session, sequence) had two requests or two answers"
+class Anomaly(Enum):
+    LOG_DIVERGENCE = "replicas decided different commands for one slot"
+    MISSING_SLOT = "a slot is recorded by no replica"
+    WRONG_RESPONSE = "an answer is not the model's"
+    DUPLICATE_REVISION = "two writes were answered with one revision"
+    REAL_TIME_ORDER = "what had returned before another was invoked took effect after it"
+    LOST_WRITE = "an acknowledged write did not take effect"
+    DUPLICATE_WRITE = "a write took effect twice"
+    FAILED_WRITE_APPLIED = "a write that definitely failed took effect"
+    PHANTOM_WRITE = "no operation explains a change"
+    INCONSISTENT_RETRY = "one (session, sequence) had two requests or two answers"
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
     """``expected`` is what the rule asks for, ``actual`` what is recorded; both are for people to read."""
 
-    rule: Rule
+    anomaly: Anomaly
     operations: tuple[Operation, ...]
     expected: object
     actual: object
@@ -176,7 +176,7 @@ class Violation:
         where = f" at revision {self.revision}" if self.revision is not None else ""
         where += f" in slot {self.slot}" if self.slot is not None else ""
         lines = [
-            f"{self.rule.name}{where}: {self.rule.value}",
+            f"{self.anomaly.name}{where}: {self.anomaly.value}",
             f"  expected {self.expected}",
             f"  actual   {self.actual}",
         ]
@@ -188,15 +188,15 @@ class Verdict:
     """``undecided`` is a contradiction that some untried choice of unknown writes might still explain."""
 
     violations: tuple[Violation, ...] = ()
-    undecided: Violation | None = None
+    inconclusive: Violation | None = None
 
     @property
     def ok(self) -> bool:
-        return not self.violations and self.undecided is None
+        return not self.violations and self.inconclusive is None
 
     def __str__(self) -> str:
-        if self.undecided is not None:
-            return f"undecided: too many ways to place the unknown writes\n{self.undecided}"
+        if self.inconclusive is not None:
+            return f"undecided: too many ways to place the unknown writes\n{self.inconclusive}"
         return "\n".join(map(str, self.violations)) if self.violations else "ok"
 
 
@@ -210,14 +210,14 @@ class Request:
     returned_at: float
     response: Response | None
     failed: bool
-    identity: tuple[int, int] | None
+    session_key: tuple[int, int] | None
 
     @property
     def unknown(self) -> bool:
         return self.response is None and not self.failed
 
     @property
-    def effective(self) -> bool:
+    def changed_state(self) -> bool:
         """Whether its answer says that it took a revision of its own."""
         response, action = self.response, self.action
         assert response is not None
@@ -236,10 +236,10 @@ class Request:
     def position(self) -> int:
         """Its place in the order that the answers give: the write of revision r, then what saw it, then r + 1."""
         assert self.response is not None
-        return 2 * self.response.revision + (not self.effective)
+        return 2 * self.response.revision + (not self.changed_state)
 
 
-def merge(operations: Iterable[Operation]) -> tuple[list[Request], list[Violation]]:
+def merge_retries(operations: Iterable[Operation]) -> tuple[list[Request], list[Violation]]:
     """Reads that got no answer say nothing and are left out."""
     requests: list[Request] = []
     violations: list[Violation] = []
@@ -260,7 +260,7 @@ def _request(operations: tuple[Operation, ...], identity: tuple[int, int] | None
     if len(operations) == 1 and isinstance(first.outcome, Response):
         assert first.returned_at is not None
         times = (first.invoked_at, first.returned_at)
-        return Request(operations, first.action, *times, first.outcome, failed=False, identity=identity)
+        return Request(operations, first.action, *times, first.outcome, failed=False, session_key=identity)
     open_to = [one for one in operations if not isinstance(one.outcome, Failed)]
     answers = [one.outcome for one in operations if isinstance(one.outcome, Response)]
     returns = [one.returned_at for one in operations if isinstance(one.outcome, Response)]
@@ -271,18 +271,18 @@ def _request(operations: tuple[Operation, ...], identity: tuple[int, int] | None
         min((at for at in returns if at is not None), default=math.inf),
         functools.reduce(_completed, answers) if answers else None,
         failed=not open_to,
-        identity=identity,
+        session_key=identity,
     )
 
 
 def _differences(group: list[Operation]) -> Iterable[Violation]:
     for other in group[1:]:
         if group[0].action != other.action:
-            yield Violation(Rule.SAME_ANSWER, (group[0], other), group[0].action, other.action)
+            yield Violation(Anomaly.INCONSISTENT_RETRY, (group[0], other), group[0].action, other.action)
     answered = [(one, one.outcome) for one in group if isinstance(one.outcome, Response)]
     for (first, one), (other, answer) in itertools.combinations(answered, 2):
         if not one.matches(_completed(answer, one)):
-            yield Violation(Rule.SAME_ANSWER, (first, other), one, answer)
+            yield Violation(Anomaly.INCONSISTENT_RETRY, (first, other), one, answer)
             return
 
 

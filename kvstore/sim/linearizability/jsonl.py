@@ -58,11 +58,11 @@ class HistoryWriter:
 
     def __init__(self, file: IO[str], *, revision: int = 1, entries: Iterable[KeyValue] = ()) -> None:
         self._file = file
-        header = {"format": _FORMAT, "version": _VERSION, "revision": revision, "entries": _entries_out(entries)}
+        header = {"format": _FORMAT, "version": _VERSION, "revision": revision, "entries": _encode_entries(entries)}
         self._file.write(json.dumps(header) + "\n")
 
     def write(self, operation: Operation) -> None:
-        self._file.write(json.dumps(_operation_out(operation)) + "\n")
+        self._file.write(json.dumps(_encode_operation(operation)) + "\n")
 
 
 def write_history(history: History, file: IO[str]) -> None:
@@ -73,20 +73,20 @@ def write_history(history: History, file: IO[str]) -> None:
 
 def read_history(file: Iterable[str]) -> History:
     """Raises HistoryInvalid."""
-    lines = _lines(file)
-    history = _header(lines)
+    lines = _parse_lines(file)
+    history = _decode_header(lines)
     history.operations.extend(_operations(lines))
     return history
 
 
 def read_operations(file: Iterable[str]) -> Iterator[Operation]:
     """One operation at a time, for a history that is not to be held in memory. Raises HistoryInvalid."""
-    lines = _lines(file)
-    _header(lines)
+    lines = _parse_lines(file)
+    _decode_header(lines)
     yield from _operations(lines)
 
 
-def _lines(file: Iterable[str]) -> Iterator[tuple[int, dict[str, Any]]]:
+def _parse_lines(file: Iterable[str]) -> Iterator[tuple[int, dict[str, Any]]]:
     for number, line in enumerate(file, start=1):
         if not line.strip():
             continue
@@ -99,34 +99,34 @@ def _lines(file: Iterable[str]) -> Iterator[tuple[int, dict[str, Any]]]:
         yield number, fields
 
 
-def _header(lines: Iterator[tuple[int, dict[str, Any]]]) -> History:
+def _decode_header(lines: Iterator[tuple[int, dict[str, Any]]]) -> History:
     number, fields = next(lines, (1, {}))
     if fields.get("format") != _FORMAT:
         raise HistoryInvalid(number, f"the first line names the format {_FORMAT}")
     if fields.get("version") != _VERSION:
         raise HistoryInvalid(number, f"version {fields.get('version')} is not known, only {_VERSION}")
     try:
-        return History([], int(fields["revision"]), _entries_in(fields["entries"]))
+        return History([], int(fields["revision"]), _decode_entries(fields["entries"]))
     except (KeyError, TypeError, ValueError) as error:
-        raise HistoryInvalid(number, _reason(error)) from error
+        raise HistoryInvalid(number, _describe_error(error)) from error
 
 
 def _operations(lines: Iterator[tuple[int, dict[str, Any]]]) -> Iterator[Operation]:
     for number, fields in lines:
         try:
-            yield _operation_in(fields)
+            yield _decode_operation(fields)
         except (KeyError, TypeError, ValueError) as error:
-            raise HistoryInvalid(number, _reason(error)) from error
+            raise HistoryInvalid(number, _describe_error(error)) from error
 
 
-def _reason(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     return f"{error} is missing" if isinstance(error, KeyError) else str(error)
 
 
 # One line each way
 
 
-def _operation_out(operation: Operation) -> dict[str, Any]:
+def _encode_operation(operation: Operation) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "client": operation.client,
         "invoked_at": operation.invoked_at,
@@ -134,10 +134,10 @@ def _operation_out(operation: Operation) -> dict[str, Any]:
     }
     if operation.session:
         fields |= {"session": operation.session, "sequence": operation.sequence}
-    return fields | _action_out(operation.action) | _outcome_out(operation.outcome)
+    return fields | _encode_action(operation.action) | _encode_outcome(operation.outcome)
 
 
-def _action_out(action: Action) -> dict[str, Any]:
+def _encode_action(action: Action) -> dict[str, Any]:
     fields: dict[str, Any] = {"key": _text(action.key)}
     match action:
         case Put():
@@ -156,7 +156,7 @@ def _action_out(action: Action) -> dict[str, Any]:
             return {"op": "cas"} | fields | {"compare": action.compare, "expected": expected, "value": value}
 
 
-def _outcome_out(outcome: Outcome) -> dict[str, Any]:
+def _encode_outcome(outcome: Outcome) -> dict[str, Any]:
     match outcome:
         case Failed():
             return {"outcome": "failed", "reason": outcome.reason}
@@ -165,7 +165,7 @@ def _outcome_out(outcome: Outcome) -> dict[str, Any]:
         case Response():
             fields: dict[str, Any] = {"outcome": "ok", "revision": outcome.revision}
             if outcome.entries is not None:
-                fields["entries"] = _entries_out(outcome.entries)
+                fields["entries"] = _encode_entries(outcome.entries)
             if outcome.count is not None:
                 fields["count"] = outcome.count
             if outcome.succeeded is not None:
@@ -173,20 +173,20 @@ def _outcome_out(outcome: Outcome) -> dict[str, Any]:
             return fields
 
 
-def _operation_in(fields: dict[str, Any]) -> Operation:
+def _decode_operation(fields: dict[str, Any]) -> Operation:
     returned_at = fields["returned_at"]
     return Operation(
         client=str(fields["client"]),
         invoked_at=float(fields["invoked_at"]),
         returned_at=None if returned_at is None else float(returned_at),
-        action=_action_in(fields),
-        outcome=_outcome_in(fields),
+        action=_decode_action(fields),
+        outcome=_decode_outcome(fields),
         session=int(fields.get("session", 0)),
         sequence=int(fields.get("sequence", 0)),
     )
 
 
-def _action_in(fields: dict[str, Any]) -> Action:
+def _decode_action(fields: dict[str, Any]) -> Action:
     key = _bytes(fields["key"])
     match fields["op"]:
         case "put":
@@ -206,13 +206,13 @@ def _action_in(fields: dict[str, Any]) -> Action:
             raise ValueError(f"op {other!r} is not known")
 
 
-def _outcome_in(fields: dict[str, Any]) -> Outcome:
+def _decode_outcome(fields: dict[str, Any]) -> Outcome:
     match fields["outcome"]:
         case "ok":
             entries, count = fields.get("entries"), fields.get("count")
             return Response(
                 revision=int(fields["revision"]),
-                entries=None if entries is None else _entries_in(entries),
+                entries=None if entries is None else _decode_entries(entries),
                 count=None if count is None else int(count),
                 succeeded=fields.get("succeeded"),
             )
@@ -224,16 +224,22 @@ def _outcome_in(fields: dict[str, Any]) -> Outcome:
             raise ValueError(f"outcome {other!r} is not known")
 
 
-def _entries_out(entries: Iterable[KeyValue]) -> list[list[str | int]]:
-    return [_entry_out(one) for one in entries]
+def _encode_entries(entries: Iterable[KeyValue]) -> list[list[str | int]]:
+    return [_encode_entry(entry) for entry in entries]
 
 
-def _entry_out(one: KeyValue) -> list[str | int]:
-    fields: list[str | int] = [_text(one.key), _text(one.value), one.create_revision, one.mod_revision, one.version]
-    return [*fields, one.lease] if one.lease else fields
+def _encode_entry(entry: KeyValue) -> list[str | int]:
+    fields: list[str | int] = [
+        _text(entry.key),
+        _text(entry.value),
+        entry.create_revision,
+        entry.mod_revision,
+        entry.version,
+    ]
+    return [*fields, entry.lease] if entry.lease else fields
 
 
-def _entries_in(entries: list[list[Any]]) -> tuple[KeyValue, ...]:
+def _decode_entries(entries: list[list[Any]]) -> tuple[KeyValue, ...]:
     return tuple(
         KeyValue(_bytes(key), _bytes(value), int(create), int(mod), int(version), *map(int, lease))
         for key, value, create, mod, version, *lease in entries

@@ -17,7 +17,7 @@ Everything is sorted once and then walked through: n log n.
 from collections.abc import Hashable, Iterable, Mapping
 
 from kvstore.sim.linearizability.decided_log import LoggedSlot, explain_by_logs
-from kvstore.sim.linearizability.history import History, Request, Rule, Verdict, Violation, merge
+from kvstore.sim.linearizability.history import Anomaly, History, Request, Verdict, Violation, merge_retries
 from kvstore.sim.linearizability.model import Put
 from kvstore.sim.linearizability.unknown_writes import explain_by_answers, real_time
 
@@ -26,7 +26,7 @@ __all__ = ["check"]
 
 def check(history: History, logs: Mapping[Hashable, Iterable[LoggedSlot]] | None = None) -> Verdict:
     """``logs``: what each replica decided, by any name of the replica. Raises ValueError where leases need them."""
-    requests, violations = merge(history.operations)
+    requests, violations = merge_retries(history.operations)
     placed = [(request.position, request) for request in requests if request.response is not None]
     violations += _unique_revisions(requests)
     if logs is not None:
@@ -45,13 +45,13 @@ def check(history: History, logs: Mapping[Hashable, Iterable[LoggedSlot]] | None
 def _unique_revisions(requests: list[Request]) -> Iterable[Violation]:
     writers: dict[int, Request] = {}
     for request in requests:
-        if request.response is None or not request.effective:
+        if request.response is None or not request.changed_state:
             continue
         revision = request.response.revision
         first = writers.setdefault(revision, request)
         if first is not request:
             yield Violation(
-                Rule.UNIQUE_REVISION,
+                Anomaly.DUPLICATE_REVISION,
                 (*first.operations, *request.operations),
                 "a revision of its own for each write",
                 f"{first.action} and {request.action}",

@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple, assert_never
 
 __all__ = [
     "Action",
-    "Applied",
+    "ApplyResult",
     "Compare",
     "CompareAndSwap",
     "Delete",
@@ -106,17 +106,17 @@ class Response:
     count: int | None = None
     succeeded: bool | None = None
 
-    def matches(self, complete: "Response") -> bool:
+    def matches(self, expected: "Response") -> bool:
         """Whether ``complete``, the model's, says the same wherever this one says something."""
         return (
-            self.revision == complete.revision
-            and (self.entries is None or self.entries == complete.entries)
-            and (self.count is None or self.count == complete.count)
-            and (self.succeeded is None or self.succeeded == complete.succeeded)
+            self.revision == expected.revision
+            and (self.entries is None or self.entries == expected.entries)
+            and (self.count is None or self.count == expected.count)
+            and (self.succeeded is None or self.succeeded == expected.succeeded)
         )
 
 
-class Applied(NamedTuple):
+class ApplyResult(NamedTuple):
     """``changes``: each changed key with its entry before, None if it had none. Empty if no revision was taken."""
 
     response: Response
@@ -146,47 +146,47 @@ class Model:
     def snapshot(self) -> tuple[KeyValue, ...]:
         return tuple(self._entries[key] for key in self._keys)
 
-    def apply(self, action: Action | EndLease) -> Applied:
+    def apply(self, action: Action | EndLease) -> ApplyResult:
         match action:
             case Put():
                 before = self.select(action.key, b"")
                 changes = (self._put(action.key, action.value, action.lease),)
-                return Applied(Response(self.revision, before), changes)
+                return ApplyResult(Response(self.revision, before), changes)
             case Range():
                 found = self.select(action.key, action.range_end)
-                shown = found[: action.limit] if action.limit > 0 else found
-                return Applied(Response(self.revision, shown, len(found)), ())
+                page = found[: action.limit] if action.limit > 0 else found
+                return ApplyResult(Response(self.revision, page, len(found)), ())
             case Delete():
                 before = self.select(action.key, action.range_end)
                 self._delete(before)
-                return Applied(Response(self.revision, before, len(before)), _deleted(before))
+                return ApplyResult(Response(self.revision, before, len(before)), _as_changes(before))
             case CompareAndSwap():
                 return self._compare_and_swap(action)
             case EndLease():
                 before = tuple(entry for entry in self.snapshot() if entry.lease == action.lease)
                 self._delete(before)
-                return Applied(Response(self.revision), _deleted(before))
+                return ApplyResult(Response(self.revision), _as_changes(before))
             case _:
                 assert_never(action)
 
-    def undo(self, applied: Applied) -> None:
+    def undo(self, result: ApplyResult) -> None:
         """Takes back the last ``apply`` that was not taken back."""
-        if applied.changes:
+        if result.changes:
             self.revision -= 1
-        for key, before in applied.changes:
+        for key, before in result.changes:
             self._set(key, before)
 
-    def _compare_and_swap(self, action: CompareAndSwap) -> Applied:
+    def _compare_and_swap(self, action: CompareAndSwap) -> ApplyResult:
         before = self.select(action.key, b"")
         absent = None if action.compare == "value" else 0
         actual = getattr(before[0], action.compare) if before else absent
         if actual != action.expected:
-            return Applied(Response(self.revision, before, succeeded=False), ())
+            return ApplyResult(Response(self.revision, before, succeeded=False), ())
         if action.value is not None:
             changes = (self._put(action.key, action.value),)
-            return Applied(Response(self.revision, before, succeeded=True), changes)
+            return ApplyResult(Response(self.revision, before, succeeded=True), changes)
         self._delete(before)
-        return Applied(Response(self.revision, before, succeeded=True), _deleted(before))
+        return ApplyResult(Response(self.revision, before, succeeded=True), _as_changes(before))
 
     def _put(self, key: bytes, value: bytes, lease: int = 0) -> tuple[bytes, KeyValue | None]:
         self.revision += 1
@@ -223,9 +223,9 @@ def covers(action: Action, key: bytes) -> bool:
 
 def prefix_end(prefix: bytes) -> bytes:
     """The ``range_end`` that makes a range of all keys with the prefix."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else b"\0"
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 
 
-def _deleted(entries: tuple[KeyValue, ...]) -> tuple[tuple[bytes, KeyValue], ...]:
+def _as_changes(entries: tuple[KeyValue, ...]) -> tuple[tuple[bytes, KeyValue], ...]:
     return tuple((entry.key, entry) for entry in entries)

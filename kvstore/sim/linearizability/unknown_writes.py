@@ -30,10 +30,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from kvstore.sim.linearizability.decided_log import blame, differs
-from kvstore.sim.linearizability.history import History, Request, Rule, Verdict, Violation
+from kvstore.sim.linearizability.history import Anomaly, History, Request, Verdict, Violation
 from kvstore.sim.linearizability.model import (
     Action,
-    Applied,
+    ApplyResult,
     CompareAndSwap,
     Delete,
     KeyValue,
@@ -58,7 +58,7 @@ def real_time(placed: Iterable[Placed]) -> Iterable[Violation]:
             for request in tied:
                 if request.returned_at < invoked_at:
                     yield Violation(
-                        Rule.REAL_TIME,
+                        Anomaly.REAL_TIME_ORDER,
                         (*request.operations, *other.operations),
                         f"the second, invoked at {invoked_at}, after the first, returned at {request.returned_at}",
                         f"the second at revision {before // 2}, the first at revision {position // 2}",
@@ -139,7 +139,7 @@ class Evidence:
     def _take(self, request: Request, deletable: list[bytes]) -> None:
         response, action = request.response, request.action
         assert response is not None
-        state = response.revision - request.effective
+        state = response.revision - request.changed_state
         if response.entries is None:
             return
         for entry in response.entries:
@@ -159,20 +159,22 @@ class Evidence:
         first, witness = self._entries.setdefault((entry.key, entry.mod_revision), (entry, request))
         if witness is not request:
             if first != entry:
-                self._violate(Rule.RESPONSE, (witness, request), first, entry, entry.mod_revision)
+                self._violate(Anomaly.WRONG_RESPONSE, (witness, request), first, entry, entry.mod_revision)
             if entry.mod_revision <= state:
                 return
         if entry.mod_revision > state:
-            self._violate(Rule.RESPONSE, (request,), f"entries of the state {state}", entry, state)
+            self._violate(Anomaly.WRONG_RESPONSE, (request,), f"entries of the state {state}", entry, state)
         elif entry.mod_revision <= self._revision:
             if self._initial.get(entry.key) != entry:
-                self._violate(Rule.RESPONSE, (request,), self._initial.get(entry.key), entry, entry.mod_revision)
+                self._violate(
+                    Anomaly.WRONG_RESPONSE, (request,), self._initial.get(entry.key), entry, entry.mod_revision
+                )
         elif (writer := self._acknowledged.get(entry.mod_revision)) is not None:
             if written(writer.action) != (entry.key, entry.value):
-                self._violate(Rule.RESPONSE, (writer, request), writer.action, entry, entry.mod_revision)
+                self._violate(Anomaly.WRONG_RESPONSE, (writer, request), writer.action, entry, entry.mod_revision)
         elif self.seen.setdefault(entry.mod_revision, entry) != entry:
             first = self.seen[entry.mod_revision]
-            self._violate(Rule.RESPONSE, (request,), f"one change: {first}", entry, entry.mod_revision)
+            self._violate(Anomaly.WRONG_RESPONSE, (request,), f"one change: {first}", entry, entry.mod_revision)
 
     def assign(self, due: dict[int, float]) -> None:
         """Checks that every seen entry has an unknown write of its own, invoked by the time it was due."""
@@ -194,10 +196,10 @@ class Evidence:
             elif unknown[effect][index].invoked_at > due[revision]:
                 writer = unknown[effect][index]
                 expected = f"a write invoked by {due[revision]}"
-                self._violate(Rule.REAL_TIME, (writer, witness), expected, entry, revision)
+                self._violate(Anomaly.REAL_TIME_ORDER, (writer, witness), expected, entry, revision)
 
     def _violate(
-        self, rule: Rule, requests: Iterable[Request], expected: object, actual: object, revision: int
+        self, rule: Anomaly, requests: Iterable[Request], expected: object, actual: object, revision: int
     ) -> None:
         operations = tuple(operation for request in requests for operation in request.operations)
         self.violations.append(Violation(rule, operations, expected, actual, revision=revision))
@@ -233,11 +235,11 @@ def explain_by_answers(history: History, requests: list[Request]) -> Verdict:
     """The requests are known to keep real time among themselves and to have revisions of their own."""
     answered = [request for request in requests if request.response is not None]
     unknown = sorted((request for request in requests if request.unknown), key=lambda request: request.invoked_at)
-    acknowledged = {_revision(request): request for request in answered if request.effective}
+    acknowledged = {_revision(request): request for request in answered if request.changed_state}
     violations = [
-        Violation(Rule.RESPONSE, request.operations, f"a revision after {history.revision}", request.response)
+        Violation(Anomaly.WRONG_RESPONSE, request.operations, f"a revision after {history.revision}", request.response)
         for request in answered
-        if _revision(request) < history.revision + request.effective
+        if _revision(request) < history.revision + request.changed_state
     ]
     last = max((_revision(request) for request in answered), default=history.revision)
     missing = last - history.revision - len(acknowledged)
@@ -261,7 +263,7 @@ def explain_by_answers(history: History, requests: list[Request]) -> Verdict:
 
 def _too_many(requests: list[Request], highest: Request, expected: str, actual: str) -> Violation:
     failed = tuple(operation for request in requests if request.failed for operation in request.operations)
-    rule = Rule.NEVER if failed else Rule.THIN_AIR
+    rule = Anomaly.FAILED_WRITE_APPLIED if failed else Anomaly.PHANTOM_WRITE
     return Violation(rule, (*highest.operations, *failed[:2]), expected, actual, revision=_revision(highest))
 
 
@@ -274,7 +276,7 @@ class _Choice:
 
 @dataclass(slots=True)
 class _Step:
-    applied: Applied
+    applied: ApplyResult
     taken: int | None  # the index of the unknown write
 
 
@@ -307,7 +309,7 @@ class _Replay:
         self._acknowledged: dict[int, Request] = {}
         self._observers: dict[int, list[Request]] = defaultdict(list)
         for request in answered:
-            if request.effective:
+            if request.changed_state:
                 self._acknowledged[_revision(request)] = request
             else:
                 self._observers[_revision(request)].append(request)
@@ -335,7 +337,7 @@ class _Replay:
             if self._is_final(found):
                 return Verdict((found,))
             if budget < 0:
-                return Verdict(undecided=conflict)
+                return Verdict(inconclusive=conflict)
             back = self._back()
             if back is None:
                 return Verdict((conflict,))
@@ -474,7 +476,11 @@ class _Replay:
         )
         assert request is not None, "the last revision was answered"
         return Violation(
-            Rule.THIN_AIR, request.operations, "a write that made the revision", "none that fits", revision=revision
+            Anomaly.PHANTOM_WRITE,
+            request.operations,
+            "a write that made the revision",
+            "none that fits",
+            revision=revision,
         )
 
     def _at(self, revision: int) -> list[Request]:
@@ -483,7 +489,7 @@ class _Replay:
 
     def _is_final(self, conflict: Violation) -> bool:
         """Whether no unknown write touches the keys in question, so that no other choice would help."""
-        if conflict.rule is not Rule.RESPONSE:
+        if conflict.anomaly is not Anomaly.WRONG_RESPONSE:
             return False
         action = conflict.operations[0].action
         return not any(_overlap(action, request.action) for request in self._unknown)

@@ -142,15 +142,15 @@ def commands_of(
     for index, (entry, result) in enumerate(zip(expand_entries(batch.entries), results, strict=True)):
         session, sequence, rejected = entry.session, entry.sequence, isinstance(result, Rejection)
         if isinstance(result, LeasesExpired):
-            commands += [Command(EndLease(lease_id), asked=False) for lease_id in result.lease_ids]
+            commands += [Command(EndLease(lease_id), from_client=False) for lease_id in result.lease_ids]
         elif not is_node_session(session):
-            commands.append(Command(_action_of(entry), session, sequence, refused=rejected))
+            commands.append(Command(_action_of(entry), session, sequence, rejected=rejected))
         elif rejected or is_duplicate(index, entry):
             commands.append(Command(Opaque(entry.SerializeToString(deterministic=True))))
         else:
             action = _action_of(entry)
             is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
-            commands.append(Command(action, asked=not (is_lock_key or isinstance(action, EndLease))))
+            commands.append(Command(action, from_client=not (is_lock_key or isinstance(action, EndLease))))
     return tuple(commands)
 
 

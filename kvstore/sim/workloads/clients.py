@@ -126,11 +126,13 @@ class Client:
         self._advance(None)
 
     def begin(self, action: Action, *, session: int = 0, sequence: int = 0) -> int:
-        return self.recorder.invoked(self.name, action, at=self.scheduler.now, session=session, sequence=sequence)
+        return self.recorder.record_invocation(
+            self.name, action, at=self.scheduler.now, session=session, sequence=sequence
+        )
 
     def end(self, operation: int, outcome: Outcome) -> None:
         self.completed += isinstance(outcome, Response)
-        self.recorder.returned(operation, outcome, at=self.scheduler.now)
+        self.recorder.record_return(operation, outcome, at=self.scheduler.now)
 
     def _advance(self, reply: Reply | None) -> None:
         assert self._script is not None

@@ -50,7 +50,7 @@ def test_the_story_has_a_line_for_every_message_that_caused_something() -> None:
     """And the summary counts those that are not told."""
     outcome, stage = play_rounds(3, rounds=2)
     told = [line for line in outcome.story if re.match(r" *[\d.]+  \d → \d ", line)]
-    landed = [arrow for arrow in stage.recorder.arrows if arrow.message is not None and arrow.landed_at is not None]
+    landed = [arrow for arrow in stage.recorder.arrows if arrow.message is not None and arrow.ended_at is not None]
     assert len(told) + outcome.heartbeats_untold == len(landed)
     assert sum(outcome.messages.values()) - len(landed) <= 2, "what is still under way when the story ends"
 

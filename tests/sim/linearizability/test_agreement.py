@@ -53,7 +53,7 @@ def test_both_say_the_same_of_a_damaged_history(seed, shape, damages):
 
     verdict = check(history)
 
-    assert verdict.undecided is None
+    assert verdict.inconclusive is None
     assert verdict.ok == (search(history) is not None), verdict
     if verdict.ok:
         assert search(history, revisions=False) is not None

@@ -8,6 +8,7 @@ import math
 import pytest
 
 from kvstore.sim.linearizability import (
+    Anomaly,
     Command,
     Delete,
     Failed,
@@ -17,7 +18,6 @@ from kvstore.sim.linearizability import (
     Put,
     Range,
     Response,
-    Rule,
     Unknown,
     check,
     search,
@@ -26,30 +26,36 @@ from tests.sim.linearizability.operations import K, V, W, cas, delete, failed, g
 
 BAD = {
     "a read returns what a completed write has replaced": (
-        Rule.REAL_TIME,
+        Anomaly.REAL_TIME_ORDER,
         [put("a", 0, 1, V, 2), put("a", 2, 3, W, 3), get("b", 4, 5, 2, (K, V, 2, 2, 1))],
     ),
     "a read is current by its revision and stale by its value": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), put("a", 2, 3, W, 3), get("b", 4, 5, 3, (K, V, 2, 2, 1))],
     ),
-    "an acknowledged write is gone": (Rule.RESPONSE, [put("a", 0, 1, V, 2), get("a", 2, 3, 2)]),
-    "an acknowledged write and its revision are gone": (Rule.REAL_TIME, [put("a", 0, 1, V, 2), get("b", 2, 3, 1)]),
+    "an acknowledged write is gone": (Anomaly.WRONG_RESPONSE, [put("a", 0, 1, V, 2), get("a", 2, 3, 2)]),
+    "an acknowledged write and its revision are gone": (
+        Anomaly.REAL_TIME_ORDER,
+        [put("a", 0, 1, V, 2), get("b", 2, 3, 1)],
+    ),
     "a lost write's revision is given to another": (
-        Rule.UNIQUE_REVISION,
+        Anomaly.DUPLICATE_REVISION,
         [put("a", 0, 1, V, 2), put("b", 2, 3, W, 2), get("b", 4, 5, 2, (K, W, 2, 2, 1))],
     ),
-    "two concurrent writes have one revision": (Rule.UNIQUE_REVISION, [put("a", 0, 3, V, 2), put("b", 1, 2, W, 2)]),
+    "two concurrent writes have one revision": (
+        Anomaly.DUPLICATE_REVISION,
+        [put("a", 0, 3, V, 2), put("b", 1, 2, W, 2)],
+    ),
     "an acknowledged write took effect twice": (
-        Rule.THIN_AIR,
+        Anomaly.PHANTOM_WRITE,
         [put("a", 0, 1, V, 2), get("a", 2, 3, 3, (K, V, 2, 3, 2))],
     ),
     "an acknowledged write took effect again, beside an unknown one": (
-        Rule.ONCE,
+        Anomaly.DUPLICATE_WRITE,
         [put("a", 0, 1, V, 2), unknown("b", 0, Put(b"x", W)), get("a", 2, 3, 3, (K, V, 2, 3, 2))],
     ),
     "an unknown write took effect twice": (
-        Rule.ONCE,
+        Anomaly.DUPLICATE_WRITE,
         [
             unknown("a", 0, Put(K, V)),
             unknown("b", 0, Put(b"x", W)),
@@ -58,7 +64,7 @@ BAD = {
         ],
     ),
     "an unknown write returned after another write, a second time": (
-        Rule.THIN_AIR,
+        Anomaly.PHANTOM_WRITE,
         [
             unknown("a", 0, Put(K, V)),
             get("b", 1, 2, 2, (K, V, 2, 2, 1)),
@@ -66,43 +72,43 @@ BAD = {
             get("b", 5, 6, 4, (K, V, 2, 4, 3)),
         ],
     ),
-    "a value that nobody wrote": (Rule.THIN_AIR, [get("a", 0, 1, 2, (K, b"?", 2, 2, 1))]),
+    "a value that nobody wrote": (Anomaly.PHANTOM_WRITE, [get("a", 0, 1, 2, (K, b"?", 2, 2, 1))]),
     "a value that nobody wrote, beside an unknown write": (
-        Rule.THIN_AIR,
+        Anomaly.PHANTOM_WRITE,
         [unknown("b", 0, Put(K, V)), get("a", 0, 1, 2, (K, b"?", 2, 2, 1))],
     ),
     "a value under another write's revision": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), get("a", 2, 3, 2, (K, W, 2, 2, 1))],
     ),
-    "a revision that nobody wrote": (Rule.THIN_AIR, [put("a", 0, 1, V, 3)]),
+    "a revision that nobody wrote": (Anomaly.PHANTOM_WRITE, [put("a", 0, 1, V, 3)]),
     "the revision goes back between two reads of one client": (
-        Rule.REAL_TIME,
+        Anomaly.REAL_TIME_ORDER,
         [put("a", 0, 9, V, 2), get("b", 1, 2, 2, (K, V, 2, 2, 1)), get("b", 3, 4, 1)],
     ),
     "one reader sees a write in flight, a later reader does not": (
-        Rule.REAL_TIME,
+        Anomaly.REAL_TIME_ORDER,
         [put("a", 0, 9, V, 2), get("b", 1, 2, 2, (K, V, 2, 2, 1)), get("c", 3, 4, 1)],
     ),
-    "a later write has the lower revision": (Rule.REAL_TIME, [put("a", 0, 1, V, 3), put("b", 2, 3, W, 2)]),
+    "a later write has the lower revision": (Anomaly.REAL_TIME_ORDER, [put("a", 0, 1, V, 3), put("b", 2, 3, W, 2)]),
     "a read sees a write before it was invoked": (
-        Rule.REAL_TIME,
+        Anomaly.REAL_TIME_ORDER,
         [get("a", 0, 1, 2, (K, V, 2, 2, 1)), put("b", 2, 3, V, 2)],
     ),
     "a read sees an unknown write before it was invoked": (
-        Rule.REAL_TIME,
+        Anomaly.REAL_TIME_ORDER,
         [get("a", 0, 1, 2, (K, V, 2, 2, 1)), unknown("b", 2, Put(K, V))],
     ),
     "an unknown write fills a revision before it was invoked": (
-        Rule.THIN_AIR,
+        Anomaly.PHANTOM_WRITE,
         [put("a", 0, 1, V, 3), unknown("b", 2, Put(b"x", V))],
     ),
     "two compare-and-swaps win over one state": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [cas("a", 0, 3, 2, True, value=V), cas("b", 1, 4, 3, True, value=W)],
     ),
     "a compare-and-swap wins with a revision that is no more": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
             put("a", 2, 3, W, 3),
@@ -110,19 +116,19 @@ BAD = {
         ],
     ),
     "a compare-and-swap loses though it was right": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), cas("b", 2, 3, 2, False, compare="value", expected=V)],
     ),
     "a compare-and-swap that lost took effect": (
-        Rule.THIN_AIR,
+        Anomaly.PHANTOM_WRITE,
         [put("a", 0, 1, V, 2), cas("b", 2, 3, 2, False), get("b", 4, 5, 3, (K, W, 2, 3, 2))],
     ),
     "a deleted key is there again": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), delete("a", 2, 3, 3, 1), get("b", 4, 5, 3, (K, V, 2, 2, 1))],
     ),
     "a deleted key is there again in a range": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
             put("a", 2, 3, V, 3, key=b"l"),
@@ -131,20 +137,20 @@ BAD = {
         ],
     ),
     "a deletion took two that was told of one": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
             put("a", 2, 3, V, 3, key=b"l"),
             delete("a", 4, 5, 4, 1, range_end=b"z"),
         ],
     ),
-    "a deletion of nothing says that it deleted": (Rule.RESPONSE, [delete("a", 0, 1, 2, 1)]),
+    "a deletion of nothing says that it deleted": (Anomaly.WRONG_RESPONSE, [delete("a", 0, 1, 2, 1)]),
     "a key was deleted by two": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), delete("a", 2, 5, 3, 1), delete("b", 3, 6, 4, 1)],
     ),
     "an unknown deletion took effect twice": (
-        Rule.THIN_AIR,
+        Anomaly.PHANTOM_WRITE,
         [
             put("a", 0, 1, V, 2),
             unknown("b", 0, Delete(K)),
@@ -154,20 +160,20 @@ BAD = {
         ],
     ),
     "a definitely failed write is seen": (
-        Rule.NEVER,
+        Anomaly.FAILED_WRITE_APPLIED,
         [failed("a", 0, 1, Put(K, V)), get("b", 2, 3, 2, (K, V, 2, 2, 1))],
     ),
     "a definitely failed write is seen, beside an unknown one": (
-        Rule.NEVER,
+        Anomaly.FAILED_WRITE_APPLIED,
         [failed("a", 0, 1, Put(K, V)), unknown("c", 0, Put(b"x", V)), get("b", 2, 3, 2, (K, V, 2, 2, 1))],
     ),
     "a definitely failed deletion took effect": (
-        Rule.NEVER,
+        Anomaly.FAILED_WRITE_APPLIED,
         [put("a", 0, 1, V, 2), failed("a", 2, 3, Delete(K)), get("b", 4, 5, 3)],
     ),
-    "a version is too high": (Rule.RESPONSE, [put("a", 0, 1, V, 2), get("b", 2, 3, 2, (K, V, 2, 2, 2))]),
+    "a version is too high": (Anomaly.WRONG_RESPONSE, [put("a", 0, 1, V, 2), get("b", 2, 3, 2, (K, V, 2, 2, 2))]),
     "a key created anew keeps its old creation": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
             delete("a", 2, 3, 3, 1),
@@ -176,11 +182,11 @@ BAD = {
         ],
     ),
     "an entry is newer than the state it was read from": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [put("a", 0, 9, V, 2), get("b", 1, 2, 1, (K, V, 2, 2, 1))],
     ),
     "one revision is seen with two values": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             unknown("a", 0, Put(K, V)),
             unknown("b", 0, Put(K, W)),
@@ -189,7 +195,7 @@ BAD = {
         ],
     ),
     "a range sees the second write and not the first": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
             put("a", 2, 3, V, 3, key=b"l"),
@@ -197,11 +203,11 @@ BAD = {
         ],
     ),
     "a range counts what is not there": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), get("b", 2, 3, 2, (K, V, 2, 2, 1), range_end=b"z", count=2)],
     ),
     "a range returns more than its limit": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
             put("a", 2, 3, V, 3, key=b"l"),
@@ -209,18 +215,18 @@ BAD = {
         ],
     ),
     "a write returns the wrong previous entry": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
             delete("b", 2, 3, 3, 1, entries=(KeyValue(K, W, 2, 2, 1),)),
         ],
     ),
     "a retry was applied again": (
-        Rule.SAME_ANSWER,
+        Anomaly.INCONSISTENT_RETRY,
         [put("a", 0, 1, V, 2, session=1, sequence=1), put("a", 2, 3, V, 3, session=1, sequence=1)],
     ),
     "a retry after an unknown end was applied a second time": (
-        Rule.THIN_AIR,
+        Anomaly.PHANTOM_WRITE,
         [
             unknown("a", 0, Put(K, V), to=1, session=1, sequence=1),
             put("a", 2, 3, V, 3, session=1, sequence=1),
@@ -228,11 +234,11 @@ BAD = {
         ],
     ),
     "two requests under one sequence number": (
-        Rule.SAME_ANSWER,
+        Anomaly.INCONSISTENT_RETRY,
         [put("a", 0, 1, V, 2, session=1, sequence=1), put("a", 2, 3, W, 2, session=1, sequence=1)],
     ),
     "an unknown write comes after what had read it": (
-        Rule.RESPONSE,
+        Anomaly.WRONG_RESPONSE,
         [
             unknown("a", 0, Put(K, V)),
             put("b", 1, 2, W, 2),
@@ -252,9 +258,9 @@ def test_both_checkers_reject(name):
     verdict = check(History(operations))
 
     assert not verdict.ok
-    assert verdict.undecided is None
+    assert verdict.inconclusive is None
     first = verdict.violations[0]
-    assert first.rule is rule, str(verdict)
+    assert first.anomaly is rule, str(verdict)
     assert first.operations
     assert set(first.operations) <= set(operations)
     assert first.expected != first.actual
@@ -288,7 +294,7 @@ def test_a_store_in_use_must_not_forget_what_it_held():
     assert check(good).ok
     assert search(good)
     for bad in (gone, changed, older, rewritten):
-        assert [one.rule for one in check(bad).violations] == [Rule.RESPONSE]
+        assert [one.anomaly for one in check(bad).violations] == [Anomaly.WRONG_RESPONSE]
         assert search(bad) is None
 
 

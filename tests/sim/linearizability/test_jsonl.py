@@ -136,9 +136,9 @@ def test_what_is_not_of_the_form_is_refused(lines, line, reason):
 def test_a_recorder_keeps_what_is_open_as_unknown():
     """An operation ends once; what has not ended may or may not have taken effect."""
     recorder = Recorder()
-    first = recorder.invoked("a", Put(b"k", b"v"), at=0)
-    recorder.invoked("b", Put(b"k", b"w"), at=0.5, session=1, sequence=1)
-    recorder.returned(first, Response(3), at=1)
+    first = recorder.record_invocation("a", Put(b"k", b"v"), at=0)
+    recorder.record_invocation("b", Put(b"k", b"w"), at=0.5, session=1, sequence=1)
+    recorder.record_return(first, Response(3), at=1)
     history = recorder.history()
 
     assert history.operations == [
@@ -147,7 +147,7 @@ def test_a_recorder_keeps_what_is_open_as_unknown():
     ]
     assert check(history).ok, "revision 2 is the open one's"
     with pytest.raises(KeyError):
-        recorder.returned(first, Response(3), at=2)
+        recorder.record_return(first, Response(3), at=2)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,18 @@ from random import Random
 
 import pytest
 
-from kvstore.sim.linearizability import Delete, History, KeyValue, Operation, Put, Range, Response, Rule, Unknown, check
+from kvstore.sim.linearizability import (
+    Anomaly,
+    Delete,
+    History,
+    KeyValue,
+    Operation,
+    Put,
+    Range,
+    Response,
+    Unknown,
+    check,
+)
 from tests.sim.linearizability.making import make_history
 
 
@@ -40,7 +51,7 @@ def test_one_stale_read_among_many_is_found():
     operations[index] = replace(read, outcome=older)
 
     for verdict in (check(History(operations)), check(History(operations), made.logs)):
-        assert verdict.undecided is None
+        assert verdict.inconclusive is None
         assert read.invoked_at in [one.invoked_at for found in verdict.violations for one in found.operations]
 
 
@@ -86,6 +97,6 @@ def test_where_too_many_choices_are_left_it_says_so():
 
     assert not verdict.ok
     assert verdict.violations == ()
-    assert verdict.undecided is not None
-    assert verdict.undecided.rule is Rule.RESPONSE
+    assert verdict.inconclusive is not None
+    assert verdict.inconclusive.anomaly is Anomaly.WRONG_RESPONSE
     assert "undecided" in str(verdict)

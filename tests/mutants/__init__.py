@@ -1,7 +1,5 @@
-"""Is the simulator worth its trust? Each mutant is a mistake that somebody could make; every one must be caught.
+"""Mutation tests: each mutant injects one plausible bug, which a simulation seed or a named test must catch.
 
-- ``mutant``: a mistake, and how it is planted. ``hunt``: the search for a seed that shows it.
-- ``consensus``, ``durability``, ``damage``, ``healing``, ``replication``, ``leases``, ``watches``, ``holders``: the
-  mistakes, by what they are about.
-- ``python -m tests.mutants --help`` explains how to check them and how to refresh the seeds in ``caught.json``.
+`mutant` patches the code, `seed_search` runs the simulator against it, and `catalogue` collects the mutants that the
+other modules define. `python -m tests.mutants --help` explains how to check them and refresh `caught.json`.
 """

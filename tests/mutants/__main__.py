@@ -1,6 +1,6 @@
 """Check that every mutant is caught, by the test that it names or by a simulation seed.
 
-The remembered seed is tried first, and others only if it is stale. Each new seed is saved to caught.json at once, so an
+The saved seed is tried first, and others only if it is stale. Each new seed is saved to caught.json at once, so an
 interrupted run loses nothing. A test or seed that also fails without the mutant does not count.
 """
 
@@ -14,8 +14,8 @@ from typing import NamedTuple
 import pytest
 
 from tests.mutants.catalogue import MUTANTS, load_seeds, save_seed
-from tests.mutants.hunt import fails_unmutated, find_seed
 from tests.mutants.mutant import ROOT, Mutant
+from tests.mutants.seed_search import fails_unmutated, find_seed
 
 
 class _Outcome(NamedTuple):
@@ -64,12 +64,14 @@ def _check(mutant: Mutant, options: argparse.Namespace) -> _Outcome:
     if options.find_test or mutant.test:
         return _check_tests(mutant, options.find_test or [mutant.test])
     seeds = range(options.first_seed, options.first_seed + options.seeds)
-    caught = find_seed(mutant, load_seeds().get(mutant.description), seeds)
-    if caught is None:
+    detection = find_seed(mutant, load_seeds().get(mutant.description), seeds)
+    if detection is None:
         return _Outcome(False, f"survives; continue with --first-seed {seeds.stop}, or use --find-test")
-    if fails_unmutated(caught.seed):
-        return _Outcome(False, f"seed {caught.seed} fails without the mutant too")
-    return _Outcome(True, caught.text if options.verbose else f"seed {caught.seed}, {caught.invariant}", caught.seed)
+    if fails_unmutated(detection.seed):
+        return _Outcome(False, f"seed {detection.seed} fails without the mutant too")
+    return _Outcome(
+        True, detection.text if options.verbose else f"seed {detection.seed}, {detection.invariant}", detection.seed
+    )
 
 
 def _check_tests(mutant: Mutant, tests: Sequence[str]) -> _Outcome:
@@ -83,7 +85,7 @@ def _check_tests(mutant: Mutant, tests: Sequence[str]) -> _Outcome:
 
 
 class _PytestRun:
-    """Runs tests in this process, where the mutant is planted, up to the first failure."""
+    """Runs tests in this process, where the mutant is active, up to the first failure."""
 
     def __init__(self, tests: Sequence[str]) -> None:
         self.failed = self.reason = ""

@@ -1,4 +1,4 @@
-"""Mistakes in Multi-Paxos itself: promises, votes, quorums, adoption, decisions, configurations, reads."""
+"""Mutants of Multi-Paxos: acceptors, proposers, learners, reconfiguration and read index."""
 
 from typing import Final
 
@@ -11,30 +11,25 @@ from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.types import Configuration
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["CONSENSUS"]
-
-_ACCEPTORS: Final = (
+MUTANTS: Final = (
+    # Acceptors
     Mutant(
-        "accepts below its promise",
+        "accepts below the promised ballot",
         Edit(Acceptor.accept, "if ballot < self.promised:", "if False:"),
         Edit(Follower.on_accept, "if message.ballot < self._acceptor.promised:", "if False:"),
         test="tests/paxos/test_paxos_made_simple.py"
         "::test_2_2_p1a_it_accepts_unless_it_has_answered_a_prepare_with_a_greater_number",
     ),
     Mutant(
-        "does not raise its promise when it accepts",
-        Edit(Acceptor.accept, "if ballot > self.promised:", "if False:"),
+        "does not raise the promised ballot on accept", Edit(Acceptor.accept, "if ballot > self.promised:", "if False:")
     ),
+    Mutant("does not log a promise", Edit(Acceptor.prepare, "self._gate.record(PromiseRecord(ballot))", "pass")),
     Mutant(
-        "promises without a record of it",
-        Edit(Acceptor.prepare, "self._gate.record(PromiseRecord(ballot))", "pass"),
-    ),
-    Mutant(
-        "passes a vote at an older ballot off as one at the newer",
+        "treats a vote at an older ballot as a vote at the new one",
         Edit(Acceptor.accept, "known.ballot == ballot and not known.learned", "known.value == value"),
     ),
     Mutant(
-        "records what it learns as a vote of its own",
+        "logs a learned value as a vote",
         Edit(
             Acceptor.learn,
             "LearnRecord(entry.slot, entry.ballot, entry.value)",
@@ -42,25 +37,23 @@ _ACCEPTORS: Final = (
         ),
     ),
     Mutant(
-        "confirms a leader below its promise",
+        "acknowledges a heartbeat below the promised ballot",
         Edit(Follower.on_heartbeat, "if message.ballot < self._acceptor.promised:", "if False:"),
         test="tests/paxos/stories/test_reads.py::test_a_heartbeat_below_the_promise_is_rejected",
     ),
     Mutant(
-        "a promise does not say which slots it leaves out as decided",
+        "omits the decided end from a promise",
         Edit(Follower.on_prepare, "decided_end=self._learner.decided_end", "decided_end=message.from_slot"),
         test="tests/paxos/stories/test_healing.py::test_voting_resumes_only_after_catch_up",
     ),
     Mutant(
-        "a page of a promise goes on one slot too late",
+        "skips a slot between promise pages",
         Edit(Acceptor.read_page, "return tuple(entries), slot", "return tuple(entries), Slot(slot + 1)"),
         test="tests/paxos/test_acceptor.py::test_pages_cover_everything_once_in_slot_order",
     ),
-)
-
-_PROPOSERS: Final = (
+    # Proposers
     Mutant(
-        "forgets to adopt what a promise reports",
+        "ignores the values reported in promises",
         Edit(PhaseOne.receive, "for entry in partial.entries:", "for entry in ():"),
     ),
     Mutant(
@@ -70,12 +63,12 @@ _PROPOSERS: Final = (
         "::test_2_2_p2c_the_value_of_the_highest_numbered_proposal_among_a_majority",
     ),
     Mutant(
-        "counts a promise whose last page has not come",
+        "counts a promise before its last page",
         Edit(PhaseOne.receive, "if promise.next_slot is not None:", "if False:"),
         test="tests/paxos/test_phase_one.py::test_a_promise_counts_only_with_its_last_page",
     ),
     Mutant(
-        "takes slots that are decided elsewhere for empty ones",
+        "treats slots decided elsewhere as empty",
         Edit(PhaseOne.receive, "max(self.start_slot, promise.decided_end, promise.first_slot)", "self.start_slot"),
         test="tests/paxos/test_phase_one.py::test_proposing_begins_where_nobody_has_decided",
     ),
@@ -98,7 +91,7 @@ _PROPOSERS: Final = (
         ),
     ),
     Mutant(
-        "leaves a gap below an adopted value open",
+        "does not fill gaps below an adopted value",
         Edit(
             LeaderState.next_recovered_value,
             "entry = self.phase_one.adopted.get(self.next_slot)",
@@ -109,7 +102,7 @@ _PROPOSERS: Final = (
         test="tests/paxos/test_paxos_made_simple.py::test_3_the_new_leader_of_the_example",
     ),
     Mutant(
-        "stands again in the ballot that it recovered",
+        "reuses the recovered ballot after a restart",
         Edit(
             Follower._campaign,
             "ballot = Ballot(highest.round + 1, self._me)",
@@ -119,13 +112,13 @@ _PROPOSERS: Final = (
         "::test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk",
     ),
     Mutant(
-        "stands in the round that it has seen already",
+        "campaigns without incrementing the round",
         Edit(Follower._campaign, "Ballot(highest.round + 1, self._me)", "Ballot(max(1, highest.round), self._me)"),
         test="tests/paxos/test_paxos_made_simple.py"
         "::test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk",
     ),
     Mutant(
-        "counts a vote as often as it comes",
+        "counts duplicate votes",
         Edit(LeaderState.record_votes, "flight.accepted_by[sender]", "flight.accepted_by[len(flight.accepted_by)]"),
         Edit(
             LeaderState.record_votes,
@@ -139,16 +132,15 @@ _PROPOSERS: Final = (
         test="tests/paxos/stories/test_writes.py::test_the_leaders_own_acceptance_counts_only_once_it_is_durable",
     ),
     Mutant(
-        "counts the end of a run of votes as voted for",
+        "treats the end of an Accepted range as inclusive",
         Edit(LeaderState.record_votes, "if start <= slot < end", "if start <= slot <= end"),
         Edit(LeaderState.record_votes, "range(start, end)", "range(start, end + 1)"),
     ),
     Mutant(
-        "does not send a lost Accept again",
-        Edit(Proposer._tick_leader, "member not in flight.accepted_by", "False"),
+        "does not retransmit a lost Accept", Edit(Proposer._tick_leader, "member not in flight.accepted_by", "False")
     ),
     Mutant(
-        "proposes beyond its window",
+        "proposes beyond the in-flight window",
         Edit(
             Proposer.window_free,
             "self._learner.decided_end + self._config.inflight_slots_max",
@@ -156,7 +148,7 @@ _PROPOSERS: Final = (
         ),
     ),
     Mutant(
-        "proposes all that it inherits at once",
+        "ignores the window for values recovered in phase 1",
         Edit(
             Proposer.propose_recovered_values,
             "leadership.next_slot >= self._learner.decided_end + self._config.inflight_slots_max",
@@ -165,26 +157,21 @@ _PROPOSERS: Final = (
         test="tests/paxos/scenarios/test_elections.py::test_inherited_slots_respect_the_window",
     ),
     Mutant(
-        "does not step down when it promises a higher ballot",
+        "does not step down after promising a higher ballot",
         Edit(Proposer.step_down_if_preempted, "ballot > phase_one.ballot", "False"),
     ),
-)
-
-_LEARNERS: Final = (
+    # Learners
     Mutant(
-        "takes an end of the decided slots for its vote at a lower ballot",
+        "applies a leader's decided end to a vote at a lower ballot",
         Edit(Learner.decide_below, "(known.learned or known.ballot >= ballot)", "True"),
     ),
+    Mutant("treats an accepted value as decided", Edit(Learner.decide_learned, " and known.learned", "")),
     Mutant(
-        "takes an accepted value for a decided one",
-        Edit(Learner.decide_learned, " and known.learned", ""),
-    ),
-    Mutant(
-        "answers a replica that is behind with what is accepted only",
+        "sends undecided values during catch-up",
         Edit(Learner.serve_catch_up, "min(self.decided_end, start + self._config.page_entries_max)", "start + 256"),
     ),
     Mutant(
-        "decides the first slot that is chosen, not the next one",
+        "decides chosen slots out of order",
         Edit(
             Proposer.decide_chosen,
             "leadership.in_flight.get(self._learner.decided_end)",
@@ -192,11 +179,11 @@ _LEARNERS: Final = (
         ),
     ),
     Mutant(
-        "takes whatever is decided in its slot for its own proposal",
+        "reports a proposal as decided when another value won its slot",
         Edit(Learner.decide, "if proposed == value:", "if True:"),
     ),
     Mutant(
-        "asks the same source for ever",
+        "never switches the catch-up source",
         Edit(
             CatchUpScheduler._rotate_source,
             "(others.index(self._source) + 1) % len(others)",
@@ -204,11 +191,9 @@ _LEARNERS: Final = (
         ),
         test="tests/paxos/test_catch_up.py::test_a_silent_source_is_passed_over",
     ),
-)
-
-_CONFIGURATIONS: Final = (
+    # Configurations
     Mutant(
-        "takes half of the voters for a majority",
+        "treats half of the voters as a majority",
         Edit(Configuration.quorum_size, "len(self.voters) // 2 + 1", "(len(self.voters) + 1) // 2"),
         test="tests/paxos/test_configurations.py::test_a_quorum_is_a_majority_of_the_voters",
     ),
@@ -222,7 +207,7 @@ _CONFIGURATIONS: Final = (
         test="tests/paxos/test_leadership.py::test_a_slot_is_chosen_by_a_quorum_of_its_voters",
     ),
     Mutant(
-        "counts a majority of the newest configuration before it governs",
+        "uses a configuration before it takes effect",
         Edit(
             LeaderState.record_votes,
             "self._configurations.at(slot)",
@@ -231,7 +216,7 @@ _CONFIGURATIONS: Final = (
         test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
     ),
     Mutant(
-        "lets a configuration govern from the next slot on",
+        "activates a configuration without the alpha delay",
         Edit(ConfigurationSchedule.decide, "slot + self._alpha", "slot + 1"),
         test="tests/paxos/test_configurations.py::test_what_is_decided_in_a_slot_governs_alpha_slots_later",
     ),
@@ -240,29 +225,25 @@ _CONFIGURATIONS: Final = (
         Edit(LeaderState.may_propose, "at(slot)", "snapshot()[0].configuration"),
         test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
     ),
-)
-
-_READS: Final = (
+    # Reads
     Mutant(
-        "confirms a read by one answer short of a majority",
+        "confirms a read one acknowledgement short of a majority",
         Edit(
             ConfigurationSchedule.quorum_floor, "configuration.quorum_size - 1", "max(0, configuration.quorum_size - 2)"
         ),
     ),
     Mutant(
-        "confirms a read by a round begun before it",
+        "confirms a read with an earlier heartbeat round",
         Edit(LeaderState.add_read, "self.read_round + 1", "self.read_round"),
     ),
     Mutant(
-        "reads before what phase 1 found is decided",
+        "serves reads before the slots recovered in phase 1 are decided",
         Edit(LeaderState.take_confirmed_reads, "decided_end < self.phase_one.end_slot or ", ""),
         Edit(LeaderState.take_confirmed_reads, "max(self.phase_one.end_slot, ", "(0 or "),
         test="tests/paxos/stories/test_reads.py::test_a_new_leaders_reads_wait_for_the_slots_of_its_phase_1",
     ),
     Mutant(
-        "forgets what was decided when the read came",
+        "returns a read index below the decided end at arrival",
         Edit(LeaderState.take_confirmed_reads, "max(r.index, end)", "end"),
     ),
 )
-
-CONSENSUS: Final[tuple[Mutant, ...]] = _ACCEPTORS + _PROPOSERS + _LEARNERS + _CONFIGURATIONS + _READS

@@ -1,4 +1,4 @@
-"""Mistakes between a decision and the disk: what leaves too early, what a restart does not find again."""
+"""Mutants of the durability barrier, crash recovery and log truncation."""
 
 from typing import Final
 
@@ -15,11 +15,10 @@ from kvstore.state.store import Store
 from kvstore.storage.index import LogIndex
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["DURABILITY"]
-
-_WHAT_LEAVES: Final = (
+MUTANTS: Final = (
+    # Durability barrier
     Mutant(
-        "says that it accepted before the vote is durable",
+        "sends Accepted before the vote is durable",
         Edit(
             Follower.on_accept,
             "self._outbox.send_when_durable(sender, Accepted(",
@@ -27,33 +26,33 @@ _WHAT_LEAVES: Final = (
         ),
     ),
     Mutant(
-        "says that it promised before the promise is durable",
+        "sends Promise before the promise is durable",
         Edit(Follower.on_prepare, "self._outbox.send_when_durable(", "self._outbox.send("),
     ),
     Mutant(
-        "asks for promises before its own is durable",
+        "sends Prepare before its own promise is durable",
         Edit(Proposer.send_prepares, "self._outbox.send_when_durable(", "self._outbox.send("),
     ),
     Mutant(
-        "waits for the write before the one that carries the record",
+        "releases messages one write too early",
         Edit(DurabilityBarrier.latest_write_id, "self._next_write_id if self._records else ", ""),
     ),
     Mutant(
-        "takes all writes that were handed out for durable when the first of them is",
+        "treats all pending writes as durable when the first completes",
         Edit(DurabilityBarrier.on_persisted, "max(self._persisted, write_id)", "WriteId(self._next_write_id - 1)"),
     ),
     Mutant(
-        "merges neighbouring votes over a hole",
+        "merges Accepted ranges across a gap",
         Edit(DurabilityBarrier._coalesce_accepted, "run.end != new.start", "new.start < run.start"),
         test="tests/paxos/test_gate.py::test_a_message_waits_for_the_write_that_carries_its_records",
     ),
     Mutant(
-        "merges a vote into a run that waits for an earlier write",
+        "merges a vote into an Accepted that waits for an earlier write",
         Edit(DurabilityBarrier._coalesce_accepted, "last_horizon != horizon\n        or ", ""),
         Edit(DurabilityBarrier._coalesce_accepted, "(horizon, Envelope(", "(last_horizon, Envelope("),
     ),
     Mutant(
-        "takes a write for durable when it hands it to the disk",
+        "treats a write as durable when it starts",
         Edit(
             Replica.run_iteration,
             "yield Commit(write)",
@@ -61,39 +60,37 @@ _WHAT_LEAVES: Final = (
         ),
     ),
     Mutant(
-        "gives a slot out as decided while its log may come back with another value",
+        "decides a slot while a crash could restore another value",
         Edit(Acceptor.is_safe_to_decide, "return write_id is None", "return True"),
     ),
-)
-
-_WHAT_A_RESTART_FINDS: Final = (
+    # Crash recovery
     Mutant(
-        "does not find its promises in the log again",
+        "does not recover promise records",
         Edit(LogIndex.add, "if row.is_vote and", "if row.is_vote and row.slot is not None and"),
         test="tests/paxos/scenarios/test_agreement.py::test_a_promise_without_any_vote_survives_a_restart",
     ),
     Mutant(
-        "takes the ballot of what it learned for a promise",
+        "recovers the ballot of a learned value as a promise",
         Edit(LogIndex.add, "if row.is_vote and", "if"),
         test="tests/storage/test_contract.py::test_accepting_promises_and_learning_does_not",
     ),
     Mutant(
-        "finds the oldest record of a slot instead of the newest",
+        "recovers the oldest record of a slot",
         Edit(LogIndex.add, "self.slots.set(", "self.slots.get(row.slot) or self.slots.set("),
         test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
     ),
     Mutant(
-        "finds what it accepted and takes it for decided",
+        "recovers a vote as a learned value",
         Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=True"),
         test="tests/storage/test_contract.py::test_what_was_appended_is_there_after_a_restart",
     ),
     Mutant(
-        "finds what it learned and takes it for a vote",
+        "recovers a learned value as a vote",
         Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=False"),
         test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
     ),
     Mutant(
-        "begins to decide behind the last slot of its log",
+        "treats all recovered slots as decided",
         Edit(
             Learner.__init__,
             "self.decided_end = recovered.decided_end",
@@ -101,44 +98,34 @@ _WHAT_A_RESTART_FINDS: Final = (
         ),
     ),
     Mutant(
-        "starts without the promise that it recovered",
+        "discards the recovered promise",
         Edit(Paxos.__init__, "Gate(durable_promise=recovered.promised)", "Gate(durable_promise=ZERO_BALLOT)"),
         Edit(Paxos.__init__, " promised=recovered.promised", " promised=ZERO_BALLOT"),
         Edit(Paxos.check_invariants, "known.learned or known.ballot <= acceptor.promised", "True"),
         test="tests/paxos/test_paxos_made_simple.py"
         "::test_2_2_p1a_it_accepts_unless_it_has_answered_a_prepare_with_a_greater_number",
     ),
+    Mutant("commits the applied index without the sessions", Edit(Store.commit, "self._sessions.flush()", "pass")),
+    Mutant("commits the applied index without the rows", Edit(Store.commit, "self._revisions.flush()", "pass")),
     Mutant(
-        "commits its progress without the sessions",
-        Edit(Store.commit, "self._sessions.flush()", "pass"),
-    ),
-    Mutant(
-        "commits its progress without the rows",
-        Edit(Store.commit, "self._revisions.flush()", "pass"),
-    ),
-    Mutant(
-        "changes the state outside of a transaction",
+        "changes the state outside a transaction",
         Edit(Store.begin, 'self._connection.execute("BEGIN IMMEDIATE")', "pass"),
         Edit(Store.commit, 'self._connection.execute("COMMIT")', "pass"),
     ),
     Mutant(
-        "commits its progress without the turn's last slot",
+        "commits an applied index that is one too low",
         Edit(Store._progress, "applied_end=self._applied_end", "applied_end=self._applied_end - 1"),
     ),
     Mutant(
-        "starts with the members of before",
+        "does not store configuration changes",
         Edit(Applier._store_configuration, "self._store.set_configurations(stored)", "pass"),
         test="tests/replica/test_lives.py::test_what_the_log_decides_about_membership_is_in_the_state",
     ),
-)
-
-_WHAT_IS_CUT: Final = (
+    # Log truncation
     Mutant(
-        "cuts from its log what no durable state contains",
+        "truncates slots that no durable state contains",
         Edit(MaintenanceScheduler.prepare_truncation, "self._store.checkpoint()", "pass"),
         Edit(MaintenanceScheduler.prepare_truncation, "min(wanted, Slot(self._store.durable_end))", "wanted"),
         test="tests/replica/test_retention.py::test_logs_are_cut_and_the_nodes_go_on_from_them",
     ),
 )
-
-DURABILITY: Final[tuple[Mutant, ...]] = _WHAT_LEAVES + _WHAT_A_RESTART_FINDS + _WHAT_IS_CUT

@@ -1,7 +1,7 @@
-"""A deliberate mistake: functions of the production code with a few words replaced, for as long as a test runs.
+"""Temporary text edits of production functions.
 
-The code object is exchanged in place, so that whoever has imported the function runs the mistake. A mutant whose text
-is not in its function any more says so: it is to be mended together with the code.
+The function's code object is replaced in place, so existing references to the function run the mutant too. An edit that
+no longer matches the source raises an error and must be updated with the code.
 """
 
 import inspect
@@ -15,14 +15,12 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
 
-__all__ = ["ROOT", "Edit", "Mutant"]
-
 ROOT = Path(__file__).parents[2]
 
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """``function``: a plain function, a method or a property of the code under test. ``old`` occurs in it once."""
+    """Replaces `old`, which must occur exactly once, with `new` in a function, method or property."""
 
     function: Callable[..., Any] | property
     old: str
@@ -41,17 +39,17 @@ class Edit:
         return function
 
     def apply(self, source: str) -> str:
-        """Raises ValueError where ``old`` does not occur exactly once."""
+        """Return the edited source. Raises ValueError unless `old` occurs exactly once."""
         if source.count(self.old) != 1:
-            raise ValueError(f"{self.location} has {source.count(self.old)} times {self.old!r}")
+            raise ValueError(f"{self.location} contains {self.old!r} {source.count(self.old)} times, expected once")
         return source.replace(self.old, self.new)
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Mutant:
-    """``about`` names the mistake in the field's words, and the mutant. Where two lines forbid it, both are edited.
+    """A deliberate bug, identified by its description. It needs several edits if several checks prevent the bug.
 
-    ``test`` is the pytest id of a deterministic, in-process test that fails with the mutant. Name one where random
+    `test` is the pytest id of a deterministic, in-process test that fails with the mutant. Name one where random
     simulation needs more than about ten seeds; without it the mutant must be caught by a seed.
     """
 
@@ -84,7 +82,7 @@ class Mutant:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """The code under test is wrong within. Raises ValueError where it has changed since the mutant was made."""
+        """Patch the code for the duration of the block. Raises ValueError if an edit does not apply."""
         by_function: dict[FunctionType, list[Edit]] = {}
         for edit in self.edits:
             by_function.setdefault(edit.target, []).append(edit)
@@ -123,7 +121,7 @@ def _compile(source: str, function: FunctionType) -> CodeType:
 
 
 def _wrap_in_class(source: str, function: FunctionType) -> str:
-    """So that names which the language mangles, and ``super()``, mean what they do in their own class."""
+    """Wrap a method in its class, so that name mangling and `super()` compile as in the original."""
     owner = function.__qualname__.rpartition(".")[0].rpartition(".")[2]
     if not owner or owner == "<locals>":
         return source

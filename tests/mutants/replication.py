@@ -1,4 +1,4 @@
-"""Mistakes above consensus: applying, sessions, forwarded writes, reads, the data model."""
+"""Mutants of the replica and the state machine: applying, sessions, writes, reads and MVCC."""
 
 from typing import Final
 
@@ -18,29 +18,23 @@ from kvstore.state.store import Store
 from kvstore.transport.link_state import LinkState
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["REPLICATION"]
+_ORDER_CHECK: Final = "slot == self._applied_end"
 
-_NOT_THE_NEXT: Final = "slot == self._applied_end"
-
-_APPLYING: Final = (
+MUTANTS: Final = (
+    # Applying
     Mutant(
-        "applies the slots of a turn from the last to the first",
+        "applies decided slots in reverse order",
         Edit(Applier.enqueue, "for slot_value in decided:", "for slot_value in reversed(decided):"),
-        Edit(Store.apply_in_steps, _NOT_THE_NEXT, "True"),
+        Edit(Store.apply_in_steps, _ORDER_CHECK, "True"),
     ),
     Mutant(
         "does not count a no-op as applied",
         Edit(Applier.enqueue, "queued = _Queued(slot_value.slot)", "continue"),
-        Edit(Store.apply_in_steps, _NOT_THE_NEXT, "True"),
+        Edit(Store.apply_in_steps, _ORDER_CHECK, "True"),
         test="tests/replica/test_lives.py::test_no_ops_are_applied_like_everything_else",
     ),
-    Mutant(
-        "hashes what the slots before did once more",
-        Edit(StateHash.end_slot, "self._parts.clear()", "pass"),
-    ),
-)
-
-_SUSPENDED: Final = (
+    Mutant("hashes the changes of earlier slots again", Edit(StateHash.end_slot, "self._parts.clear()", "pass")),
+    # Slots whose apply is suspended between iterations
     Mutant(
         "commits a suspended slot",
         Edit(Store.commit, "if self.is_applying:", "if False:"),
@@ -71,15 +65,10 @@ _SUSPENDED: Final = (
         Edit(LeaseManager.next_due, "self._applier.is_behind", "False"),
         test="tests/replica/test_backlog.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
-)
-
-_SESSIONS: Final = (
+    # Sessions
+    Mutant("applies a duplicate request again", Edit(Executor._apply, "if answer is None:", "if True:")),
     Mutant(
-        "applies a repeated request again",
-        Edit(Executor._apply, "if answer is None:", "if True:"),
-    ),
-    Mutant(
-        "forgets the answers of a session with its next request",
+        "deletes all cached responses on flush",
         Edit(
             Sessions.flush,
             "[(id_, s.floor) for id_, s in changed if s.floor]",
@@ -88,22 +77,22 @@ _SESSIONS: Final = (
         test="tests/state/test_sessions.py::test_large_answers_make_room_by_their_weight",
     ),
     Mutant(
-        "gives the session's newest answer",
+        "returns the newest cached response for any retry",
         Edit(Sessions.lookup, "_ANSWER, session_id, sequence)", "_ANSWER, session_id, session.highest)"),
         test="tests/state/test_sessions.py::test_a_retry_of_an_older_request_gets_its_own_stored_answer",
     ),
     Mutant(
-        "takes a request at its floor for a new one",
+        "treats a request at the session floor as new",
         Edit(Sessions.lookup, "if sequence <= session.floor:", "if sequence < session.floor:"),
         test="tests/state/test_sessions.py::test_only_the_newest_answers_are_kept",
     ),
     Mutant(
-        "forgets all answers of a session but the newest",
+        "caches only the newest response",
         Edit(Sessions._advance, "newest - self._limits.answers_per_session_max", "newest - 1"),
         test="tests/state/test_sessions.py::test_sequences_may_come_out_of_order",
     ),
     Mutant(
-        "keeps the answers of a session for ever",
+        "never evicts cached responses",
         Edit(
             Sessions._advance,
             "session.floor = max(session.floor, newest - self._limits.answers_per_session_max)",
@@ -112,22 +101,22 @@ _SESSIONS: Final = (
         test="tests/state/test_sessions.py::test_only_the_newest_answers_are_kept",
     ),
     Mutant(
-        "leaves forgotten answers on the disk",
+        "leaves evicted responses on disk",
         Edit(Sessions.flush, "executemany(_FORGET_ANSWERS,", "(_FORGET_ANSWERS,"),
         test="tests/state/test_sessions.py::test_large_answers_make_room_by_their_weight",
     ),
     Mutant(
-        "keeps the answers of plain puts in memory only",
+        "does not persist the responses to plain puts",
         Edit(Sessions.flush, "s.puts.pack()", 'b""'),
         test="tests/state/test_sessions.py::test_a_retry_gets_the_first_answer_and_is_not_applied_again",
     ),
     Mutant(
-        "drops a session that was used in the slot that it may not be older than",
+        "expires a session used exactly at the cutoff slot",
         Edit(Sessions.expire, "session.last_slot < unused_since_slot", "session.last_slot <= unused_since_slot"),
         test="tests/state/test_sessions.py::test_sessions_that_were_unused_for_long_expire_together",
     ),
     Mutant(
-        "begins anew with a session that it dropped",
+        "silently reopens an expired session",
         Edit(
             Sessions.lookup,
             "raise SessionExpired(session_id)",
@@ -136,23 +125,23 @@ _SESSIONS: Final = (
         test="tests/state/test_sessions.py::test_an_unknown_session_is_refused_its_fate_unknown",
     ),
     Mutant(
-        "does not see a session as used by its requests",
+        "does not refresh a session's LRU position",
         Edit(Sessions._touch, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
         test="tests/state/test_sessions.py::test_the_session_unused_for_longest_makes_room",
     ),
     Mutant(
-        "drops of the sessions of one slot the one that was used first",
+        "breaks session eviction ties by order of use",
         Edit(Sessions._least_recently_used, "min(candidates, key=lambda session: session.id)", "next(candidates)"),
         test="tests/state/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
     ),
     Mutant(
-        "takes a session that its former life opened for its own",
+        "adopts a session opened by an earlier incarnation",
         Edit(WritePipeline._complete_open, " and asked.incarnation == self._incarnation", ""),
         test="tests/replica/writes/test_former_lives.py"
         "::test_a_batch_from_a_former_life_is_not_answered_to_new_tickets",
     ),
     Mutant(
-        "counts the answers that it owes itself as delivered",
+        "acknowledges responses that are still pending",
         Edit(
             NodeSession.submit,
             "entries[0].unanswered_from = lowest",
@@ -161,43 +150,39 @@ _SESSIONS: Final = (
         test="tests/replica/writes/test_internal_session.py::test_the_log_is_told_which_answers_need_not_be_kept",
     ),
     Mutant(
-        "runs further ahead than its session remembers",
+        "exceeds the session's response window",
         Edit(NodeSession._capacity, "self._lowest_pending + self._window - self._next_sequence", "self._window"),
         test="tests/replica/writes/test_internal_session.py::test_the_window_waits_for_the_lowest_unanswered_one",
     ),
-)
-
-_WRITES: Final = (
+    # Writes
     Mutant(
-        "says of a write that was sent that it was not",
+        "reports a sent write as not proposed",
         Edit(WritePipeline.cancel, "sequence > attached.sent_end", "True"),
         test="tests/replica/writes/test_giving_up.py"
         "::test_a_write_that_is_given_up_under_way_may_be_applied_and_is_not_answered",
     ),
     Mutant(
-        "proposes what its client was told it would not",
+        "proposes a cancelled write",
         Edit(RequestQueue.take, "if not self._is_given_up(item):", "if True:"),
         test="tests/replica/writes/test_giving_up.py::test_a_write_that_was_given_up_is_not_sent_again",
     ),
     Mutant(
-        "loses what it proposed with its leadership",
+        "drops pending proposals on losing leadership",
         Edit(Proposals.requeue_all, "self._writes.resend(self.open.values())", "pass"),
         test="tests/replica/writes/test_changes_of_leader.py::test_a_changed_leader_is_sent_what_the_former_one_had",
     ),
     Mutant(
-        "loses the entry at which a batch is full",
+        "drops the entry that overflows a batch",
         Edit(RequestQueue.take, "self._items.appendleft(item)", "self.requests -= item.requests"),
         test="tests/replica/test_batches.py::test_a_slot_carries_up_to_so_many_entries",
     ),
     Mutant(
-        "answers the entries of a batch in another order",
+        "returns the results of a batch in reverse order",
         Edit(WritePipeline.on_applied, "zip(batch.entries, results,", "zip(batch.entries, reversed(results),"),
     ),
-)
-
-_READS: Final = (
+    # Reads
     Mutant(
-        "reads without asking whether it still leads",
+        "reads without confirming leadership",
         Edit(
             Router._dispatch_reads,
             "self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())",
@@ -205,7 +190,7 @@ _READS: Final = (
         ),
     ),
     Mutant(
-        "confirms a read together with one that came before",
+        "adds a read to an earlier leadership confirmation",
         Edit(
             Router._dispatch_reads,
             "self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())",
@@ -218,7 +203,7 @@ _READS: Final = (
         ),
     ),
     Mutant(
-        "reads though its confirmation failed",
+        "reads after a failed leadership confirmation",
         Edit(
             LinearizableReads.on_failed,
             "self._wait_again(group.tickets)",
@@ -226,14 +211,14 @@ _READS: Final = (
         ),
     ),
     Mutant(
-        "reads at the leader's word without having applied as far",
+        "reads before applying up to the read index",
         Edit(
             LinearizableReads.on_reply, "self._until.append((index, tickets))", "self._until.append((Slot(0), tickets))"
         ),
         test="tests/replica/test_reads.py::test_a_read_is_not_served_before_the_index_is_applied",
     ),
     Mutant(
-        "lets a read join the question that is on its way to the leader",
+        "adds a read to an in-flight ReadIndex request",
         Edit(
             LinearizableReads.start_request,
             "request = self._next_request",
@@ -246,7 +231,7 @@ _READS: Final = (
         test="tests/replica/test_reads.py::test_a_read_does_not_share_a_read_index_request_sent_before_it",
     ),
     Mutant(
-        "names a read index though it does not lead",
+        "serves ReadIndex as a follower",
         Edit(
             Router._dispatch_reads,
             "ReadIndexReply(reader.request, confirmed=False, index=Slot(0))",
@@ -255,47 +240,41 @@ _READS: Final = (
         test="tests/replica/test_reads.py::test_who_does_not_lead_confirms_nothing",
     ),
     Mutant(
-        "reads from the first answer, refused or not",
+        "treats a rejected ReadIndex as confirmed",
         Edit(LinearizableReads.on_reply, "if confirmed:", "if True:"),
         test="tests/replica/test_reads.py::test_who_does_not_lead_confirms_nothing",
     ),
-)
-
-_DATA: Final = (
+    # MVCC
     Mutant(
-        "rejects a command that was logged before the limits",
+        "enforces limits on a batch from before they existed",
         Edit(Store._select_limits, "enforced=version > 0", "enforced=True"),
         test="tests/state/test_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
     ),
     Mutant(
-        "charges for tombstones that wait for the sweep",
+        "charges for tombstones that await garbage collection",
         Edit(Budget._select, "self._history[1]", "0"),
         test="tests/state/test_budget.py::test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly",
     ),
     Mutant(
-        "gives a delete and the next write one revision",
+        "gives a delete and the next write the same revision",
         Edit(Executor._delete_range, "self._revisions.end_write()", "pass"),
     ),
     Mutant(
-        "takes a revision for what changes nothing",
+        "increments the revision for a write that changes nothing",
         Edit(Revisions.end_write, "self.revision = self.visible_revision", "self.revision += 1"),
     ),
     Mutant(
-        "goes on with the version of a deleted key",
+        "continues the version of a deleted key",
         Edit(Revisions.put, "if head is not None and head.version:", "if head is not None:"),
     ),
     Mutant(
-        "holds no compare with a key that is not there",
+        "fails every comparison with a missing key",
         Edit(txn._evaluate, "found or (compare.target != Compare.VALUE and bool(holds(0, expected)))", "found"),
     ),
-)
-
-_LINKS: Final = (
+    # Peer connections
     Mutant(
         "keeps a peer unusable after only its inbound stream reconnects",
         Edit(LinkState.opened, "if not missing:", "if direction is Direction.OUTBOUND and missing <= {_HEARTBEATS}:"),
         test="tests/sim/test_scenarios.py::test_follower_serves_after_only_the_leaders_protocol_stream_is_reset",
     ),
 )
-
-REPLICATION: Final[tuple[Mutant, ...]] = _APPLYING + _SUSPENDED + _SESSIONS + _WRITES + _READS + _DATA + _LINKS

@@ -1,4 +1,4 @@
-"""Mistakes in session ownership and in restoring a backup."""
+"""Mutants of session ownership and backup restore."""
 
 from typing import Final
 
@@ -8,11 +8,9 @@ from kvstore.state.restore import finish_restore
 from kvstore.state.revisions import Revisions
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["RESTORE"]
-
 _OWNERSHIP: Final = "tests/api/test_session_ownership.py"
 
-RESTORE: Final[tuple[Mutant, ...]] = (
+MUTANTS: Final = (
     Mutant(
         "resumes a session with only one of cluster id and token",
         Edit(SessionService._owns_session, " and ", " or "),

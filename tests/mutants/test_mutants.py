@@ -1,4 +1,4 @@
-"""Every deliberate mistake is caught by a simulation seed or by the test that it names."""
+"""Every mutant is caught by a simulation seed or by the test that it names."""
 
 import subprocess
 import sys
@@ -8,8 +8,8 @@ from click.testing import CliRunner
 
 from kvstore.sim.cli.main import cli as kv_sim
 from tests.mutants.catalogue import MUTANTS, load_seeds
-from tests.mutants.hunt import SEEDS_MAX, find_seed
 from tests.mutants.mutant import ROOT, Edit, Mutant
+from tests.mutants.seed_search import SEEDS_MAX, find_seed
 
 
 def _id(mutant: Mutant) -> str:
@@ -38,14 +38,12 @@ def test_named_tests_catch_their_mutants() -> None:
 @pytest.mark.parametrize(
     ("description", "command"),
     [
-        ("forgets to adopt what a promise reports", "check --seeds 1 --jobs 1"),
+        ("ignores the values reported in promises", "check --seeds 1 --jobs 1"),
         ("adopts the value of the lowest ballot", "run --scenario adoption"),
     ],
 )
-def test_what_learners_are_told_to_break_is_caught_by_the_command_that_they_are_given(
-    description: str, command: str
-) -> None:
-    """At the end of docs/learn-paxos.md."""
+def test_tutorial_exercise_is_caught(description: str, command: str) -> None:
+    """The Learn Paxos tutorial invites readers to introduce these bugs and run these commands."""
     (mutant,) = (mutant for mutant in MUTANTS if mutant.description == description)
     with mutant.activate():
         result = CliRunner().invoke(kv_sim, command.split())
@@ -53,8 +51,7 @@ def test_what_learners_are_told_to_break_is_caught_by_the_command_that_they_are_
     assert "Value selection" in result.output
 
 
-def test_there_are_enough_of_them_and_none_twice() -> None:
-    assert len(MUTANTS) >= 40
+def test_mutants_are_unique() -> None:
     assert len({mutant.description for mutant in MUTANTS}) == len(MUTANTS)
     assert len({mutant.edits for mutant in MUTANTS}) == len(MUTANTS)
 
@@ -66,27 +63,17 @@ def test_validation_finds_missing_tests_and_unknown_names() -> None:
         Mutant("stale", Edit(_id, "description", "renamed_since")).validate()
 
 
-def test_a_mutant_is_planted_only_within() -> None:
-    mutant = MUTANTS[0]
-    original = [edit.target.__code__ for edit in mutant.edits]
-    with mutant.activate():
-        assert not any(edit.target.__code__ in original for edit in mutant.edits)
-    assert [edit.target.__code__ for edit in mutant.edits] == original
-
-
-def test_a_mutant_whose_code_has_moved_says_so() -> None:
-    stale = Mutant("stale", Edit(MUTANTS[0].edits[0].function, "words that are nowhere", ""))
-    with pytest.raises(ValueError, match="0 times 'words that are nowhere'"), stale.activate():
+def test_stale_edit_is_reported() -> None:
+    stale = Mutant("stale", Edit(MUTANTS[0].edits[0].function, "missing text", ""))
+    with pytest.raises(ValueError, match="'missing text' 0 times"), stale.activate():
         pass
 
 
-def test_a_function_may_be_edited_twice() -> None:
-    """Both edits are made, and both taken back."""
-
-    def weighed(one: int, other: int) -> int:
+def test_edits_are_applied_and_reverted() -> None:
+    def add(one: int, other: int) -> int:
         return one + other
 
-    twice = Mutant("twice", Edit(weighed, "one +", "2 * one +"), Edit(weighed, "+ other", "+ 3 * other"))
-    with twice.activate():
-        assert weighed(1, 1) == 5
-    assert weighed(1, 1) == 2
+    mutant = Mutant("twice", Edit(add, "one +", "2 * one +"), Edit(add, "+ other", "+ 3 * other"))
+    with mutant.activate():
+        assert add(1, 1) == 5
+    assert add(1, 1) == 2

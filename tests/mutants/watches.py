@@ -1,31 +1,29 @@
-"""Mistakes about watches: what may share a response, how far a watcher is said to be, what a feed still remembers."""
+"""Mutants of watch delivery: response boundaries, progress notifications and the event cache."""
 
 from typing import Final
 
 from kvstore.api.watch.hub import Feed, Hub, Stream
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["WATCHES"]
-
-WATCHES: Final[tuple[Mutant, ...]] = (
+MUTANTS: Final = (
     Mutant(
-        "divides a revision between two responses",
+        "splits a revision across two watch responses",
         Edit(Feed.read, "bisect_right(revisions, revisions[index])", "index + 1"),
     ),
     Mutant(
-        "tells a watcher how far the state is, not how far the watcher is",
+        "reports the store's revision instead of the watcher's",
         Edit(Stream._next_responses, "self._hub.head(next_revision - 1)", "self._hub.head(self._hub.store.revision)"),
     ),
     Mutant(
-        "tells of progress while events are still on their way",
+        "sends a progress notification ahead of pending events",
         Edit(Stream._is_synced, "watch in watch.feed.waiting and ", ""),
     ),
     Mutant(
-        "forgets events and takes itself for whole",
+        "evicts cached events without advancing the start revision",
         Edit(Feed.trim, "self.start_revision = before", "pass"),
     ),
     Mutant(
-        "takes one page of a turn for all of it",
+        "reads only the first page of new events",
         Edit(Hub._read, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
     ),
 )

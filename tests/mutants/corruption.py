@@ -1,4 +1,4 @@
-"""Mistakes in how nodes judge what lies on a disk: each defence against damage, left out."""
+"""Mutants of the detection of acceptor log corruption."""
 
 from typing import Final
 
@@ -7,29 +7,27 @@ from kvstore.storage.recovery import _advance_counter, verify_files_present, ver
 from kvstore.transport.handshake import verify_handshake
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["DAMAGE"]
-
 _NO_CHAIN: Final = Edit(verify_row, "if computed != row.chain:", "if False:")
 
-DAMAGE: Final = (
+MUTANTS: Final = (
     Mutant(
-        "does not look at a record's checksum",
+        "skips record checksums",
         Edit(verify_checksum, "if computed != row.checksum:", "if False:"),
         test="tests/storage/test_damage.py::test_a_flipped_bit_in_a_value_is_found_at_open",
     ),
     Mutant(
-        "does not follow the chain",
+        "skips the hash chain",
         _NO_CHAIN,
         test="tests/storage/test_damage.py::test_a_changed_chain_hash_is_found",
     ),
     Mutant(
-        "keeps the records behind a gap",
+        "ignores a gap in the record sequence",
         Edit(verify_row, "if row.sequence != sequence + 1:", "if False:"),
         _NO_CHAIN,
         test="tests/storage/test_damage.py::test_a_record_missing_in_the_middle_is_found",
     ),
     Mutant(
-        "takes no notice of how far its witness saw the log",
+        "ignores the high-water mark",
         Edit(verify_log, "if contents.sequence < mark.sequence:", "if False:"),
         Edit(verify_log, "if chain_at_mark is None:", "if False:"),
         Edit(verify_log, "if chain_at_mark != mark.chain:", "if False:"),
@@ -37,25 +35,22 @@ DAMAGE: Final = (
         test="tests/storage/test_damage.py::test_a_lost_tail_is_found",
     ),
     Mutant(
-        "goes on without its witness",
+        "tolerates a missing high-water mark file",
         Edit(verify_files_present, "if mark is None and", "if False and"),
         test="tests/storage/test_damage.py::test_a_deleted_high_water_file_is_amnesia",
     ),
     Mutant(
-        "takes a tail that its witness has not heard of for damage",
+        "treats records beyond the high-water mark as corruption",
         Edit(verify_log, "if contents.sequence < mark.sequence:", "if contents.sequence != mark.sequence:"),
         test="tests/storage/test_damage.py::test_a_database_ahead_of_the_file_is_normal",
     ),
     Mutant(
-        "begins another log as if it had no past",
+        "skips acceptor recovery after a log reset",
         Edit(initial_anchor, "is_amnesiac=amnesiac_from is not None", "is_amnesiac=False"),
     ),
+    Mutant("reuses sequence numbers after a log reset", Edit(_advance_counter, "now if now > number else", "")),
     Mutant(
-        "begins another log with numbers that one before it had",
-        Edit(_advance_counter, "now if now > number else", ""),
-    ),
-    Mutant(
-        "listens to a node whose log went back",
+        "accepts a peer whose log was rolled back",
         Edit(verify_handshake, "if handshake.incarnation < expected.incarnation_seen:", "if False:"),
         Edit(verify_handshake, "if handshake.log_sequence < expected.log_sequence_seen:", "if False:"),
     ),

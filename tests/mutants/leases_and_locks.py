@@ -1,4 +1,4 @@
-"""Mistakes about clients' leases and locks: when a lease ends and by whose word, what goes with it, whose a lock is."""
+"""Mutants of client leases (expiry, renewal, revocation) and locks."""
 
 from typing import Final
 
@@ -6,40 +6,31 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.lease_expiry import LeaseTimers
 from kvstore.replica.leases import LeaseManager, LeaseRequests, LeaseResponder
 from kvstore.state.apply import Executor
-from kvstore.state.leases import LeaseTable as LeasesOfTheState
+from kvstore.state.leases import LeaseTable as StoredLeases
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["HOLDERS"]
-
-_TIMES: Final = (
+MUTANTS: Final = (
+    # Expiry
+    Mutant("expires all leases on election", Edit(LeaseTimers.on_elected, "lease_id: now + ttl_s", "lease_id: now")),
     Mutant(
-        "gives leases no time when it is elected",
-        Edit(LeaseTimers.on_elected, "lease_id: now + ttl_s", "lease_id: now"),
-    ),
-    Mutant(
-        "ends a lease without regard to clocks that drift apart",
+        "ignores clock drift in lease expiry",
         Edit(LeaseTimers._due_at, " + self._spare_s(self._ttls[lease_id])", ""),
         test="tests/replica/leases/test_timers.py::test_a_lease_lasts_longer_by_as_much_as_two_clocks_may_drift_apart",
     ),
     Mutant(
-        "renews a lease whose end is on its way",
+        "renews a lease whose expiry is proposed",
         Edit(LeaseTimers.is_stable, " and lease_id not in self._expiring", ""),
         test="tests/replica/leases/test_timers.py::test_no_lease_is_answered_for_while_its_end_is_on_its_way",
     ),
+    Mutant("expires a renewed lease at its old deadline", Edit(LeaseTimers.take_due, "if due_at > now:", "if False:")),
     Mutant(
-        "ends a lease at the time that its renewal had moved",
-        Edit(LeaseTimers.take_due, "if due_at > now:", "if False:"),
-    ),
-    Mutant(
-        "ends no further leases once some have ended",
+        "stops expiring leases after the first batch",
         Edit(LeaseTimers.on_applied, "self._expiring.pop(lease_id, None)", "pass"),
         test="tests/replica/leases/test_timers.py::test_a_lease_ends_after_its_ttl_and_not_before",
     ),
-)
-
-_RENEWALS: Final = (
+    # Renewals
     Mutant(
-        "renews a lease without asking whether it still leads",
+        "renews a lease without confirming leadership",
         Edit(
             LeaseResponder.add,
             "self._reading[self._reads.add()] = opened",
@@ -47,7 +38,7 @@ _RENEWALS: Final = (
         ),
     ),
     Mutant(
-        "answers a renewal that it took over into its next ballot",
+        "carries pending renewals into the next ballot",
         Edit(
             LeaseManager.on_leadership_changed,
             "for asker, refusal in self._answers.refuse():",
@@ -55,18 +46,16 @@ _RENEWALS: Final = (
         ),
     ),
     Mutant(
-        "says that it renewed and did not",
+        "acknowledges a renewal without extending the lease",
         Edit(LeaseTimers.renew, "self._deadlines[lease_id] = now + ttl_s", "pass"),
     ),
     Mutant(
-        "forgets renewals that nobody answered",
+        "does not retry renewals",
         Edit(LeaseRequests._requeue, "waiting.setdefault(lease_id, []).extend(tickets)", "pass"),
     ),
-)
-
-_ENDS: Final = (
+    # Attached keys
     Mutant(
-        "deletes the keys of a lease in a revision each",
+        "deletes each key of a lease in a separate revision",
         Edit(
             Executor._revoke,
             "revisions.delete(key, head)",
@@ -74,26 +63,20 @@ _ENDS: Final = (
         ),
     ),
     Mutant(
-        "keeps the keys of a lease that is revoked",
-        Edit(Executor._revoke, "in revisions.heads_of_lease(lease_id):", "in ():"),
+        "keeps the keys of a revoked lease", Edit(Executor._revoke, "in revisions.heads_of_lease(lease_id):", "in ():")
     ),
+    Mutant("leaves an overwritten key attached to its old lease", Edit(StoredLeases.move_key, "if old:", "if False:")),
+    # Locks
     Mutant(
-        "leaves a key with the lease of its first put",
-        Edit(LeasesOfTheState.move_key, "if old:", "if False:"),
-    ),
-)
-
-_LOCKS: Final = (
-    Mutant(
-        "takes a lock without a look at who was there before",
+        "acquires a lock without checking for earlier waiters",
         Edit(WaitQueues._find_predecessor, "older[0].key if older else None", "None"),
     ),
     Mutant(
-        "overlooks who stands right before it in the line",
+        "overlooks the immediate predecessor in a lock queue",
         Edit(WaitQueues._find_predecessor, "place.rev - 1", "place.rev - 2"),
     ),
     Mutant(
-        "takes a lock when somebody has gone, without another look",
+        "acquires a lock as soon as one predecessor leaves",
         Edit(
             WaitQueues._wait,
             "after=header.revision, context=context)",
@@ -101,8 +84,7 @@ _LOCKS: Final = (
         ),
     ),
     Mutant(
-        "stands in the line of a lock without its lease",
-        Edit(WaitQueues._enqueue, "value=value, lease=lease", "value=value"),
+        "creates a lock key without its lease", Edit(WaitQueues._enqueue, "value=value, lease=lease", "value=value")
     ),
     Mutant(
         "deletes a lock key that the abandoned call did not create",
@@ -115,5 +97,3 @@ _LOCKS: Final = (
         test="tests/api/test_waiting_line.py::test_call_abandoned_while_enqueuing_leaves_no_key",
     ),
 )
-
-HOLDERS: Final[tuple[Mutant, ...]] = _TIMES + _RENEWALS + _ENDS + _LOCKS

@@ -1,4 +1,4 @@
-"""The search for a seed whose run shows that the code is wrong."""
+"""Search for a simulation seed that catches a mutant."""
 
 import signal
 from collections.abc import Iterable, Iterator
@@ -10,21 +10,19 @@ from types import FrameType
 from kvstore.sim import InvariantViolation, Simulation
 from tests.mutants.mutant import Mutant
 
-__all__ = ["SEEDS_MAX", "Detection", "fails_unmutated", "find_seed"]
-
 SEEDS_MAX = 200
-"""A mutant that survives so many is a hole in the checks."""
+"""A mutant that survives this many seeds reveals a gap in the checkers."""
 
 _STEPS_MAX = 200_000
-"""Some ten times what a run takes: a mistake may also keep it from ending."""
+"""About ten times the length of a normal run. A mutant may keep a run from ending."""
 
 _STEP_S_MAX = 2.0
-"""Of processor time, some ten thousand times what a step takes: a mistake may keep one from ending, too."""
+"""CPU time limit for one step. A mutant may cause an infinite loop."""
 
 
 @dataclass(frozen=True, slots=True)
 class Detection:
-    """The seed that caught a mutant and the law that it broke there; ``text`` says how."""
+    """The seed that caught a mutant, the violated invariant and the failure report."""
 
     seed: int
     invariant: str
@@ -32,7 +30,7 @@ class Detection:
 
 
 def find_seed(mutant: Mutant, saved_seed: int | None, seeds: Iterable[int]) -> Detection | None:
-    """Try the remembered seed and then `seeds`; return the first catch, or None if the mutant survives."""
+    """Try `saved_seed` and then `seeds`; return the first detection, or None if the mutant survives."""
     with mutant.activate():
         candidates = seeds if saved_seed is None else dict.fromkeys((saved_seed, *seeds))
         return next(filter(None, map(_run, candidates)), None)
@@ -45,7 +43,7 @@ def fails_unmutated(seed: int) -> bool:
 
 
 class _StepTimeout(BaseException):
-    """Nothing in the code that is tested may take it for an error of its own."""
+    """Not an `Exception`, so that the code under test cannot swallow it."""
 
 
 def _run(seed: int) -> Detection | None:
@@ -59,13 +57,13 @@ def _run(seed: int) -> Detection | None:
     except InvariantViolation as violation:
         return Detection(seed, violation.invariant, str(violation))
     except _StepTimeout:
-        return Detection(seed, "Liveness", f"a step that has not ended after {_STEP_S_MAX:g} s of processor time")
-    return Detection(seed, "Liveness", f"no end after {_STEPS_MAX} steps")
+        return Detection(seed, "Liveness", f"a step exceeded {_STEP_S_MAX:g} s of CPU time")
+    return Detection(seed, "Liveness", f"the run exceeded {_STEPS_MAX} steps")
 
 
 @contextmanager
 def _cpu_timer() -> Iterator[None]:
-    """Whoever sets the virtual timer within is interrupted by it."""
+    """Raise `_StepTimeout` in the block when `ITIMER_VIRTUAL` expires."""
 
     def interrupt(_number: int, _frame: FrameType | None) -> None:
         raise _StepTimeout

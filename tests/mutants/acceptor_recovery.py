@@ -1,4 +1,4 @@
-"""Mistakes in how a node that has lost its log comes to vote again."""
+"""Mutants of acceptor recovery, which a node runs after losing its log."""
 
 from typing import Final
 
@@ -7,16 +7,14 @@ from kvstore.paxos.follower import Follower
 from kvstore.storage.index import LogIndex
 from tests.mutants.mutant import Edit, Mutant
 
-__all__ = ["HEALING"]
-
-HEALING: Final = (
+MUTANTS: Final = (
     Mutant(
-        "votes again once a quorum has told it what it promised and voted",
+        "ends recovery with promises from only a quorum",
         Edit(AcceptorRecovery.can_finish, "all(voter in phase_one.promised_by for voter in voters)", "True"),
         Edit(AcceptorRecovery.can_finish, "len(voters) > 1", "2 * len(phase_one.promised_by) > len(voters)"),
     ),
     Mutant(
-        "votes again and leaves out what the others have in flight",
+        "ends recovery without adopting in-flight values",
         Edit(
             AcceptorRecovery.finish,
             "for slot in sorted(phase_one.adopted):",
@@ -25,24 +23,24 @@ HEALING: Final = (
         test="tests/paxos/stories/test_healing.py::test_it_has_a_vote_in_every_slot_at_once_however_narrow_its_window",
     ),
     Mutant(
-        "votes again before it has learned what the others have decided",
+        "ends recovery before catching up",
         Edit(AcceptorRecovery.can_finish, "decided_end >= phase_one.start_slot", "True"),
         test="tests/paxos/stories/test_healing.py::test_voting_resumes_only_after_catch_up",
     ),
     Mutant(
-        "promises though it has forgotten its promises",
+        "promises during recovery",
         Edit(Follower.on_prepare, "if not self._healing.may_vote and sender != self._me:", "if False:"),
     ),
     Mutant(
-        "accepts though it has forgotten its promises",
+        "accepts during recovery",
         Edit(Follower.on_accept, "if not self._healing.may_vote and sender != self._me:", "if False:"),
     ),
     Mutant(
-        "confirms leaders though it has forgotten its promises",
+        "acknowledges heartbeats during recovery",
         Edit(Follower.on_heartbeat, "if not self._healing.may_vote:", "if False:"),
     ),
     Mutant(
-        "votes again before the record that lets it is durable",
+        "votes before the recovery record is durable",
         Edit(
             AcceptorRecovery.on_persisted,
             "self._recorded_in is not None and self._gate.is_durable(self._recorded_in)",
@@ -50,7 +48,6 @@ HEALING: Final = (
         ),
     ),
     Mutant(
-        "does not remember after a restart that its log was lost",
-        Edit(LogIndex.recover, "is_amnesiac=self.is_amnesiac", "is_amnesiac=False"),
+        "abandons recovery after a restart", Edit(LogIndex.recover, "is_amnesiac=self.is_amnesiac", "is_amnesiac=False")
     ),
 )

@@ -111,7 +111,7 @@ class GarbageCollector:
             self._pass = None
 
 
-_TRANSITIONS = (
+_CHANGES = (
     f"SELECT {ROW}, previous FROM revisions"  # noqa: S608 - constants
     " WHERE id >= ? AND id < ? ORDER BY id"
 )
@@ -163,7 +163,7 @@ class ChangeReader:
         changes: list[Change] = []
         size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
         with closing(
-            revisions.connection.execute(_TRANSITIONS, (start, revisions.rows_end_at(revisions.revision)))
+            revisions.connection.execute(_CHANGES, (start, revisions.rows_end_at(revisions.revision)))
         ) as cursor:
             for columns in cursor:
                 check_row(*columns[:-1])

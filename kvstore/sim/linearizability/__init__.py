@@ -1,28 +1,12 @@
-"""Was it linearizable? Histories of clients, a linear-time checker, and a search for short histories that must agree.
+"""Linearizability checking for client histories, recorded in the simulator or against real processes.
 
-``history`` says what an operation is, ``jsonl`` how histories are kept in files, ``linear_checker`` what is checked;
-all judge by ``model``, which shares nothing with the store. Nothing here knows where a history comes from.
+Record a `History` with a `Recorder` and pass it to `check`. `search` is an independent exhaustive checker for short
+histories, used to validate `check`. Both compare responses with `Model`, which shares no code with the store.
 """
 
 from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, Opaque
-from kvstore.sim.linearizability.history import (
-    Anomaly,
-    Failed,
-    History,
-    Operation,
-    Outcome,
-    Recorder,
-    Unknown,
-    Verdict,
-    Violation,
-)
-from kvstore.sim.linearizability.jsonl import (
-    HistoryInvalid,
-    HistoryWriter,
-    read_history,
-    read_operations,
-    write_history,
-)
+from kvstore.sim.linearizability.history import Anomaly, Failed, History, Operation, Outcome, Recorder, Unknown, Verdict
+from kvstore.sim.linearizability.jsonl import HistoryInvalid, read_history, write_history
 from kvstore.sim.linearizability.linear_checker import check
 from kvstore.sim.linearizability.model import (
     Action,
@@ -49,7 +33,6 @@ __all__ = [
     "Failed",
     "History",
     "HistoryInvalid",
-    "HistoryWriter",
     "KeyValue",
     "LoggedSlot",
     "Model",
@@ -62,12 +45,10 @@ __all__ = [
     "Response",
     "Unknown",
     "Verdict",
-    "Violation",
     "Write",
     "check",
     "prefix_end",
     "read_history",
-    "read_operations",
     "search",
     "write_history",
 ]

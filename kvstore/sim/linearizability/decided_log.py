@@ -1,34 +1,40 @@
-"""The order that the decided logs give: compared slot by slot, replayed through the model, matched with the requests.
+"""Checks a history against the replicas' decided logs.
 
-A logged command finds its request by (session, sequence); one without a session by its revision if the request was
-answered, else by what it does. The same (session, sequence) decided again changes nothing (L12). Unknown writes that do
-the same are told apart only by when they were invoked: the earlier one is taken for the earlier revision, which is
-right if anything is.
+The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a client
+request: by (session, sequence) if it has a session, otherwise by revision if the request was acknowledged, otherwise by
+its action. Identical writes with unknown outcomes are matched in invocation order, which respects real time whenever
+any matching does.
 """
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
-from kvstore.sim.linearizability.history import Anomaly, History, Request, Violation
+from kvstore.sim.linearizability.history import (
+    Anomaly,
+    History,
+    Request,
+    Violation,
+    classify_extra_write,
+    collect_operations,
+)
 from kvstore.sim.linearizability.model import Action, EndLease, Model, Response
-
-__all__ = ["Command", "Explained", "LoggedSlot", "Opaque", "explain_by_logs"]
 
 
 @dataclass(frozen=True, slots=True)
 class Opaque:
-    """A decided value that does not touch keys: a no-op, a configuration, a session opened. Compared, not replayed."""
+    """A decided value that changes no keys, such as a no-op. It is compared between replicas but not replayed."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One entry of a decided value, or what it came to.
+    """One command of a decided slot.
 
-    ``refused``: the state machine did not run it, as its session was gone. ``asked`` False: no operation of the history
-    is behind it, since a server did it by itself.
+    Attributes:
+        rejected: Whether the state machine skipped the command, for example because its session had expired.
+        from_client: False for commands issued by a server, which have no operation in the history.
     """
 
     action: Action | EndLease | Opaque
@@ -39,190 +45,146 @@ class Command:
 
 
 LoggedSlot = tuple[int, tuple[Command, ...]]
+Logs = Mapping[Hashable, Iterable[LoggedSlot]]
 
 
-@dataclass(slots=True)
-class Explained:
-    """``unknown_writes``: the requests without an answer that took effect, by their revision."""
+def check_logs(history: History, requests: list[Request], logs: Logs) -> tuple[list[Violation], dict[int, Request]]:
+    """Replay the logs and match their commands to `requests`.
 
-    violations: list[Violation] = field(default_factory=list)
-    unknown_writes: dict[int, Request] = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True)
-class _Run:
-    """A command that the model ran, and its complete answer."""
-
-    slot: int
-    command: Command
-    response: Response
-    effective: bool
-
-
-def explain_by_logs(
-    history: History, requests: list[Request], logs: Mapping[Hashable, Iterable[LoggedSlot]]
-) -> Explained:
-    slots, violations = _merged(logs)
+    Returns:
+        The violations, and the writes with an unknown outcome that took effect, keyed by revision.
+    """
+    slots, violations = _merge_logs(logs)
     if violations:
-        return Explained(violations)
-    replay = _Replay(history, requests)
+        return violations, {}
+    checker = _LogChecker(history, requests)
     for slot in sorted(slots):
         for command in slots[slot]:
-            replay.run(slot, command)
-    return _Matching(replay, requests).explained
+            checker.replay(slot, command)
+    checker.match_requests()
+    return checker.violations, checker.unknown_writes
 
 
-def _merged(logs: Mapping[Hashable, Iterable[LoggedSlot]]) -> tuple[dict[int, tuple[Command, ...]], list[Violation]]:
+def _merge_logs(logs: Logs) -> tuple[dict[int, tuple[Command, ...]], list[Violation]]:
     slots: dict[int, tuple[Command, ...]] = {}
     first_replica: dict[int, Hashable] = {}
     violations: list[Violation] = []
     for replica, log in logs.items():
         for slot, commands in log:
-            decided = slots.setdefault(slot, tuple(commands))
-            first = first_replica.setdefault(slot, replica)
-            if decided != tuple(commands):
-                expected, actual = f"{first}: {decided}", f"{replica}: {tuple(commands)}"
+            first_replica.setdefault(slot, replica)
+            if slots.setdefault(slot, tuple(commands)) != tuple(commands):
+                expected, actual = f"{first_replica[slot]}: {slots[slot]}", f"{replica}: {tuple(commands)}"
                 violations.append(Violation(Anomaly.LOG_DIVERGENCE, (), expected, actual, slot=slot))
-    if slots:
-        violations.extend(
-            Violation(Anomaly.MISSING_SLOT, (), "every slot up to the last", "a hole", slot=slot)
-            for slot in range(min(slots), max(slots))
-            if slot not in slots
-        )
+    gaps = [slot for slot in range(min(slots, default=0), max(slots, default=0)) if slot not in slots]
+    violations += [Violation(Anomaly.MISSING_SLOT, (), "consecutive slots", "a gap", slot=slot) for slot in gaps]
     return slots, violations
 
 
-class _Replay:
-    """Runs the log and compares what was seen at each revision on the way."""
+@dataclass(frozen=True, slots=True)
+class _Execution:
+    """The result of replaying one command on the model."""
 
+    slot: int
+    command: Command
+    response: Response
+    changed_state: bool
+
+
+class _LogChecker:
     def __init__(self, history: History, requests: list[Request]) -> None:
         self.violations: list[Violation] = []
-        self.by_identity: dict[tuple[int, int], _Run] = {}
-        self.by_revision: dict[int, _Run] = {}
+        self.unknown_writes: dict[int, Request] = {}
+        self._requests = requests
         self._model = Model(revision=history.revision, entries=history.entries)
-        self._observers: dict[int, list[Request]] = defaultdict(list)
+        self._by_session: dict[tuple[int, int], _Execution] = {}
+        self._by_revision: dict[int, _Execution] = {}
+        self._matched_revisions: set[int] = set()
+        # Keyed by revision. A write without a session that changed nothing is checked like a read.
+        self._unchecked_reads: dict[int, list[Request]] = defaultdict(list)
         for request in requests:
             if request.response is not None and not request.changed_state and not request.session_key:
-                self._observers[request.response.revision].append(request)
-        self._observe()
+                self._unchecked_reads[request.revision].append(request)
+        self._check_reads()
 
-    def run(self, slot: int, command: Command) -> None:
-        identity = (command.session, command.sequence)
-        if command.rejected or isinstance(command.action, Opaque) or identity in self.by_identity:
+    def replay(self, slot: int, command: Command) -> None:
+        """Apply a command, unless it is a retry, and check the reads of the resulting revision."""
+        session_key = (command.session, command.sequence)
+        if command.rejected or isinstance(command.action, Opaque) or session_key in self._by_session:
             return
-        applied = self._model.apply(command.action)
-        run = _Run(slot, command, applied.response, bool(applied.changes))
+        result = self._model.apply(command.action)
+        execution = _Execution(slot, command, result.response, bool(result.changes))
         if command.session:
-            self.by_identity[identity] = run
-        if run.effective:
-            self.by_revision[self._model.revision] = run
-            self._observe()
+            self._by_session[session_key] = execution
+        if execution.changed_state:
+            self._by_revision[self._model.revision] = execution
+            self._check_reads()
 
-    def unseen(self) -> Iterable[Request]:
-        """What was seen at a revision that the log does not reach."""
-        return (request for observers in self._observers.values() for request in observers)
-
-    @property
-    def revision(self) -> int:
-        return self._model.revision
-
-    def _observe(self) -> None:
-        for request in self._observers.pop(self._model.revision, ()):
-            complete = self._model.apply(request.action)
-            self._model.undo(complete)
-            assert request.response is not None
-            if not request.response.matches(complete.response):
-                self.violations.append(differs(request, complete.response))
-
-
-class _Matching:
-    """Finds for each request what the log made of it, and for each command who asked for it."""
-
-    def __init__(self, replay: _Replay, requests: list[Request]) -> None:
-        self.explained = Explained(replay.violations)
-        self._replay = replay
-        self._owned: set[int] = set()  # revisions
-        for request in requests:
+    def match_requests(self) -> None:
+        """Pair requests with the replayed commands and report the leftovers on both sides."""
+        for request in self._requests:
             if request.session_key is not None:
-                self._match_session(request, request.session_key)
+                self._match_by_session(request, request.session_key)
             elif request.response is not None and request.changed_state:
-                self._match_revision(request, request.response)
-        for request in replay.unseen():
-            self._violate(Anomaly.WRONG_RESPONSE, (request,), f"at most revision {replay.revision}", request.response)
-        self._match_rest(requests)
+                self._match_by_revision(request)
+        for reads in self._unchecked_reads.values():
+            for read in reads:
+                self._report(Anomaly.WRONG_RESPONSE, [read], f"at most revision {self._model.revision}", read.response)
+        self._match_by_action()
 
-    def _match_session(self, request: Request, identity: tuple[int, int]) -> None:
-        run = self._replay.by_identity.get(identity)
-        if run is None:
+    def _match_by_session(self, request: Request, session_key: tuple[int, int]) -> None:
+        execution = self._by_session.get(session_key)
+        if execution is None:
             if request.response is not None:
-                self._violate(Anomaly.LOST_WRITE, (request,), f"{identity} in the log", "it was never decided")
+                self._report(Anomaly.LOST_WRITE, [request], f"{session_key} in the log", "never applied")
             return
-        revision = run.response.revision
-        self._owned.add(revision if run.effective else 0)
-        if run.command.action != request.action:
-            self._violate(Anomaly.PHANTOM_WRITE, (request,), request.action, run.command.action, run)
+        if execution.changed_state:
+            self._matched_revisions.add(execution.response.revision)
+        if execution.command.action != request.action:
+            self._report(Anomaly.PHANTOM_WRITE, [request], request.action, execution.command.action, execution)
         elif request.failed:
-            self._violate(Anomaly.FAILED_WRITE_APPLIED, (request,), "not in the log", run.command.action, run)
-        elif request.response is None:
-            if run.effective:
-                self.explained.unknown_writes[revision] = request
-        elif not request.response.matches(run.response):
-            self.explained.violations.append(differs(request, run.response))
+            self._report(Anomaly.FAILED_WRITE_APPLIED, [request], "not in the log", request.action, execution)
+        elif request.response is not None:
+            self._check_response(request, execution.response)
+        elif execution.changed_state:
+            self.unknown_writes[execution.response.revision] = request
 
-    def _match_revision(self, request: Request, response: Response) -> None:
-        run = self._replay.by_revision.get(response.revision)
-        if run is None or run.command.session or run.command.action != request.action:
-            actual = "nothing" if run is None else run.command
-            self._violate(Anomaly.LOST_WRITE, (request,), request.action, actual, run)
+    def _match_by_revision(self, request: Request) -> None:
+        execution = self._by_revision.get(request.revision)
+        if execution is None or execution.command.session or execution.command.action != request.action:
+            actual = "no command" if execution is None else execution.command
+            self._report(Anomaly.LOST_WRITE, [request], request.action, actual, execution)
             return
-        self._owned.add(response.revision)
-        if not response.matches(run.response):
-            self.explained.violations.append(differs(request, run.response))
+        self._matched_revisions.add(request.revision)
+        self._check_response(request, execution.response)
 
-    def _match_rest(self, requests: list[Request]) -> None:
-        """Gives each revision that nobody owns yet to an unknown write that does the same."""
-        unknown: dict[Action, list[Request]] = defaultdict(list)
-        for request in sorted(requests, key=lambda request: -request.invoked_at):
+    def _match_by_action(self) -> None:
+        by_action: dict[Action, list[Request]] = defaultdict(list)
+        candidates: dict[Action, list[Request]] = defaultdict(list)
+        for request in sorted(self._requests, key=lambda request: -request.invoked_at):
+            by_action[request.action].append(request)
             if request.unknown and request.session_key is None:
-                unknown[request.action].append(request)
-        others: dict[Action, list[Request]] | None = None
-        for revision, run in self._replay.by_revision.items():
-            action = run.command.action
-            if revision in self._owned or not run.command.from_client:
+                candidates[request.action].append(request)
+        for revision, execution in self._by_revision.items():
+            command = execution.command
+            if revision in self._matched_revisions or not command.from_client:
                 continue
-            assert not isinstance(action, EndLease | Opaque)
-            if not run.command.session and unknown[action]:
-                self.explained.unknown_writes[revision] = unknown[action].pop()
-                continue
-            if others is None:
-                others = _by_action(requests)
-            same = others[action]
-            self._violate(blame(same), tuple(same[:2]), "one request for each change", run.command, run)
+            assert not isinstance(command.action, EndLease | Opaque)
+            if not command.session and candidates[command.action]:
+                self.unknown_writes[revision] = candidates[command.action].pop()
+            else:
+                requests = by_action[command.action]
+                self._report(classify_extra_write(requests), requests[:2], "one request per change", command, execution)
 
-    def _violate(
-        self, rule: Anomaly, requests: tuple[Request, ...], expected: object, actual: object, run: _Run | None = None
+    def _check_reads(self) -> None:
+        for request in self._unchecked_reads.pop(self._model.revision, ()):
+            self._check_response(request, self._model.dry_run(request.action))
+
+    def _check_response(self, request: Request, expected: Response) -> None:
+        if violation := request.check_response(expected):
+            self.violations.append(violation)
+
+    def _report(
+        self, anomaly: Anomaly, requests: list[Request], expected: object, actual: object, at: _Execution | None = None
     ) -> None:
-        operations = tuple(operation for request in requests for operation in request.operations)
-        slot = None if run is None else run.slot
-        revision = None if run is None else run.response.revision
-        self.explained.violations.append(Violation(rule, operations, expected, actual, revision, slot))
-
-
-def differs(request: Request, expected: Response) -> Violation:
-    response = request.response
-    assert response is not None
-    return Violation(Anomaly.WRONG_RESPONSE, request.operations, expected, response, revision=response.revision)
-
-
-def blame(same: list[Request]) -> Anomaly:
-    """Which rule a change breaks for which there is no request left, though these ask for the same."""
-    if not same:
-        return Anomaly.PHANTOM_WRITE
-    return Anomaly.FAILED_WRITE_APPLIED if all(request.failed for request in same) else Anomaly.DUPLICATE_WRITE
-
-
-def _by_action(requests: list[Request]) -> dict[Action, list[Request]]:
-    found: dict[Action, list[Request]] = defaultdict(list)
-    for request in requests:
-        found[request.action].append(request)
-    return found
+        revision, slot = (at.response.revision, at.slot) if at else (None, None)
+        self.violations.append(Violation(anomaly, collect_operations(requests), expected, actual, revision, slot))

@@ -1,66 +1,38 @@
-"""What clients did and what they were told: the operations of many clients, timed by one clock.
+"""Client histories, the input of the linearizability checkers, and the verdicts that the checkers return.
 
-An **operation** is one request of one client: when it was invoked, when it returned, what it asked and how it ended.
-The times are floats of one monotonic clock, that of whoever records: a simulator, or the process that runs the
-clients. A client of one process is any sequence of operations; nothing is inferred from its name.
+An operation has one of three outcomes:
 
-How an operation ends:
+- `Response`: it took effect exactly once, between its invocation and its return.
+- `Failed`: it did not take effect and never will.
+- `Unknown`: it may take effect at most once, at any time after its invocation.
 
-- a ``Response``: it took effect exactly once, between its invocation and its return;
-- ``Failed``: the client was told that it was not and will not be applied;
-- ``Unknown``: no answer (a lost connection, a timeout, still open at the end): it may take effect at any time after its
-  invocation, once or never.
+Operations with the same (session, sequence) are attempts of one `Request`, which takes effect once and has one response
+(the Exactly once invariant). A retry without a session is a separate request; record the first attempt as `Unknown`.
 
-A write that carries (session, sequence) may be sent again under the same pair, in the same operation or in a second
-one: both are then one request, which takes effect once and has one answer (L12). A retry without a session is a new
-request: record the first one as ``Unknown``.
-
-A history is complete: what no operation explains, the checkers call out of thin air. So every writer must be recorded,
-reads must be linearizable and at the head (a serializable one promises nothing that could be checked), and a history
-that begins with a store in use names the revision and the entries that it found. ``jsonl`` reads and writes histories.
-
-What a checker finds: violations as values, each with its rule, the operations and both values.
-
-Requests: the operations of a history, those of one (session, sequence) merged into one.
-
-A request takes effect once, after the first attempt that may have reached the store was invoked and before the first
-answer came back.
+A history must include every writer, because a change without a matching operation is reported as a phantom write. It
+must not include serializable reads or reads of past revisions. All times must come from one monotonic clock.
 """
 
 import functools
 import itertools
 import math
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
 
-__all__ = [
-    "Anomaly",
-    "Failed",
-    "History",
-    "Operation",
-    "Outcome",
-    "Recorder",
-    "Request",
-    "Unknown",
-    "Verdict",
-    "Violation",
-    "merge_retries",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """Not applied, and never will be."""
+    """Outcome of an operation that was not applied and never will be."""
 
     reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """Applied once, now or later, or never."""
+    """Outcome of an operation that may have been applied, or may still be, for example after a timeout."""
 
     reason: str = ""
 
@@ -70,7 +42,7 @@ Outcome = Response | Failed | Unknown
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """``returned_at`` is None if it never returned. ``session`` 0 is none. Raises ValueError on what cannot be."""
+    """One client call. Times are in seconds; `returned_at` is None if it never returned. Session 0 means no session."""
 
     client: str
     invoked_at: float
@@ -82,88 +54,75 @@ class Operation:
 
     def __post_init__(self) -> None:
         if self.returned_at is None and not isinstance(self.outcome, Unknown):
-            raise ValueError("an operation that never returned has an unknown outcome")
+            raise ValueError("an operation that never returned must have an unknown outcome")
         if self.returned_at is not None and not self.invoked_at <= self.returned_at:
-            raise ValueError(f"an operation cannot return at {self.returned_at} if it is invoked at {self.invoked_at}")
+            raise ValueError(f"returned_at {self.returned_at} is before invoked_at {self.invoked_at}")
         if bool(self.session) != bool(self.sequence):
-            raise ValueError("a session and a sequence come together")
+            raise ValueError("session and sequence must be set together")
         if self.session and isinstance(self.action, Range):
-            raise ValueError("a read has no session: a retried read is a new one")
+            raise ValueError("a read must not have a session; record each retry as a separate read")
         if isinstance(self.outcome, Response):
             if isinstance(self.action, CompareAndSwap) and self.outcome.succeeded is None:
-                raise ValueError("the answer to a compare-and-swap says whether it succeeded")
+                raise ValueError("a compare-and-swap response requires 'succeeded'")
             if isinstance(self.action, Delete) and self.outcome.count is None:
-                raise ValueError("the answer to a delete says how many entries it deleted")
+                raise ValueError("a delete response requires 'count'")
 
     def __str__(self) -> str:
         until = "…" if self.returned_at is None else f"{self.returned_at:.6f}"
-        identity = f" ({self.session}, {self.sequence})" if self.session else ""
-        return f"{self.client}{identity} [{self.invoked_at:.6f}, {until}] {self.action} → {self.outcome}"
+        session = f" ({self.session}, {self.sequence})" if self.session else ""
+        return f"{self.client}{session} [{self.invoked_at:.6f}, {until}] {self.action} → {self.outcome}"
 
 
 @dataclass(slots=True)
 class History:
-    """``operations`` in any order; ``revision`` and ``entries`` are the store's before the first of them."""
+    """Operations in any order, with the revision and entries that the store had before the first of them."""
 
     operations: list[Operation] = field(default_factory=list)
     revision: int = 1
     entries: tuple[KeyValue, ...] = ()
 
 
-@dataclass(slots=True)
-class _Open:
-    client: str
-    invoked_at: float
-    action: Action
-    session: int
-    sequence: int
-
-
 class Recorder:
-    """Collects a history: ``invoked`` gives a number with which the operation is ended, once, or left open."""
+    """Builds a history as operations start and finish, given the store's initial revision and entries."""
 
     def __init__(self, *, revision: int = 1, entries: tuple[KeyValue, ...] = ()) -> None:
         self._history = History([], revision, entries)
-        self._open: dict[int, _Open] = {}
-        self._invoked = 0
+        self._pending: dict[int, Operation] = {}
+        self._last_id = 0
 
     def record_invocation(self, client: str, action: Action, *, at: float, session: int = 0, sequence: int = 0) -> int:
-        self._invoked += 1
-        self._open[self._invoked] = _Open(client, at, action, session, sequence)
-        return self._invoked
+        """Record the start of an operation and return its id."""
+        self._last_id += 1
+        self._pending[self._last_id] = Operation(client, at, None, action, Unknown("pending"), session, sequence)
+        return self._last_id
 
-    def record_return(self, number: int, outcome: Outcome, *, at: float) -> Operation:
-        """Ends an open operation. Raises KeyError if it is not open."""
-        operation = _operation(self._open.pop(number), outcome, returned_at=at)
-        self._history.operations.append(operation)
-        return operation
+    def record_return(self, operation_id: int, outcome: Outcome, *, at: float) -> None:
+        """Record the outcome of a pending operation."""
+        self._history.operations.append(replace(self._pending.pop(operation_id), outcome=outcome, returned_at=at))
 
     def history(self) -> History:
-        """All that returned, and what is still open as unknown."""
-        still_open = [_operation(one, Unknown("open"), returned_at=None) for one in self._open.values()]
-        return History([*self._history.operations, *still_open], self._history.revision, self._history.entries)
-
-
-def _operation(one: _Open, outcome: Outcome, *, returned_at: float | None) -> Operation:
-    return Operation(one.client, one.invoked_at, returned_at, one.action, outcome, one.session, one.sequence)
+        """Return the history so far, with pending operations as `Unknown`."""
+        return replace(self._history, operations=[*self._history.operations, *self._pending.values()])
 
 
 class Anomaly(Enum):
+    """The ways in which a history or log can be incorrect."""
+
     LOG_DIVERGENCE = "replicas decided different commands for one slot"
-    MISSING_SLOT = "a slot is recorded by no replica"
-    WRONG_RESPONSE = "an answer is not the model's"
-    DUPLICATE_REVISION = "two writes were answered with one revision"
-    REAL_TIME_ORDER = "what had returned before another was invoked took effect after it"
+    MISSING_SLOT = "a slot is missing from every replica's log"
+    WRONG_RESPONSE = "a response differs from the reference model"
+    DUPLICATE_REVISION = "two writes returned the same revision"
+    REAL_TIME_ORDER = "an operation took effect before one that had already returned"
     LOST_WRITE = "an acknowledged write did not take effect"
     DUPLICATE_WRITE = "a write took effect twice"
-    FAILED_WRITE_APPLIED = "a write that definitely failed took effect"
-    PHANTOM_WRITE = "no operation explains a change"
-    INCONSISTENT_RETRY = "one (session, sequence) had two requests or two answers"
+    FAILED_WRITE_APPLIED = "a write reported as failed took effect"
+    PHANTOM_WRITE = "a change has no matching client operation"
+    INCONSISTENT_RETRY = "attempts with the same (session, sequence) differ in action or response"
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """``expected`` is what the rule asks for, ``actual`` what is recorded; both are for people to read."""
+    """An anomaly and the operations involved. `expected` and `actual` are for display only."""
 
     anomaly: Anomaly
     operations: tuple[Operation, ...]
@@ -185,24 +144,29 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """``undecided`` is a contradiction that some untried choice of unknown writes might still explain."""
+    """Result of a check. `inconclusive` is the conflict left unresolved if the search hit its step limit."""
 
     violations: tuple[Violation, ...] = ()
     inconclusive: Violation | None = None
 
     @property
     def ok(self) -> bool:
+        """Whether the history was shown to be linearizable."""
         return not self.violations and self.inconclusive is None
 
     def __str__(self) -> str:
         if self.inconclusive is not None:
-            return f"undecided: too many ways to place the unknown writes\n{self.inconclusive}"
+            return f"inconclusive: too many possible orders of writes with unknown outcome\n{self.inconclusive}"
         return "\n".join(map(str, self.violations)) if self.violations else "ok"
 
 
 @dataclass(eq=False, slots=True)
 class Request:
-    """``response`` None: unknown, or ``failed``. ``returned_at`` is infinite if there was no answer."""
+    """An operation merged with its retries.
+
+    The request takes effect between `invoked_at`, the start of the first attempt that may have reached the store, and
+    `returned_at`, the arrival of the first response (infinite if none arrived). `session_key` is (session, sequence).
+    """
 
     operations: tuple[Operation, ...]
     action: Action
@@ -214,11 +178,12 @@ class Request:
 
     @property
     def unknown(self) -> bool:
+        """Whether the outcome is unknown."""
         return self.response is None and not self.failed
 
     @property
     def changed_state(self) -> bool:
-        """Whether its answer says that it took a revision of its own."""
+        """Whether the response shows that the request created a revision."""
         response, action = self.response, self.action
         assert response is not None
         match action:
@@ -229,18 +194,42 @@ class Request:
             case Delete():
                 return bool(response.count)
             case CompareAndSwap():
-                # A compare with 0 holds only for a key that is not there: then a delete has nothing to do.
+                # Only a missing key compares equal to 0, and deleting a missing key changes nothing.
                 return bool(response.succeeded) and (action.value is not None or action.expected != 0)
 
     @property
-    def position(self) -> int:
-        """Its place in the order that the answers give: the write of revision r, then what saw it, then r + 1."""
+    def revision(self) -> int:
+        """Revision of the response."""
         assert self.response is not None
-        return 2 * self.response.revision + (not self.changed_state)
+        return self.response.revision
+
+    @property
+    def position(self) -> int:
+        """Sort key in the linearization: 2r for the write that created revision r, 2r + 1 for requests that read it."""
+        return 2 * self.revision + (not self.changed_state)
+
+    def check_response(self, expected: Response) -> Violation | None:
+        """Return a violation if the recorded response differs from `expected`."""
+        assert self.response is not None
+        if self.response.matches(expected):
+            return None
+        return Violation(Anomaly.WRONG_RESPONSE, self.operations, expected, self.response, self.revision)
+
+
+def collect_operations(requests: Iterable[Request]) -> tuple[Operation, ...]:
+    """Return all attempts of the given requests."""
+    return tuple(operation for request in requests for operation in request.operations)
+
+
+def classify_extra_write(requests: list[Request]) -> Anomaly:
+    """Classify a change that no request accounts for, given the `requests` that would have made the same change."""
+    if not requests:
+        return Anomaly.PHANTOM_WRITE
+    return Anomaly.FAILED_WRITE_APPLIED if all(request.failed for request in requests) else Anomaly.DUPLICATE_WRITE
 
 
 def merge_retries(operations: Iterable[Operation]) -> tuple[list[Request], list[Violation]]:
-    """Reads that got no answer say nothing and are left out."""
+    """Group operations into requests and report inconsistent retries. Reads without a response are dropped."""
     requests: list[Request] = []
     violations: list[Violation] = []
     groups: dict[tuple[int, int], list[Operation]] = {}
@@ -248,46 +237,40 @@ def merge_retries(operations: Iterable[Operation]) -> tuple[list[Request], list[
         if operation.session:
             groups.setdefault((operation.session, operation.sequence), []).append(operation)
         elif isinstance(operation.outcome, Response) or not isinstance(operation.action, Range):
-            requests.append(_request((operation,), None))
-    for identity, group in groups.items():
-        requests.append(_request(tuple(group), identity))
-        violations.extend(_differences(group))
+            requests.append(_merge_attempts([operation], None))
+    for session_key, attempts in groups.items():
+        requests.append(_merge_attempts(attempts, session_key))
+        violations.extend(_check_retries(attempts))
     return requests, violations
 
 
-def _request(operations: tuple[Operation, ...], identity: tuple[int, int] | None) -> Request:
-    first = operations[0]
-    if len(operations) == 1 and isinstance(first.outcome, Response):
-        assert first.returned_at is not None
-        times = (first.invoked_at, first.returned_at)
-        return Request(operations, first.action, *times, first.outcome, failed=False, session_key=identity)
-    open_to = [one for one in operations if not isinstance(one.outcome, Failed)]
-    answers = [one.outcome for one in operations if isinstance(one.outcome, Response)]
-    returns = [one.returned_at for one in operations if isinstance(one.outcome, Response)]
+def _merge_attempts(attempts: list[Operation], session_key: tuple[int, int] | None) -> Request:
+    viable_attempts = [attempt for attempt in attempts if not isinstance(attempt.outcome, Failed)]
+    responses = [attempt.outcome for attempt in attempts if isinstance(attempt.outcome, Response)]
+    return_times = [attempt.returned_at for attempt in attempts if isinstance(attempt.outcome, Response)]
     return Request(
-        operations,
-        first.action,
-        min(one.invoked_at for one in open_to or operations),
-        min((at for at in returns if at is not None), default=math.inf),
-        functools.reduce(_completed, answers) if answers else None,
-        failed=not open_to,
-        session_key=identity,
+        tuple(attempts),
+        attempts[0].action,
+        min(attempt.invoked_at for attempt in viable_attempts or attempts),
+        min((at for at in return_times if at is not None), default=math.inf),
+        functools.reduce(_fill_missing_fields, responses) if responses else None,
+        failed=not viable_attempts,
+        session_key=session_key,
     )
 
 
-def _differences(group: list[Operation]) -> Iterable[Violation]:
-    for other in group[1:]:
-        if group[0].action != other.action:
-            yield Violation(Anomaly.INCONSISTENT_RETRY, (group[0], other), group[0].action, other.action)
-    answered = [(one, one.outcome) for one in group if isinstance(one.outcome, Response)]
-    for (first, one), (other, answer) in itertools.combinations(answered, 2):
-        if not one.matches(_completed(answer, one)):
-            yield Violation(Anomaly.INCONSISTENT_RETRY, (first, other), one, answer)
+def _check_retries(attempts: list[Operation]) -> Iterable[Violation]:
+    for retry in attempts[1:]:
+        if attempts[0].action != retry.action:
+            yield Violation(Anomaly.INCONSISTENT_RETRY, (attempts[0], retry), attempts[0].action, retry.action)
+    successes = [(attempt, attempt.outcome) for attempt in attempts if isinstance(attempt.outcome, Response)]
+    for (first, expected), (retry, actual) in itertools.combinations(successes, 2):
+        if not expected.matches(_fill_missing_fields(actual, expected)):
+            yield Violation(Anomaly.INCONSISTENT_RETRY, (first, retry), expected, actual)
             return
 
 
-def _completed(response: Response, other: Response) -> Response:
-    """With what the other one recorded and this one did not."""
+def _fill_missing_fields(response: Response, other: Response) -> Response:
     return Response(
         response.revision,
         other.entries if response.entries is None else response.entries,

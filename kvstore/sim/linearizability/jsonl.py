@@ -1,19 +1,18 @@
-"""Histories as JSON lines, written and read as a stream.
+"""JSON Lines file format for histories.
 
-Bytes are strings whose characters U+0000 to U+00FF stand for one byte each (latin-1), so that plain keys stay readable:
-``b"k\\xff"`` is ``"k\\u00ff"``. An entry is an array: key, value, create_revision, mod_revision, version, and its lease
-if it has one.
+Bytes are stored as Latin-1 strings, which keeps ASCII keys readable. An entry is the array `[key, value,
+create_revision, mod_revision, version]`, with the lease id appended if there is one.
 
-The first line is the header; ``revision`` and ``entries`` are what the store held before the first operation::
+The first line is a header with the store's state before the first operation:
 
     {"format": "kvstore-history", "version": 1, "revision": 1, "entries": []}
 
-Every other line is one operation, in any order. Fields in brackets may be absent::
+Every other non-empty line is an object describing one operation, in any order. Fields in brackets are optional:
 
-    client         a name
-    invoked_at     seconds of the recorder's monotonic clock
-    returned_at    the same; null if it never returned
-    [session, sequence]   whole numbers from 1, of a write that can be retried
+    client         client name
+    invoked_at     seconds on the recorder's monotonic clock
+    returned_at    likewise; null if the operation never returned
+    [session, sequence]   positive integers that identify a retryable write
     op             "put":    key, value, [lease]
                    "range":  key, [range_end], [limit]      a get is a range of one key
                    "delete": key, [range_end]
@@ -21,31 +20,24 @@ Every other line is one operation, in any order. Fields in brackets may be absen
                              expected (a string for a value, else a number), value (null: delete)
     outcome        "ok":      revision, [entries], [count], [succeeded]
                    "failed":  [reason]      not applied
-                   "unknown": [reason]      applied or not
+                   "unknown": [reason]      may have been applied
 
-``entries`` of a write are the covered entries before it. A delete that is ok has ``count``, a cas has ``succeeded``::
-
-    {"client": "a", "invoked_at": 0.5, "returned_at": 0.6, "op": "put", "key": "k", "value": "v", "outcome": "ok",
-     "revision": 2}
-
-(one line in the file). Empty lines are skipped. A last line that was cut off is an error like any other.
+A successful delete requires `count` and a successful cas requires `succeeded`. See `Response` for their meaning.
 """
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import IO, Any
 
 from kvstore.sim.linearizability.history import Failed, History, Operation, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
-
-__all__ = ["HistoryInvalid", "HistoryWriter", "read_history", "read_operations", "write_history"]
 
 _FORMAT = "kvstore-history"
 _VERSION = 1
 
 
 class HistoryInvalid(Exception):
-    """A line is not of the documented form."""
+    """A line of a history file is malformed. `line` counts from 1."""
 
     def __init__(self, line: int, reason: str) -> None:
         super().__init__(f"line {line}: {reason}")
@@ -53,77 +45,37 @@ class HistoryInvalid(Exception):
         self.reason = reason
 
 
-class HistoryWriter:
-    """Writes the header at once and each operation as it comes; whoever opened the file flushes and closes it."""
-
-    def __init__(self, file: IO[str], *, revision: int = 1, entries: Iterable[KeyValue] = ()) -> None:
-        self._file = file
-        header = {"format": _FORMAT, "version": _VERSION, "revision": revision, "entries": _encode_entries(entries)}
-        self._file.write(json.dumps(header) + "\n")
-
-    def write(self, operation: Operation) -> None:
-        self._file.write(json.dumps(_encode_operation(operation)) + "\n")
-
-
 def write_history(history: History, file: IO[str]) -> None:
-    writer = HistoryWriter(file, revision=history.revision, entries=history.entries)
-    for operation in history.operations:
-        writer.write(operation)
+    """Write `history` to an open text file."""
+    entries = _encode_entries(history.entries)
+    header = {"format": _FORMAT, "version": _VERSION, "revision": history.revision, "entries": entries}
+    file.write(json.dumps(header) + "\n")
+    file.writelines(json.dumps(_encode_operation(operation)) + "\n" for operation in history.operations)
 
 
 def read_history(file: Iterable[str]) -> History:
-    """Raises HistoryInvalid."""
-    lines = _parse_lines(file)
-    history = _decode_header(lines)
-    history.operations.extend(_operations(lines))
-    return history
+    """Parse a history file.
 
-
-def read_operations(file: Iterable[str]) -> Iterator[Operation]:
-    """One operation at a time, for a history that is not to be held in memory. Raises HistoryInvalid."""
-    lines = _parse_lines(file)
-    _decode_header(lines)
-    yield from _operations(lines)
-
-
-def _parse_lines(file: Iterable[str]) -> Iterator[tuple[int, dict[str, Any]]]:
+    Raises:
+        HistoryInvalid: If a line is malformed or truncated, or the header is missing.
+    """
+    history = None
     for number, line in enumerate(file, start=1):
         if not line.strip():
             continue
         try:
-            fields = json.loads(line)
-        except ValueError as error:
-            raise HistoryInvalid(number, f"not JSON: {error}") from error
-        if not isinstance(fields, dict):
-            raise HistoryInvalid(number, "not an object")
-        yield number, fields
-
-
-def _decode_header(lines: Iterator[tuple[int, dict[str, Any]]]) -> History:
-    number, fields = next(lines, (1, {}))
-    if fields.get("format") != _FORMAT:
-        raise HistoryInvalid(number, f"the first line names the format {_FORMAT}")
-    if fields.get("version") != _VERSION:
-        raise HistoryInvalid(number, f"version {fields.get('version')} is not known, only {_VERSION}")
-    try:
-        return History([], int(fields["revision"]), _decode_entries(fields["entries"]))
-    except (KeyError, TypeError, ValueError) as error:
-        raise HistoryInvalid(number, _describe_error(error)) from error
-
-
-def _operations(lines: Iterator[tuple[int, dict[str, Any]]]) -> Iterator[Operation]:
-    for number, fields in lines:
-        try:
-            yield _decode_operation(fields)
-        except (KeyError, TypeError, ValueError) as error:
-            raise HistoryInvalid(number, _describe_error(error)) from error
-
-
-def _describe_error(error: Exception) -> str:
-    return f"{error} is missing" if isinstance(error, KeyError) else str(error)
-
-
-# One line each way
+            fields = _parse_object(line)
+            if history is None:
+                history = _decode_header(fields)
+            else:
+                history.operations.append(_decode_operation(fields))
+        except KeyError as error:
+            raise HistoryInvalid(number, f"{error} is missing") from error
+        except (TypeError, ValueError) as error:
+            raise HistoryInvalid(number, str(error)) from error
+    if history is None:
+        raise HistoryInvalid(1, f"expected a header with format {_FORMAT!r}")
+    return history
 
 
 def _encode_operation(operation: Operation) -> dict[str, Any]:
@@ -173,6 +125,24 @@ def _encode_outcome(outcome: Outcome) -> dict[str, Any]:
             return fields
 
 
+def _parse_object(line: str) -> dict[str, Any]:
+    try:
+        fields = json.loads(line)
+    except ValueError as error:
+        raise ValueError(f"not JSON: {error}") from error
+    if not isinstance(fields, dict):
+        raise TypeError("not an object")
+    return fields
+
+
+def _decode_header(fields: dict[str, Any]) -> History:
+    if fields.get("format") != _FORMAT:
+        raise ValueError(f"expected a header with format {_FORMAT!r}")
+    if fields.get("version") != _VERSION:
+        raise ValueError(f"unsupported version {fields.get('version')}; expected {_VERSION}")
+    return History([], int(fields["revision"]), _decode_entries(fields["entries"]))
+
+
 def _decode_operation(fields: dict[str, Any]) -> Operation:
     returned_at = fields["returned_at"]
     return Operation(
@@ -198,12 +168,12 @@ def _decode_action(fields: dict[str, Any]) -> Action:
         case "cas":
             compare = fields["compare"]
             if compare not in ("value", "version", "create_revision", "mod_revision"):
-                raise ValueError(f"compare {compare!r} is not known")
+                raise ValueError(f"invalid compare {compare!r}")
             expected = _bytes(fields["expected"]) if compare == "value" else int(fields["expected"])
             value = None if fields["value"] is None else _bytes(fields["value"])
             return CompareAndSwap(key, compare, expected, value)
         case other:
-            raise ValueError(f"op {other!r} is not known")
+            raise ValueError(f"invalid op {other!r}")
 
 
 def _decode_outcome(fields: dict[str, Any]) -> Outcome:
@@ -221,22 +191,14 @@ def _decode_outcome(fields: dict[str, Any]) -> Outcome:
         case "unknown":
             return Unknown(str(fields.get("reason", "")))
         case other:
-            raise ValueError(f"outcome {other!r} is not known")
+            raise ValueError(f"invalid outcome {other!r}")
 
 
 def _encode_entries(entries: Iterable[KeyValue]) -> list[list[str | int]]:
-    return [_encode_entry(entry) for entry in entries]
-
-
-def _encode_entry(entry: KeyValue) -> list[str | int]:
-    fields: list[str | int] = [
-        _text(entry.key),
-        _text(entry.value),
-        entry.create_revision,
-        entry.mod_revision,
-        entry.version,
+    return [
+        [_text(key), _text(value), create, mod, version, *([lease] if lease else [])]
+        for key, value, create, mod, version, lease in entries
     ]
-    return [*fields, entry.lease] if entry.lease else fields
 
 
 def _decode_entries(entries: list[list[Any]]) -> tuple[KeyValue, ...]:

@@ -1,59 +1,78 @@
-"""Linearizability in linear time: every answer names its revision, so the order need not be searched for.
+"""Linearizability checker that runs in O(n log n) time by ordering requests by their revisions.
 
-``check`` asks whether all requests can be put in one order that respects real time, in which each answered request
-takes effect exactly once, an unknown one at most once, a failed one never, and in which the model gives every answer
-that was recorded, revisions included.
-
-- **With the decided logs** (``decided_log``) the order is theirs. They must agree slot by slot, hold every acknowledged
-  write and nothing that no client asked for; the model replays them.
-- **From the answers alone** the acknowledged writes are ordered by their revisions, and the revisions that nobody was
-  told of must be the work of unknown writes (``unknown_writes``). Which one is mostly evident from what was read; where
-  it is not, choices are tried within a limit. Only there can the verdict be ``undecided``. Keys of leases are beyond
-  it: that they went stands in the logs alone.
-
-Everything is sorted once and then walked through: n log n.
+A history is linearizable if its requests have a total order that respects real time and in which the reference model
+returns every recorded response. Every response carries a revision, so only the writes with an unknown outcome still
+need a position. `decided_log` takes it from the replicas' logs; without logs, `unknown_writes` searches for it.
 """
 
-from collections.abc import Hashable, Iterable, Mapping
+import itertools
+from collections.abc import Iterable
+from operator import itemgetter
 
-from kvstore.sim.linearizability.decided_log import LoggedSlot, explain_by_logs
+from kvstore.sim.linearizability.decided_log import Logs, check_logs
 from kvstore.sim.linearizability.history import Anomaly, History, Request, Verdict, Violation, merge_retries
 from kvstore.sim.linearizability.model import Put
-from kvstore.sim.linearizability.unknown_writes import explain_by_answers, real_time
-
-__all__ = ["check"]
+from kvstore.sim.linearizability.unknown_writes import check_without_logs
 
 
-def check(history: History, logs: Mapping[Hashable, Iterable[LoggedSlot]] | None = None) -> Verdict:
-    """``logs``: what each replica decided, by any name of the replica. Raises ValueError where leases need them."""
+def check(history: History, logs: Logs | None = None) -> Verdict:
+    """Check that a history is linearizable.
+
+    Args:
+        history: The operations of all clients.
+        logs: The decided log of each replica. The logs must agree, contain every acknowledged write and contain no
+            phantom writes. With logs, the verdict is never inconclusive.
+
+    Raises:
+        ValueError: If the history attaches keys to leases and `logs` is None. Only the logs record lease expiry.
+    """
     requests, violations = merge_retries(history.operations)
-    placed = [(request.position, request) for request in requests if request.response is not None]
-    violations += _unique_revisions(requests)
+    positions = [(request.position, request) for request in requests if request.response is not None]
+    violations += _check_unique_revisions(requests)
     if logs is not None:
-        explained = explain_by_logs(history, requests, logs)
-        violations += explained.violations
-        placed += [(2 * revision, request) for revision, request in explained.unknown_writes.items()]
-        return Verdict((*violations, *real_time(placed)))
+        log_violations, unknown_writes = check_logs(history, requests, logs)
+        positions += [(2 * revision, request) for revision, request in unknown_writes.items()]
+        return Verdict((*violations, *log_violations, *_check_real_time_order(positions)))
     if any(isinstance(request.action, Put) and request.action.lease for request in requests):
-        raise ValueError("a history with keys of leases can be checked only with the decided logs")
-    violations += real_time(placed)
-    if violations:
-        return Verdict(tuple(violations))
-    return explain_by_answers(history, requests)
+        raise ValueError("a history that uses leases can be checked only with the decided logs")
+    violations += _check_real_time_order(positions)
+    return Verdict(tuple(violations)) if violations else check_without_logs(history, requests)
 
 
-def _unique_revisions(requests: list[Request]) -> Iterable[Violation]:
+def _check_unique_revisions(requests: list[Request]) -> Iterable[Violation]:
     writers: dict[int, Request] = {}
     for request in requests:
         if request.response is None or not request.changed_state:
             continue
-        revision = request.response.revision
-        first = writers.setdefault(revision, request)
+        first = writers.setdefault(request.revision, request)
         if first is not request:
             yield Violation(
                 Anomaly.DUPLICATE_REVISION,
                 (*first.operations, *request.operations),
-                "a revision of its own for each write",
+                "a distinct revision for each write",
                 f"{first.action} and {request.action}",
-                revision=revision,
+                revision=request.revision,
             )
+
+
+def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable[Violation]:
+    """Report each request that returned before a request with a lower position was invoked.
+
+    Requests with equal positions read the same state and may be linearized in any order.
+    """
+    latest: Request | None = None  # The request invoked last among all lower positions.
+    latest_position = 0
+    for position, group in itertools.groupby(sorted(positions, key=itemgetter(0)), key=itemgetter(0)):
+        requests = [request for _, request in group]
+        for request in requests:
+            if latest is not None and request.returned_at < latest.invoked_at:
+                yield Violation(
+                    Anomaly.REAL_TIME_ORDER,
+                    (*request.operations, *latest.operations),
+                    f"the first (returned at {request.returned_at}) before the second (invoked at {latest.invoked_at})",
+                    f"the first at revision {position // 2}, the second at revision {latest_position // 2}",
+                    revision=position // 2,
+                )
+        last = max(requests, key=lambda request: request.invoked_at)
+        if latest is None or last.invoked_at > latest.invoked_at:
+            latest, latest_position = last, position

@@ -1,10 +1,8 @@
-"""What the store should do, small enough to be believed: a dict of entries and one revision.
+"""Sequential reference model of the key-value store: a dict of entries and a revision counter.
 
-The checkers judge answers by this model; it shares nothing with the store that it judges. Every write that changes
-something takes the next revision; a delete of nothing, a compare that fails and a read take none and answer with the
-current one. ``apply`` can be undone, so that a search may step back.
-
-Of leases it knows to which of them a key belongs. That one ended it must be told: no request of a client says so.
+The linearizability checkers compare recorded responses with this model, which shares no code with the store. As in
+etcd, a write that changes something increments the revision. Reads, failed comparisons and deletes that match no key
+return the current revision.
 """
 
 from bisect import bisect_left, insort
@@ -12,27 +10,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, assert_never
 
-__all__ = [
-    "Action",
-    "ApplyResult",
-    "Compare",
-    "CompareAndSwap",
-    "Delete",
-    "EndLease",
-    "KeyValue",
-    "Model",
-    "Put",
-    "Range",
-    "Response",
-    "Write",
-    "covers",
-    "prefix_end",
-]
-
 Compare = Literal["value", "version", "create_revision", "mod_revision"]
 
 
 class KeyValue(NamedTuple):
+    """A stored entry, with the fields of etcd's `mvccpb.KeyValue`."""
+
     key: bytes
     value: bytes
     create_revision: int
@@ -43,7 +26,7 @@ class KeyValue(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """``lease``: the key goes with it; 0: with none."""
+    """A write of one key, attached to `lease` unless that is 0."""
 
     key: bytes
     value: bytes
@@ -52,7 +35,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """A linearizable read at the head: one key, or the half-open interval that etcd's ``range_end`` means."""
+    """A linearizable read of the latest revision. `range_end` and `limit` follow etcd's `RangeRequest`."""
 
     key: bytes
     range_end: bytes = b""
@@ -61,15 +44,17 @@ class Range:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
+    """A delete of one key, or of the interval [key, range_end)."""
+
     key: bytes
     range_end: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSwap:
-    """A transaction with one compare for equality: if it holds, ``value`` is put, or the key deleted if it is None.
+    """A transaction that writes `value` (None deletes the key) if the field named by `compare` equals `expected`.
 
-    A key that does not exist has version and revisions 0 and equals no value.
+    A missing key has version and revisions 0, and fails every value comparison.
     """
 
     key: bytes
@@ -79,7 +64,7 @@ class CompareAndSwap:
 
     def __post_init__(self) -> None:
         if isinstance(self.expected, bytes) != (self.compare == "value"):
-            raise ValueError(f"a compare of the {self.compare} cannot expect {self.expected!r}")
+            raise ValueError(f"expected={self.expected!r} has the wrong type for compare={self.compare}")
 
 
 Write = Put | Delete | CompareAndSwap
@@ -88,17 +73,20 @@ Action = Write | Range
 
 @dataclass(frozen=True, slots=True)
 class EndLease:
-    """All keys that belong to it go, in one revision. Logs have this, histories do not: mostly nobody asks for it."""
+    """Expiry or revocation of a lease, which deletes its keys in one revision. Occurs in logs, not in histories."""
 
     lease: int
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """``revision`` is the header's. What a client did not ask for is None and is not compared.
+    """A successful response. Fields that the client did not record are None and are not checked.
 
-    ``entries``: a range's answer; of a write, the covered entries before it. ``count``: all entries in a range
-    whatever its limit; the number deleted. ``succeeded``: whether the compare held.
+    Attributes:
+        revision: Revision in the response header.
+        entries: Entries returned by a range, or the previous entries for a write.
+        count: Number of keys in a range regardless of its limit, or number of keys deleted.
+        succeeded: Whether the comparison of a compare-and-swap held.
     """
 
     revision: int
@@ -107,7 +95,7 @@ class Response:
     succeeded: bool | None = None
 
     def matches(self, expected: "Response") -> bool:
-        """Whether ``complete``, the model's, says the same wherever this one says something."""
+        """Return whether every recorded field has the same value in `expected`."""
         return (
             self.revision == expected.revision
             and (self.entries is None or self.entries == expected.entries)
@@ -117,14 +105,14 @@ class Response:
 
 
 class ApplyResult(NamedTuple):
-    """``changes``: each changed key with its entry before, None if it had none. Empty if no revision was taken."""
+    """A response, plus each changed key with its previous entry (None if the key was created)."""
 
     response: Response
     changes: tuple[tuple[bytes, KeyValue | None], ...]
 
 
 class Model:
-    """The state at ``revision``."""
+    """The store's contents at one revision. Actions can be undone, so that a search can backtrack."""
 
     def __init__(self, *, revision: int = 1, entries: Iterable[KeyValue] = ()) -> None:
         self.revision = revision
@@ -132,30 +120,33 @@ class Model:
         self._keys = sorted(self._entries)
 
     def get(self, key: bytes) -> KeyValue | None:
+        """Return the entry for `key`, if it exists."""
         return self._entries.get(key)
 
     def select(self, key: bytes, range_end: bytes) -> tuple[KeyValue, ...]:
-        """The entries in the interval, by key."""
+        """Return the entries in an etcd key range, sorted by key."""
         if not range_end:
             entry = self._entries.get(key)
             return () if entry is None else (entry,)
         start = bisect_left(self._keys, key)
         end = len(self._keys) if range_end == b"\0" else bisect_left(self._keys, range_end)
-        return tuple(self._entries[found] for found in self._keys[start:end])
+        return tuple(self._entries[key] for key in self._keys[start:end])
 
     def snapshot(self) -> tuple[KeyValue, ...]:
+        """Return all entries, sorted by key."""
         return tuple(self._entries[key] for key in self._keys)
 
     def apply(self, action: Action | EndLease) -> ApplyResult:
+        """Execute `action` and return its response and changes."""
         match action:
             case Put():
                 before = self.select(action.key, b"")
                 changes = (self._put(action.key, action.value, action.lease),)
                 return ApplyResult(Response(self.revision, before), changes)
             case Range():
-                found = self.select(action.key, action.range_end)
-                page = found[: action.limit] if action.limit > 0 else found
-                return ApplyResult(Response(self.revision, page, len(found)), ())
+                entries = self.select(action.key, action.range_end)
+                page = entries[: action.limit] if action.limit > 0 else entries
+                return ApplyResult(Response(self.revision, page, len(entries)), ())
             case Delete():
                 before = self.select(action.key, action.range_end)
                 self._delete(before)
@@ -170,11 +161,17 @@ class Model:
                 assert_never(action)
 
     def undo(self, result: ApplyResult) -> None:
-        """Takes back the last ``apply`` that was not taken back."""
+        """Revert the `apply` call that returned `result`. Calls must be undone in reverse order."""
         if result.changes:
             self.revision -= 1
         for key, before in result.changes:
             self._set(key, before)
+
+    def dry_run(self, action: Action) -> Response:
+        """Return the response to `action` without changing the state."""
+        result = self.apply(action)
+        self.undo(result)
+        return result.response
 
     def _compare_and_swap(self, action: CompareAndSwap) -> ApplyResult:
         before = self.select(action.key, b"")
@@ -214,7 +211,7 @@ class Model:
 
 
 def covers(action: Action, key: bytes) -> bool:
-    """Whether the action reads or writes the key."""
+    """Return whether `action` reads or writes `key`."""
     range_end = action.range_end if isinstance(action, Range | Delete) else b""
     if not range_end:
         return action.key == key
@@ -222,7 +219,7 @@ def covers(action: Action, key: bytes) -> bool:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The ``range_end`` that makes a range of all keys with the prefix."""
+    """Return the `range_end` that selects all keys with `prefix`."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 

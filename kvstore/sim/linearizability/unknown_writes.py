@@ -1,36 +1,32 @@
-"""Real time: what returned before another was invoked took effect before it.
+"""Checks a history without the decided logs, by searching for the positions of writes with an unknown outcome.
 
-The answers give an order with ties: a write has the position 2 · revision, what only saw the state after it
-2 · revision + 1. Tied observers may go in any order, so all that can go wrong is a pair: A returned before B was
-invoked, and B's position is the lower one. One sweep in the order of positions finds it: the latest invocation among
-all lower positions must not be after the return.
+Every revision up to the highest one in any response was created by an acknowledged write or by an *unknown write* (one
+whose outcome is unknown). Revisions of the second kind are called *gaps*. An unknown write can fill a gap if it was
+invoked before any later request returned, changes the state there, and contradicts no response.
 
-What the answers say about single keys: which entries were seen, and where each key was next seen or written.
+`_Observations` indexes the entries that clients read. Each names the revision that wrote it, which exposes phantom and
+duplicate writes without a search and leaves most gaps a single candidate. `_Search` then replays the revisions in
+order, fills each gap with the most likely candidate and backtracks on a conflict.
 
-An entry names the revision that wrote it, so it testifies about that revision wherever it is read. This finds, without
-any search, the values that nobody wrote, that a failed write left or that one write left twice.
-
-The order that the answers alone give, and which unknown write made each revision that nobody was told of.
-
-Every revision up to the highest one answered was made by an acknowledged write or by an unknown one; the latter are
-the **gaps**. An unknown write fits a gap if it was invoked before anything that came later had returned, if it changes
-something there, and if nothing that was read contradicts it. The replay goes through the revisions in order, fills a
-gap with the likeliest write and, at a contradiction, comes back for the next one. Evidence leaves mostly one choice.
-
-The search is complete up to ``_STEPS_PER_REVISION``: within it, "no" means that no choice explains the answers. Past it
-the last contradiction is returned as undecided, unless it concerns keys that no unknown write touches: it stands then
-whatever the choice.
+The search is exhaustive up to a step limit. At the limit the verdict is inconclusive.
 """
 
-import itertools
 import math
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from operator import itemgetter
 
-from kvstore.sim.linearizability.decided_log import blame, differs
-from kvstore.sim.linearizability.history import Anomaly, History, Request, Verdict, Violation
+from kvstore.sim.linearizability.history import (
+    Anomaly,
+    History,
+    Request,
+    Verdict,
+    Violation,
+    classify_extra_write,
+    collect_operations,
+)
 from kvstore.sim.linearizability.model import (
     Action,
     ApplyResult,
@@ -43,469 +39,360 @@ from kvstore.sim.linearizability.model import (
     covers,
 )
 
-__all__ = ["Evidence", "Placed", "deadlines", "explain_by_answers", "real_time", "written"]
-
-Placed = tuple[int, Request]  # position, request
-
-
-def real_time(placed: Iterable[Placed]) -> Iterable[Violation]:
-    """One violation for each request that has returned too early, with the latest-invoked one before it."""
-    latest: tuple[float, int, Request] | None = None
-    for position, ties in itertools.groupby(sorted(placed, key=_position), key=_position):
-        tied = [request for _, request in ties]
-        if latest is not None:
-            invoked_at, before, other = latest
-            for request in tied:
-                if request.returned_at < invoked_at:
-                    yield Violation(
-                        Anomaly.REAL_TIME_ORDER,
-                        (*request.operations, *other.operations),
-                        f"the second, invoked at {invoked_at}, after the first, returned at {request.returned_at}",
-                        f"the second at revision {before // 2}, the first at revision {position // 2}",
-                        revision=position // 2,
-                    )
-        last = max(tied, key=lambda request: request.invoked_at)
-        if latest is None or last.invoked_at > latest[0]:
-            latest = (last.invoked_at, position, last)
-
-
-def deadlines(placed: Iterable[Placed], positions: Iterable[int]) -> list[float]:
-    """For each position, ascending: the earliest return among all higher ones; a write there was invoked by then."""
-    answered = sorted(placed, key=_position)
-    found: list[float] = []
-    earliest = math.inf
-    for position in reversed(list(positions)):
-        while answered and answered[-1][0] > position:
-            earliest = min(earliest, answered.pop()[1].returned_at)
-        found.append(earliest)
-    return found[::-1]
-
-
-def _position(placed: Placed) -> int:
-    return placed[0]
-
-
-_ABSENCES_NOTED_MAX = 32  # of one range
-
-
-def written(action: Action) -> tuple[bytes, bytes] | None:
-    """The key and value that the action leaves if it takes effect; None for a read and a deletion."""
-    match action:
-        case Put():
-            return action.key, action.value
-        case CompareAndSwap() if action.value is not None:
-            return action.key, action.value
-        case _:
-            return None
-
-
-class Evidence:
-    """``seen``: by unexplained revision, the entry that was seen of it."""
-
-    def __init__(self, history: History, requests: list[Request], acknowledged: dict[int, Request]) -> None:
-        self.seen: dict[int, KeyValue] = {}
-        self.violations: list[Violation] = []
-        self._acknowledged = acknowledged
-        self._requests = requests
-        self._entries: dict[tuple[bytes, int], tuple[KeyValue, Request]] = {}
-        self._sights: dict[bytes, list[tuple[int, KeyValue | None]]] = defaultdict(list)
-        self._writes: dict[bytes, list[int]] = defaultdict(list)
-        self._initial = {entry.key: entry for entry in history.entries}
-        self._revision = history.revision
-        deletable = _deletable(history, requests)
-        for request in requests:
-            if request.response is not None:
-                self._take(request, deletable)
-        for revision, request in sorted(acknowledged.items()):
-            self._writes[request.action.key].append(revision)
-        self._states = {}
-        for key, sights in self._sights.items():
-            sights.sort(key=lambda sight: sight[0])
-            self._states[key] = [state for state, _ in sights]
-
-    def next_seen(self, key: bytes, revision: int) -> tuple[int, KeyValue | None] | None:
-        """The first state at or after the revision in which the key was seen, and what was seen."""
-        states = self._states.get(key)
-        if states is None:
-            return None
-        found = bisect_left(states, revision)
-        return self._sights[key][found] if found < len(states) else None
-
-    def known_writes(self, key: bytes, first: int, last: int) -> int:
-        """How many acknowledged writes named the key in the revisions from ``first`` to ``last``."""
-        revisions = self._writes.get(key, [])
-        return bisect_right(revisions, last) - bisect_left(revisions, first)
-
-    def _take(self, request: Request, deletable: list[bytes]) -> None:
-        response, action = request.response, request.action
-        assert response is not None
-        state = response.revision - request.changed_state
-        if response.entries is None:
-            return
-        for entry in response.entries:
-            self._testify(entry, state, request)
-            self._sights[entry.key].append((state, entry))
-        if isinstance(action, Range) and action.limit and response.count != len(response.entries):
-            return
-        absent = _covered(deletable, action)
-        if len(absent) > _ABSENCES_NOTED_MAX:
-            return  # a hint less for the search, and the work stays linear
-        present = {entry.key for entry in response.entries}
-        for key in absent:
-            if key not in present:
-                self._sights[key].append((state, None))
-
-    def _testify(self, entry: KeyValue, state: int, request: Request) -> None:
-        first, witness = self._entries.setdefault((entry.key, entry.mod_revision), (entry, request))
-        if witness is not request:
-            if first != entry:
-                self._violate(Anomaly.WRONG_RESPONSE, (witness, request), first, entry, entry.mod_revision)
-            if entry.mod_revision <= state:
-                return
-        if entry.mod_revision > state:
-            self._violate(Anomaly.WRONG_RESPONSE, (request,), f"entries of the state {state}", entry, state)
-        elif entry.mod_revision <= self._revision:
-            if self._initial.get(entry.key) != entry:
-                self._violate(
-                    Anomaly.WRONG_RESPONSE, (request,), self._initial.get(entry.key), entry, entry.mod_revision
-                )
-        elif (writer := self._acknowledged.get(entry.mod_revision)) is not None:
-            if written(writer.action) != (entry.key, entry.value):
-                self._violate(Anomaly.WRONG_RESPONSE, (writer, request), writer.action, entry, entry.mod_revision)
-        elif self.seen.setdefault(entry.mod_revision, entry) != entry:
-            first = self.seen[entry.mod_revision]
-            self._violate(Anomaly.WRONG_RESPONSE, (request,), f"one change: {first}", entry, entry.mod_revision)
-
-    def assign(self, due: dict[int, float]) -> None:
-        """Checks that every seen entry has an unknown write of its own, invoked by the time it was due."""
-        unknown: dict[tuple[bytes, bytes], list[Request]] = defaultdict(list)
-        for request in sorted(self._requests, key=lambda request: request.invoked_at):
-            effect = written(request.action)
-            if request.unknown and effect is not None:
-                unknown[effect].append(request)
-        taken: dict[tuple[bytes, bytes], int] = defaultdict(int)
-        for revision, entry in sorted(self.seen.items()):
-            effect = (entry.key, entry.value)
-            index = taken[effect]
-            taken[effect] += 1
-            witness = self._entries[entry.key, revision][1]
-            if index >= len(unknown[effect]):
-                same = [request for request in self._requests if written(request.action) == effect]
-                rule = blame(same)
-                self._violate(rule, (*same[:2], witness), "a write of its own for each entry", entry, revision)
-            elif unknown[effect][index].invoked_at > due[revision]:
-                writer = unknown[effect][index]
-                expected = f"a write invoked by {due[revision]}"
-                self._violate(Anomaly.REAL_TIME_ORDER, (writer, witness), expected, entry, revision)
-
-    def _violate(
-        self, rule: Anomaly, requests: Iterable[Request], expected: object, actual: object, revision: int
-    ) -> None:
-        operations = tuple(operation for request in requests for operation in request.operations)
-        self.violations.append(Violation(rule, operations, expected, actual, revision=revision))
-
-
-def _deletable(history: History, requests: list[Request]) -> list[bytes]:
-    """The keys, sorted, that an unknown deletion may have taken away: only their absence needs noting."""
-    deletions = [
-        request.action
-        for request in requests
-        if request.unknown and not isinstance(request.action, Put) and written(request.action) is None
-    ]
-    if not deletions:
-        return []
-    keys = {entry.key for entry in history.entries}
-    keys.update(effect[0] for request in requests if (effect := written(request.action)) is not None)
-    return sorted(key for key in keys if any(covers(action, key) for action in deletions))
-
-
-def _covered(keys: list[bytes], action: Action) -> list[bytes]:
-    if not isinstance(action, Range | Delete) or not action.range_end:
-        at = bisect_left(keys, action.key)
-        return keys[at : at + 1] if at < len(keys) and keys[at] == action.key else []
-    end = len(keys) if action.range_end == b"\0" else bisect_left(keys, action.range_end)
-    return keys[bisect_left(keys, action.key) : end]
-
-
-_STEPS_PER_REVISION = 10
 _STEPS_MIN = 100_000
+_STEPS_PER_REVISION = 10
+# Missing keys are only a hint for the search. Skipping them for wide ranges keeps indexing linear.
+_MISSING_KEYS_PER_RANGE_MAX = 32
 
 
-def explain_by_answers(history: History, requests: list[Request]) -> Verdict:
-    """The requests are known to keep real time among themselves and to have revisions of their own."""
-    answered = [request for request in requests if request.response is not None]
-    unknown = sorted((request for request in requests if request.unknown), key=lambda request: request.invoked_at)
-    acknowledged = {_revision(request): request for request in answered if request.changed_state}
+def check_without_logs(history: History, requests: list[Request]) -> Verdict:
+    """Search for an assignment of unknown writes to gaps that reproduces every response.
+
+    The caller must have checked that the acknowledged requests respect real time and write distinct revisions.
+    """
+    successes = [request for request in requests if request.response is not None]
     violations = [
         Violation(Anomaly.WRONG_RESPONSE, request.operations, f"a revision after {history.revision}", request.response)
-        for request in answered
-        if _revision(request) < history.revision + request.changed_state
+        for request in successes
+        if request.revision < history.revision + request.changed_state
     ]
-    last = max((_revision(request) for request in answered), default=history.revision)
-    missing = last - history.revision - len(acknowledged)
     if violations:
         return Verdict(tuple(violations))
-    if missing > len(unknown):
-        highest = max(answered, key=_revision)
-        expected = f"at most {len(unknown)} changes by the unknown writes"
-        actual = f"{missing} revisions up to {last} that no answer explains"
-        return Verdict((_too_many(requests, highest, expected, actual),))
-    gaps = [revision for revision in range(history.revision + 1, last + 1) if revision not in acknowledged]
-    placed = [(request.position, request) for request in answered]
-    due = dict(zip(gaps, deadlines(placed, [2 * revision for revision in gaps]), strict=True))
-    evidence = Evidence(history, requests, acknowledged)
-    evidence.assign({revision: due[revision] for revision in evidence.seen})
-    if evidence.violations:
-        return Verdict(tuple(evidence.violations))
-    replay = _Replay(history=history, answered=answered, unknown=unknown, evidence=evidence, due=due, last=last)
-    return replay.verdict()
+    writes = {request.revision: request for request in successes if request.changed_state}
+    unknown_writes = sorted((request for request in requests if request.unknown), key=lambda write: write.invoked_at)
+    last_revision = max((request.revision for request in successes), default=history.revision)
+    gap_count = last_revision - history.revision - len(writes)
+    if gap_count > len(unknown_writes):
+        failures = collect_operations(request for request in requests if request.failed)
+        violation = Violation(
+            Anomaly.FAILED_WRITE_APPLIED if failures else Anomaly.PHANTOM_WRITE,
+            (*max(successes, key=lambda request: request.revision).operations, *failures[:2]),
+            f"at most {len(unknown_writes)} revisions without an acknowledged write",
+            f"{gap_count} such revisions",
+            last_revision,
+        )
+        return Verdict((violation,))
+    gaps = [revision for revision in range(history.revision + 1, last_revision + 1) if revision not in writes]
+    deadlines = _find_deadlines(successes, gaps)
+    observations = _Observations(history, requests, writes)
+    observations.check_gap_entries(unknown_writes, deadlines)
+    if observations.violations:
+        return Verdict(tuple(observations.violations))
+    return _Search(history, successes, unknown_writes, observations, deadlines).run()
 
 
-def _too_many(requests: list[Request], highest: Request, expected: str, actual: str) -> Violation:
-    failed = tuple(operation for request in requests if request.failed for operation in request.operations)
-    rule = Anomaly.FAILED_WRITE_APPLIED if failed else Anomaly.PHANTOM_WRITE
-    return Violation(rule, (*highest.operations, *failed[:2]), expected, actual, revision=_revision(highest))
+def _find_deadlines(successes: list[Request], gaps: list[int]) -> dict[int, float]:
+    """Return the time by which each gap's write must have been invoked: the earliest return of a later request."""
+    stack = sorted(successes, key=lambda request: request.position)
+    deadlines = {}
+    earliest = math.inf
+    for revision in reversed(gaps):
+        while stack and stack[-1].revision >= revision:
+            earliest = min(earliest, stack.pop().returned_at)
+        deadlines[revision] = earliest
+    return deadlines
+
+
+class _Observations:
+    """Per-key index of the entries in all responses.
+
+    Attributes:
+        gap_entries: The entry written at each gap, where a client has read it.
+        violations: Inconsistencies that no placement of the unknown writes can resolve.
+    """
+
+    def __init__(self, history: History, requests: list[Request], writes: dict[int, Request]) -> None:
+        self.gap_entries: dict[int, KeyValue] = {}
+        self.violations: list[Violation] = []
+        self._requests = requests
+        self._writes = writes
+        self._initial_revision = history.revision
+        self._initial_entries = {entry.key: entry for entry in history.entries}
+        self._first_reads: dict[tuple[bytes, int], tuple[KeyValue, Request]] = {}  # By (key, mod_revision).
+        self._reads: dict[bytes, list[tuple[int, KeyValue | None]]] = defaultdict(list)
+        self._write_revisions: dict[bytes, list[int]] = defaultdict(list)
+        deletable_keys = _find_deletable_keys(history, requests)
+        for request in requests:
+            self._index_response(request, deletable_keys)
+        for reads in self._reads.values():
+            reads.sort(key=itemgetter(0))
+        for revision, request in sorted(writes.items()):
+            self._write_revisions[request.action.key].append(revision)
+
+    def find_next_read(self, key: bytes, revision: int) -> tuple[int, KeyValue | None] | None:
+        """Return the first read of `key` at or after `revision`, as (revision, entry or None if it was missing)."""
+        reads = self._reads.get(key, [])
+        index = bisect_left(reads, revision, key=itemgetter(0))
+        return reads[index] if index < len(reads) else None
+
+    def count_writes(self, key: bytes, first: int, last: int) -> int:
+        """Count the acknowledged writes to `key` in the revisions `first` to `last`, inclusive."""
+        revisions = self._write_revisions.get(key, [])
+        return bisect_right(revisions, last) - bisect_left(revisions, first)
+
+    def check_gap_entries(self, unknown_writes: list[Request], deadlines: dict[int, float]) -> None:
+        """Check that each entry written at a gap has its own unknown write, invoked before the gap's deadline."""
+        candidates = defaultdict(list)
+        for request in unknown_writes:
+            candidates[_written_pair(request.action)].append(request)
+        use_counts: Counter[tuple[bytes, bytes]] = Counter()
+        for revision, entry in sorted(self.gap_entries.items()):
+            pair = (entry.key, entry.value)
+            index = use_counts[pair]
+            use_counts[pair] += 1
+            _, reader = self._first_reads[entry.key, revision]
+            if index >= len(candidates[pair]):
+                writers = [request for request in self._requests if _written_pair(request.action) == pair]
+                self._report(classify_extra_write(writers), [*writers[:2], reader], "one write per entry", entry)
+            elif candidates[pair][index].invoked_at > deadlines[revision]:
+                expected = f"a write invoked by {deadlines[revision]}"
+                self._report(Anomaly.REAL_TIME_ORDER, [candidates[pair][index], reader], expected, entry)
+
+    def _index_response(self, request: Request, deletable_keys: list[bytes]) -> None:
+        response, action = request.response, request.action
+        if response is None or response.entries is None:
+            return
+        read_revision = response.revision - request.changed_state  # A write returns the previous entries.
+        for entry in response.entries:
+            self._check_entry(entry, read_revision, request)
+            self._reads[entry.key].append((read_revision, entry))
+        if isinstance(action, Range) and action.limit and response.count != len(response.entries):
+            return
+        keys = _select_covered_keys(deletable_keys, action)
+        if len(keys) <= _MISSING_KEYS_PER_RANGE_MAX:
+            for key in set(keys) - {entry.key for entry in response.entries}:
+                self._reads[key].append((read_revision, None))
+
+    def _check_entry(self, entry: KeyValue, read_revision: int, reader: Request) -> None:
+        first_entry, first_reader = self._first_reads.setdefault((entry.key, entry.mod_revision), (entry, reader))
+        if first_reader is not reader:
+            if first_entry != entry:
+                self._report(Anomaly.WRONG_RESPONSE, [first_reader, reader], first_entry, entry)
+            if entry.mod_revision <= read_revision:
+                return
+        if entry.mod_revision > read_revision:
+            self._report(Anomaly.WRONG_RESPONSE, [reader], f"an entry written by revision {read_revision}", entry)
+        elif entry.mod_revision <= self._initial_revision:
+            if self._initial_entries.get(entry.key) != entry:
+                self._report(Anomaly.WRONG_RESPONSE, [reader], self._initial_entries.get(entry.key), entry)
+        elif (writer := self._writes.get(entry.mod_revision)) is not None:
+            if _written_pair(writer.action) != (entry.key, entry.value):
+                self._report(Anomaly.WRONG_RESPONSE, [writer, reader], writer.action, entry)
+        elif self.gap_entries.setdefault(entry.mod_revision, entry) != entry:
+            self._report(Anomaly.WRONG_RESPONSE, [reader], self.gap_entries[entry.mod_revision], entry)
+
+    def _report(self, anomaly: Anomaly, requests: list[Request], expected: object, entry: KeyValue) -> None:
+        self.violations.append(Violation(anomaly, collect_operations(requests), expected, entry, entry.mod_revision))
 
 
 @dataclass(slots=True)
-class _Choice:
+class _ChoicePoint:
+    """A gap to backtrack to, with the indexes of the unknown writes not yet tried there."""
+
     revision: int
     candidates: Iterator[int]
-    trail: int  # its length before the choice
+    undo_depth: int
 
 
 @dataclass(slots=True)
-class _Step:
-    applied: ApplyResult
-    taken: int | None  # the index of the unknown write
-
-
-@dataclass(slots=True)
-class _Touched:
-    """The unknown writes of one key that put, or that delete, or those of one interval (``key`` None)."""
+class _WriteGroup:
+    """Indexes of the unknown puts of one key, the deletes of one key, or the deletes of one range (`key` is None)."""
 
     key: bytes | None
-    deletes: bool
+    is_delete: bool
     indexes: list[int] = field(default_factory=list)
 
 
-class _Replay:
+class _Search:
+    """Backtracking replay of all revisions. `unknown_writes` must be sorted by invocation time."""
+
     def __init__(
         self,
-        *,
         history: History,
-        answered: list[Request],
-        unknown: list[Request],
-        evidence: Evidence,
-        due: dict[int, float],
-        last: int,
+        successes: list[Request],
+        unknown_writes: list[Request],
+        observations: _Observations,
+        deadlines: dict[int, float],
     ) -> None:
-        self._first, self._last = history.revision, last
         self._model = Model(revision=history.revision, entries=history.entries)
-        self._unknown = unknown
-        self._invoked = [request.invoked_at for request in unknown]
-        self._evidence = evidence
-        self._due = due
-        self._acknowledged: dict[int, Request] = {}
-        self._observers: dict[int, list[Request]] = defaultdict(list)
-        for request in answered:
+        self._last_revision = max((request.revision for request in successes), default=history.revision)
+        self._unknown_writes = unknown_writes
+        self._observations = observations
+        self._deadlines = deadlines
+        self._writes: dict[int, Request] = {}
+        self._reads: dict[int, list[Request]] = defaultdict(list)  # Includes writes that changed nothing.
+        for request in successes:
             if request.changed_state:
-                self._acknowledged[_revision(request)] = request
+                self._writes[request.revision] = request
             else:
-                self._observers[_revision(request)].append(request)
-        self._trail: list[_Step] = []
-        self._choices: list[_Choice] = []
-        self._used = 0  # bits
+                self._reads[request.revision].append(request)
+        self._groups: dict[object, _WriteGroup] = {}
+        self._indexes_by_pair = defaultdict(list)
+        for index, request in enumerate(unknown_writes):
+            action, pair = request.action, _written_pair(request.action)
+            range_end = action.range_end if isinstance(action, Delete) else b""
+            group = _WriteGroup(None if range_end else action.key, is_delete=pair is None)
+            self._groups.setdefault((action.key, range_end, group.is_delete), group).indexes.append(index)
+            self._indexes_by_pair[pair].append(index)
+        self._undo_stack: list[tuple[ApplyResult, int | None]] = []  # With the index of the unknown write, if any.
+        self._choice_points: list[_ChoicePoint] = []
+        self._used_mask = 0  # Bit i is set while unknown write i fills a gap.
         self._dead_ends: set[object] = set()
-        self._backtracked = False
-        self._touched, self._by_effect = self._index()
+        self._has_backtracked = False
 
-    def verdict(self) -> Verdict:
-        revision, deepest = self._first + 1, self._first
-        conflict = self._observe(self._first)
-        if conflict is not None:
-            return Verdict((conflict,))
-        budget = _STEPS_MIN + _STEPS_PER_REVISION * (self._last - self._first)
-        while revision <= self._last:
-            budget -= 1
-            found = self._known(revision) if revision in self._acknowledged else self._gap(revision)
-            if found is None:
-                revision += 1
+    def run(self) -> Verdict:
+        """Run the search. If every assignment fails, report the conflict at the highest revision reached."""
+        revision = deepest_revision = self._model.revision
+        if deepest_conflict := self._check_reads(revision):
+            return Verdict((deepest_conflict,))
+        steps_left = _STEPS_MIN + _STEPS_PER_REVISION * (self._last_revision - revision)
+        while revision < self._last_revision:
+            revision += 1
+            steps_left -= 1
+            conflict = self._apply_write(revision) if revision in self._writes else self._fill_gap(revision)
+            if conflict is None:
                 continue
-            if conflict is None or revision > deepest:
-                conflict, deepest = found, revision
-            if self._is_final(found):
-                return Verdict((found,))
-            if budget < 0:
-                return Verdict(inconclusive=conflict)
-            back = self._back()
-            if back is None:
+            if deepest_conflict is None or revision > deepest_revision:
+                deepest_conflict, deepest_revision = conflict, revision
+            if self._is_unavoidable(conflict):
                 return Verdict((conflict,))
-            revision = back + 1
+            if steps_left < 0:
+                return Verdict(inconclusive=deepest_conflict)
+            if not self._backtrack():
+                return Verdict((deepest_conflict,))
+            revision = self._choice_points[-1].revision
         return Verdict()
 
-    # One revision. Each returns what contradicts it, None if nothing does
+    def _apply_write(self, revision: int) -> Violation | None:
+        request = self._writes[revision]
+        result = self._model.apply(request.action)
+        self._undo_stack.append((result, None))
+        return request.check_response(result.response) or self._check_reads(revision)
 
-    def _known(self, revision: int) -> Violation | None:
-        request = self._acknowledged[revision]
-        applied = self._model.apply(request.action)
-        self._trail.append(_Step(applied, None))
-        assert request.response is not None
-        if not request.response.matches(applied.response):
-            return differs(request, applied.response)
-        return self._observe(revision)
-
-    def _gap(self, revision: int) -> Violation | None:
-        if self._backtracked:
-            state = (revision, self._used, self._undetermined())
+    def _fill_gap(self, revision: int) -> Violation | None:
+        if self._has_backtracked:
+            state = (revision, self._used_mask, self._snapshot_affected_entries())
             if state in self._dead_ends:
-                return self._unexplained(revision)
+                return self._describe_unfilled_gap(revision)
             self._dead_ends.add(state)
-        self._choices.append(_Choice(revision, self._candidates(revision), len(self._trail)))
-        return self._try(self._choices[-1])
+        self._choice_points.append(_ChoicePoint(revision, self._find_candidates(revision), len(self._undo_stack)))
+        return self._apply_next_candidate(self._choice_points[-1])
 
-    def _try(self, choice: _Choice) -> Violation | None:
-        """Takes the next candidate that changes something and that nothing seen at this revision contradicts."""
+    def _apply_next_candidate(self, choice: _ChoicePoint) -> Violation | None:
+        """Apply the next candidate that changes the state and agrees with the reads of this revision."""
         conflict = None
         for index in choice.candidates:
-            applied = self._model.apply(self._unknown[index].action)
-            if applied.changes:
-                conflict = self._observe(choice.revision)
+            result = self._model.apply(self._unknown_writes[index].action)
+            if result.changes:
+                conflict = self._check_reads(choice.revision)
                 if conflict is None:
-                    self._trail.append(_Step(applied, index))
-                    self._used |= 1 << index
+                    self._undo_stack.append((result, index))
+                    self._used_mask |= 1 << index
                     return None
-            self._model.undo(applied)
-        return conflict or self._unexplained(choice.revision)
+            self._model.undo(result)
+        return conflict or self._describe_unfilled_gap(choice.revision)
 
-    def _observe(self, revision: int) -> Violation | None:
-        for request in self._observers.get(revision, ()):
-            complete = self._model.apply(request.action)
-            self._model.undo(complete)
-            assert request.response is not None
-            if not request.response.matches(complete.response):
-                return differs(request, complete.response)
+    def _check_reads(self, revision: int) -> Violation | None:
+        for request in self._reads.get(revision, ()):
+            if violation := request.check_response(self._model.dry_run(request.action)):
+                return violation
         return None
 
-    def _back(self) -> int | None:
-        """Steps back to the last gap that has another candidate, and takes it. None if there is none."""
-        self._backtracked = True
-        while self._choices:
-            choice = self._choices[-1]
-            while len(self._trail) > choice.trail:
-                step = self._trail.pop()
-                self._model.undo(step.applied)
-                if step.taken is not None:
-                    self._used &= ~(1 << step.taken)
-            if self._try(choice) is None:
-                return choice.revision
-            self._choices.pop()
-        return None
+    def _backtrack(self) -> bool:
+        """Refill the latest gap that has another candidate. Return False if none has."""
+        self._has_backtracked = True
+        while self._choice_points:
+            choice = self._choice_points[-1]
+            while len(self._undo_stack) > choice.undo_depth:
+                result, index = self._undo_stack.pop()
+                self._model.undo(result)
+                if index is not None:
+                    self._used_mask &= ~(1 << index)
+            if self._apply_next_candidate(choice) is None:
+                return True
+            self._choice_points.pop()
+        return False
 
-    # Which unknown write
-
-    def _index(self) -> tuple[list[_Touched], dict[tuple[bytes, bytes], list[int]]]:
-        touched: dict[object, _Touched] = {}
-        by_effect: dict[tuple[bytes, bytes], list[int]] = defaultdict(list)
-        for index, request in enumerate(self._unknown):
-            action, effect = request.action, written(request.action)
-            wide = action.range_end if isinstance(action, Delete) else b""
-            one = touched.setdefault(
-                (action.key, wide, effect is None), _Touched(None if wide else action.key, effect is None)
-            )
-            one.indexes.append(index)
-            if effect is not None:
-                by_effect[effect].append(index)
-        return list(touched.values()), by_effect
-
-    def _candidates(self, revision: int) -> Iterator[int]:
-        """The likeliest first: what must have happened soonest, by what is seen next. Each action once."""
-        end = bisect_right(self._invoked, self._due[revision])
-        entry = self._evidence.seen.get(revision)
-        tried: set[Action] = set()
-        if entry is not None:
-            groups = [self._by_effect[entry.key, entry.value]]
+    def _find_candidates(self, revision: int) -> Iterator[int]:
+        """Yield the indexes of the unknown writes that could fill a gap, most likely first, one per distinct action."""
+        if (entry := self._observations.gap_entries.get(revision)) is not None:
+            groups = [self._indexes_by_pair[entry.key, entry.value]]
         else:
-            ranked = [(self._rank(touched, revision), touched.indexes) for touched in self._touched]
-            groups = [indexes for rank, indexes in sorted(ranked, key=lambda one: one[0]) if rank <= self._last + 2]
+            ranking = [(self._rank(group, revision), group.indexes) for group in self._groups.values()]
+            groups = [indexes for rank, indexes in sorted(ranking, key=itemgetter(0)) if rank < math.inf]
+        tried_actions: set[Action] = set()
         for indexes in groups:
             for index in indexes:
-                if index >= end:
+                request = self._unknown_writes[index]
+                if request.invoked_at > self._deadlines[revision]:
                     break
-                action = self._unknown[index].action
-                if not self._used >> index & 1 and action not in tried:
-                    tried.add(action)
+                if not self._used_mask >> index & 1 and request.action not in tried_actions:
+                    tried_actions.add(request.action)
                     yield index
 
-    def _rank(self, touched: _Touched, revision: int) -> int:
-        """The state by which a change is needed that no known write explains; above the last one if none is.
+    def _rank(self, group: _WriteGroup, revision: int) -> float:
+        """Rank a group of writes as the filler of a gap; lower is more likely and infinity is impossible.
 
-        Then last + 1: a change does no harm; last + 2: another one must undo it; last + 3: it cannot have been.
+        If a later read requires such a write, the rank is the revision by which it must have happened. Next come
+        writes that no read would notice, then writes whose effect another write may have to undo.
         """
-        harmless, to_undo, impossible = (self._last + more for more in (1, 2, 3))
-        seen = None if touched.key is None else self._evidence.next_seen(touched.key, revision)
-        if touched.key is None or seen is None:
-            return harmless if not touched.deletes else to_undo
-        state, entry = seen
-        current = self._model.get(touched.key)
+        harmless, unlikely = self._last_revision + 1, self._last_revision + 2
+        if group.key is None or (read := self._observations.find_next_read(group.key, revision)) is None:
+            return unlikely if group.is_delete else harmless
+        read_revision, entry = read
+        current = self._model.get(group.key)
         if entry is not None and entry.create_revision < revision:
-            # The key lives from before until it is seen: its version counts every write in between.
-            if touched.deletes or current is None or entry.mod_revision < revision:
-                return impossible
-            expected = self._evidence.known_writes(touched.key, revision, entry.mod_revision)
-            expected += entry.mod_revision in self._evidence.seen
-            return entry.mod_revision if entry.version > current.version + expected else impossible
-        until = state if entry is None else entry.create_revision
-        if self._evidence.known_writes(touched.key, revision, until - (entry is not None)):
-            return harmless if not touched.deletes else to_undo
-        return until if touched.deletes and current is not None else to_undo
+            # The key exists from before the gap until the read, so its version counts every write in between.
+            if group.is_delete or current is None or entry.mod_revision < revision:
+                return math.inf
+            known_writes = self._observations.count_writes(group.key, revision, entry.mod_revision)
+            known_writes += entry.mod_revision in self._observations.gap_entries
+            return entry.mod_revision if entry.version > current.version + known_writes else math.inf
+        # The key is missing at the read, or is created between the gap and the read.
+        delete_by = read_revision if entry is None else entry.create_revision
+        if self._observations.count_writes(group.key, revision, delete_by - (entry is not None)):
+            return unlikely if group.is_delete else harmless
+        return delete_by if group.is_delete and current is not None else unlikely
 
-    def _undetermined(self) -> tuple[KeyValue | None, ...]:
-        """The entries that depend on the choices; all others follow from the revision."""
-        keys = [touched.key for touched in self._touched if touched.key is not None]
-        if len(keys) < len(self._touched):
-            return self._model.snapshot()
-        return tuple(self._model.get(key) for key in keys)
+    def _snapshot_affected_entries(self) -> tuple[KeyValue | None, ...]:
+        """Return the entries that unknown writes can affect. The revision determines all others."""
+        keys = [group.key for group in self._groups.values() if group.key is not None]
+        return self._model.snapshot() if len(keys) < len(self._groups) else tuple(map(self._model.get, keys))
 
-    # Words for what is wrong
+    def _describe_unfilled_gap(self, gap: int) -> Violation:
+        revision = next(r for r in range(gap, self._last_revision + 1) if r in self._writes or r in self._reads)
+        request = self._writes.get(revision) or self._reads[revision][0]
+        return Violation(Anomaly.PHANTOM_WRITE, request.operations, "a write that created the revision", "none", gap)
 
-    def _unexplained(self, revision: int) -> Violation:
-        request = next(
-            (found for at in range(revision, self._last + 1) for found in self._at(at)),
-            None,
-        )
-        assert request is not None, "the last revision was answered"
-        return Violation(
-            Anomaly.PHANTOM_WRITE,
-            request.operations,
-            "a write that made the revision",
-            "none that fits",
-            revision=revision,
-        )
-
-    def _at(self, revision: int) -> list[Request]:
-        writer = self._acknowledged.get(revision)
-        return self._observers.get(revision, []) if writer is None else [writer]
-
-    def _is_final(self, conflict: Violation) -> bool:
-        """Whether no unknown write touches the keys in question, so that no other choice would help."""
+    def _is_unavoidable(self, conflict: Violation) -> bool:
+        """Return whether no unknown write touches the conflicting keys, so that backtracking cannot help."""
         if conflict.anomaly is not Anomaly.WRONG_RESPONSE:
             return False
-        action = conflict.operations[0].action
-        return not any(_overlap(action, request.action) for request in self._unknown)
+        return not any(_overlap(conflict.operations[0].action, write.action) for write in self._unknown_writes)
 
 
-def _revision(request: Request) -> int:
-    assert request.response is not None
-    return request.response.revision
+def _written_pair(action: Action) -> tuple[bytes, bytes] | None:
+    """Return the (key, value) that `action` stores if it takes effect, or None for reads and deletes."""
+    if isinstance(action, Put | CompareAndSwap) and action.value is not None:
+        return action.key, action.value
+    return None
 
 
-def _overlap(one: Action, other: Action) -> bool:
-    """Whether some key is covered by both: the one that begins later begins inside the other."""
-    if one.key > other.key:
-        one, other = other, one
-    if one.key == other.key:
-        return True
-    if not isinstance(one, Range | Delete) or not one.range_end:
-        return False
-    return covers(one, other.key)
+def _find_deletable_keys(history: History, requests: list[Request]) -> list[bytes]:
+    """Return the sorted keys that an unknown write may have deleted. Only their absence is worth indexing."""
+    deletes = [request.action for request in requests if request.unknown and _written_pair(request.action) is None]
+    keys = {entry.key for entry in history.entries}
+    keys.update(request.action.key for request in requests if _written_pair(request.action) is not None)
+    return sorted(key for key in keys if any(covers(action, key) for action in deletes))
+
+
+def _select_covered_keys(sorted_keys: list[bytes], action: Action) -> list[bytes]:
+    if not isinstance(action, Range | Delete) or not action.range_end:
+        end = bisect_right(sorted_keys, action.key)
+    else:
+        end = len(sorted_keys) if action.range_end == b"\0" else bisect_left(sorted_keys, action.range_end)
+    return sorted_keys[bisect_left(sorted_keys, action.key) : end]
+
+
+def _overlap(first: Action, second: Action) -> bool:
+    return first.key == second.key or covers(first, second.key) or covers(second, first.key)

@@ -1,4 +1,4 @@
-"""Histories that only the decided logs convict, or explain."""
+"""Anomalies found by checking a history against decided logs. Each case is (anomaly, operations, logs by replica)."""
 
 import pytest
 
@@ -14,105 +14,97 @@ from kvstore.sim.linearizability import (
     Response,
     check,
 )
-from tests.sim.linearizability.operations import K, V, W, failed, get, put, unknown
+from tests.sim.linearizability.histories import K, V, W, failed, get, put, unknown
 
-PUT, OTHER = Put(K, V), Put(b"x", W)
-OF_LEASE = Operation("a", 0, 1, Put(K, V, lease=7), Response(2))
+PUT, OTHER_PUT = Put(K, V), Put(b"x", W)
+LEASED_PUT = Operation("a", 0, 1, Put(K, V, lease=7), Response(2))
 BAD_LOGS = {
-    "replicas decided differently": (
+    "different commands": (
         Anomaly.LOG_DIVERGENCE,
         [put("a", 0, 1, V, 2)],
-        {1: [(0, (Command(PUT),))], 2: [(0, (Command(OTHER),))]},
+        {1: [(0, (Command(PUT),))], 2: [(0, (Command(OTHER_PUT),))]},
     ),
-    "replicas decided the same commands in another order": (
+    "different command order": (
         Anomaly.LOG_DIVERGENCE,
         [put("a", 0, 1, V, 2), put("b", 0, 1, W, 3, key=b"x")],
-        {1: [(0, (Command(PUT), Command(OTHER)))], 2: [(0, (Command(OTHER), Command(PUT)))]},
+        {1: [(0, (Command(PUT), Command(OTHER_PUT)))], 2: [(0, (Command(OTHER_PUT), Command(PUT)))]},
     ),
-    "one replica decided a no-op, the other a write": (
+    "no-op versus write": (
         Anomaly.LOG_DIVERGENCE,
         [put("a", 0, 1, V, 2)],
         {1: [(0, (Command(PUT),))], 2: [(0, (Command(Opaque(b"")),))]},
     ),
-    "a restarted replica decided a slot again, differently": (
+    "slot changes after restart": (
         Anomaly.LOG_DIVERGENCE,
         [put("a", 0, 1, V, 2)],
         {1: [(0, (Command(PUT),)), (0, ())]},
     ),
-    "a slot is missing everywhere": (
-        Anomaly.MISSING_SLOT,
-        [put("a", 0, 1, V, 2)],
-        {1: [(0, (Command(PUT),)), (2, ())]},
-    ),
-    "an acknowledged write was never decided": (Anomaly.LOST_WRITE, [put("a", 0, 1, V, 2)], {1: []}),
-    "an acknowledged write of a session was never decided": (
+    "missing slot": (Anomaly.MISSING_SLOT, [put("a", 0, 1, V, 2)], {1: [(0, (Command(PUT),)), (2, ())]}),
+    "acknowledged write missing": (Anomaly.LOST_WRITE, [put("a", 0, 1, V, 2)], {1: []}),
+    "acknowledged session write missing": (
         Anomaly.LOST_WRITE,
         [put("a", 0, 1, V, 2, session=1, sequence=1)],
         {1: [(0, (Command(PUT, 1, 2),))]},
     ),
-    "an acknowledged write was refused": (
+    "acknowledged write rejected": (
         Anomaly.LOST_WRITE,
         [put("a", 0, 1, V, 2, session=1, sequence=1)],
         {1: [(0, (Command(PUT, 1, 1, rejected=True),))]},
     ),
-    "another write was decided at the revision": (
+    "different write at revision": (
         Anomaly.LOST_WRITE,
-        [put("a", 0, 1, V, 2), unknown("b", 0, OTHER)],
-        {1: [(0, (Command(OTHER),))]},
+        [put("a", 0, 1, V, 2), unknown("b", 0, OTHER_PUT)],
+        {1: [(0, (Command(OTHER_PUT),))]},
     ),
-    "an acknowledged write was decided twice": (
+    "acknowledged write decided twice": (
         Anomaly.DUPLICATE_WRITE,
         [put("a", 0, 1, V, 2)],
         {1: [(0, (Command(PUT),)), (1, (Command(PUT),))]},
     ),
-    "an unknown write was decided twice": (
+    "unknown write decided twice": (
         Anomaly.DUPLICATE_WRITE,
         [unknown("a", 0, PUT)],
         {1: [(0, (Command(PUT),)), (1, (Command(PUT),))]},
     ),
-    "a failed write was decided": (Anomaly.FAILED_WRITE_APPLIED, [failed("a", 0, 1, PUT)], {1: [(0, (Command(PUT),))]}),
-    "a failed write of a session was decided": (
+    "failed write decided": (Anomaly.FAILED_WRITE_APPLIED, [failed("a", 0, 1, PUT)], {1: [(0, (Command(PUT),))]}),
+    "failed session write decided": (
         Anomaly.FAILED_WRITE_APPLIED,
         [failed("a", 0, 1, PUT, session=1, sequence=1)],
         {1: [(0, (Command(PUT, 1, 1),))]},
     ),
-    "a write that nobody asked for was decided": (Anomaly.PHANTOM_WRITE, [], {1: [(0, (Command(PUT),))]}),
-    "another write was decided under the session's number": (
+    "phantom write": (Anomaly.PHANTOM_WRITE, [], {1: [(0, (Command(PUT),))]}),
+    "different write for session sequence": (
         Anomaly.PHANTOM_WRITE,
         [put("a", 0, 1, V, 2, session=1, sequence=1)],
-        {1: [(0, (Command(OTHER, 1, 1),))]},
+        {1: [(0, (Command(OTHER_PUT, 1, 1),))]},
     ),
-    "the retry of a session changed the state again": (
+    "retry applied twice": (
         Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2, session=1, sequence=1), get("b", 2, 3, 3, (K, V, 2, 3, 2))],
         {1: [(0, (Command(PUT, 1, 1),)), (1, (Command(PUT, 1, 1),))]},
     ),
-    "a read is not what the log says": (
+    "read contradicts log": (
         Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), get("b", 2, 3, 2)],
         {1: [(0, (Command(PUT),))]},
     ),
-    "a key is read after its lease has ended": (
+    "key outlives lease": (
         Anomaly.WRONG_RESPONSE,
-        [OF_LEASE, get("b", 2, 3, 3, (K, V, 2, 2, 1, 7))],
-        {1: [(0, (Command(OF_LEASE.action),)), (1, (Command(EndLease(7), from_client=False),))]},
+        [LEASED_PUT, get("b", 2, 3, 3, (K, V, 2, 2, 1, 7))],
+        {1: [(0, (Command(LEASED_PUT.action),)), (1, (Command(EndLease(7), from_client=False),))]},
     ),
-    "a read is ahead of the log": (
+    "read ahead of log": (
         Anomaly.WRONG_RESPONSE,
         [put("a", 0, 1, V, 2), get("b", 2, 3, 5, (K, V, 2, 2, 1))],
         {1: [(0, (Command(PUT),))]},
     ),
-    "a read is stale": (
-        Anomaly.REAL_TIME_ORDER,
-        [put("a", 0, 1, V, 2), get("b", 2, 3, 1)],
-        {1: [(0, (Command(PUT),))]},
-    ),
-    "an unknown write was decided before it was invoked": (
+    "stale read": (Anomaly.REAL_TIME_ORDER, [put("a", 0, 1, V, 2), get("b", 2, 3, 1)], {1: [(0, (Command(PUT),))]}),
+    "unknown write decided before invocation": (
         Anomaly.REAL_TIME_ORDER,
         [get("a", 0, 1, 2, (K, V, 2, 2, 1)), unknown("b", 2, PUT)],
         {1: [(0, (Command(PUT),))]},
     ),
-    "a compare-and-swap that lost is answered as won": (
+    "failed cas reported as successful": (
         Anomaly.WRONG_RESPONSE,
         [
             put("a", 0, 1, V, 2),
@@ -124,22 +116,20 @@ BAD_LOGS = {
 
 
 @pytest.mark.parametrize("name", BAD_LOGS)
-def test_the_linear_checker_rejects_by_the_logs(name):
-    """Logs show what answers alone cannot: what was decided though nobody saw it."""
-    rule, operations, logs = BAD_LOGS[name]
+def test_log_anomaly_is_reported(name):
+    anomaly, operations, logs = BAD_LOGS[name]
 
     verdict = check(History(operations), logs)
 
-    assert rule in [one.anomaly for one in verdict.violations], str(verdict)
-    first = next(one for one in verdict.violations if one.anomaly is rule)
+    assert anomaly in [violation.anomaly for violation in verdict.violations], str(verdict)
+    first = next(violation for violation in verdict.violations if violation.anomaly is anomaly)
     assert first.expected != first.actual
-    assert rule.value in str(verdict)
+    assert anomaly.value in str(verdict)
 
 
-def test_keys_that_went_with_their_lease_are_explained_by_the_logs_alone():
-    """Nobody asked for it, and a history does not tell of it."""
-    history = History([OF_LEASE, get("b", 2, 3, 3)])
-    log = [(0, (Command(OF_LEASE.action),)), (1, (Command(EndLease(7), from_client=False),))]
+def test_lease_expiry_requires_logs():
+    history = History([LEASED_PUT, get("b", 2, 3, 3)])
+    log = [(0, (Command(LEASED_PUT.action),)), (1, (Command(EndLease(7), from_client=False),))]
 
     assert check(history, {1: log}).ok
     with pytest.raises(ValueError, match="only with the decided logs"):

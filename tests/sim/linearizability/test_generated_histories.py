@@ -1,0 +1,158 @@
+"""Generated histories: the two independent checkers agree on short ones, and `check` scales to long ones."""
+
+import time
+from dataclasses import replace
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from kvstore.sim.linearizability import (
+    Anomaly,
+    Delete,
+    History,
+    KeyValue,
+    Operation,
+    Put,
+    Range,
+    Response,
+    check,
+    search,
+)
+from tests.sim.linearizability.histories import get, make_history, mutate_history, put, unknown
+
+PARAMETERS = st.fixed_dictionaries(
+    {
+        "operations": st.integers(1, 12),
+        "clients": st.integers(1, 5),
+        "keys": st.integers(1, 3),
+        "values": st.sampled_from([None, 1, 2, 4]),
+        "unknown": st.sampled_from([0.0, 0.2, 0.5]),
+        "failed": st.sampled_from([0.0, 0.1]),
+        "sessions": st.booleans(),
+    }
+)
+
+
+@settings(max_examples=300, deadline=None)
+@given(seed=st.integers(0, 2**32), parameters=PARAMETERS)
+def test_valid_history_is_accepted(seed, parameters):
+    execution = make_history(Random(seed), **parameters)
+
+    assert check(execution.history).ok, check(execution.history)
+    assert check(execution.history, execution.logs).ok, check(execution.history, execution.logs)
+    assert search(execution.history) is not None
+
+
+@settings(max_examples=700, deadline=None)
+@given(seed=st.integers(0, 2**32), parameters=PARAMETERS, mutations=st.integers(1, 3))
+def test_checkers_agree_on_mutated_history(seed, parameters, mutations):
+    rng = Random(seed)
+    execution = make_history(rng, **parameters)
+    history = execution.history
+    for _ in range(mutations):
+        history = mutate_history(rng, history)
+
+    verdict = check(history)
+
+    assert verdict.inconclusive is None
+    assert verdict.ok == (search(history) is not None), verdict
+    if not verdict.ok:
+        assert not check(history, execution.logs).ok
+
+
+def test_mutations_often_break_linearizability():
+    """Ensures that the agreement test sees both valid and invalid histories."""
+    rejections = 0
+    for seed in range(200):
+        rng = Random(seed)
+        history = mutate_history(rng, make_history(rng, 12, clients=3, keys=2).history)
+        rejections += not check(history).ok
+
+    assert 60 <= rejections <= 190
+
+
+def test_search_rejects_long_history():
+    execution = make_history(Random(1), 40, unknown=0, failed=0)
+
+    with pytest.raises(ValueError, match="too many to search"):
+        search(execution.history)
+
+
+@pytest.fixture(scope="module")
+def execution():
+    return make_history(Random(1), 100_000, clients=64, keys=50, unknown=0.02)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_logs", [False, True], ids=["no logs", "logs"])
+def test_large_history_is_checked_quickly(execution, with_logs):
+    started_at = time.process_time()
+    verdict = check(execution.history, execution.logs if with_logs else None)
+    cpu_s = time.process_time() - started_at
+
+    assert verdict.ok, str(verdict)
+    assert cpu_s < 25
+
+
+def test_single_stale_read_is_found():
+    execution = make_history(Random(2), 10_000, clients=16, keys=20, unknown=0.02, sessions=True)
+    operations = list(execution.history.operations)
+    index, read = next(
+        (index, op)
+        for index, op in enumerate(operations)
+        if isinstance(op.action, Range) and not op.action.range_end and op.outcome.entries and op.invoked_at > 300
+    )
+    stale_response = replace(read.outcome, revision=read.outcome.revision - 200)
+    operations[index] = replace(read, outcome=stale_response)
+
+    for verdict in (check(History(operations)), check(History(operations), execution.logs)):
+        assert verdict.inconclusive is None
+        assert read.invoked_at in [op.invoked_at for violation in verdict.violations for op in violation.operations]
+
+
+def test_overwritten_unknown_writes_are_placed():
+    operations = []
+    for number in range(300):
+        at = 10.0 * number
+        key = b"k%d" % (number % 7)
+        operations += [
+            unknown("a", at, Put(key, b"overwritten %d" % number)),
+            unknown("b", at, Put(key, b"dropped %d" % number)),
+            put("c", at + 2, at + 3, b"final %d" % number, 2 * number + 3, key=key),
+        ]
+
+    assert check(History(operations)).ok
+
+
+def test_unknown_delete_is_inferred_from_missing_key():
+    entries = tuple(KeyValue(b"k%d" % number, b"v", 1, 1, 1) for number in range(8))
+    operations = [unknown("a", 0, Delete(entry.key)) for entry in entries]
+    operations += [
+        put("b", 1, 2, b"1", 3, key=b"x"),
+        put("b", 3, 4, b"2", 5, key=b"x"),
+        get("c", 5, 6, 5, key=b"k3"),
+        Operation(
+            "c", 7, 8, Range(b"k", b"l"), Response(5, tuple(e for e in entries if e.key not in (b"k3", b"k6")), 6)
+        ),
+    ]
+
+    assert check(History(operations, 1, entries)).ok
+
+
+def test_step_limit_gives_inconclusive_verdict():
+    count = 30
+    operations = [unknown("a", 0, Put(b"k%02d" % number, b"v")) for number in range(count)]
+    operations += [
+        put("b", 1, 2, b"1", count // 2 + 2, key=b"x"),
+        Operation("c", 3, 4, Range(b"k", b"l"), Response(count // 2 + 2, None, count // 2 + 1)),
+    ]
+
+    verdict = check(History(operations))
+
+    assert not verdict.ok
+    assert verdict.violations == ()
+    assert verdict.inconclusive is not None
+    assert verdict.inconclusive.anomaly is Anomaly.WRONG_RESPONSE
+    assert "inconclusive" in str(verdict)

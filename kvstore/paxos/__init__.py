@@ -1,23 +1,33 @@
-"""Pure Multi-Paxos: bytes are proposed, bytes are decided. Start reading in ``kvstore.paxos.core``.
+"""Multi-Paxos without I/O: agree on a log of opaque values. The entry point is `core.Paxos`.
 
-Where the parts of "Paxos Made Simple" are:
+Each log position, a `Slot`, is one instance of Paxos. A value is *chosen* once a quorum has accepted it in one
+`Ballot`. It is *decided* on a node once that node knows the chosen values of its slot and of all earlier slots.
 
-- *Numbers and instances.* A proposal's number is a ``Ballot``; each ``Slot`` of the log is one instance of Paxos.
-- *Phase 1* (§2.2), once for all slots (§3). ``Follower._stand`` takes a new ballot, ``Proposer.ask_for_promises`` sends
-  it in a ``Prepare``. ``Follower.on_prepare`` answers with a ``Promise`` of what ``Acceptor.prepare`` and
-  ``Acceptor.page`` say. ``PhaseOne.receive`` collects the promises, and which value has to be proposed in which slot.
-- *Phase 2* (§2.2), for each slot. ``Proposer.propose`` sends an ``Accept``, ``Follower.on_accept`` answers with an
-  ``Accepted`` once ``Acceptor.accept`` has voted, and ``Leadership.accepted`` counts the votes.
-- *Majorities.* ``configurations.is_quorum`` counts one, of the voters of the configuration that governs the slot.
-- *Learning* (§2.3). ``Proposer.decide_chosen`` is how the leader learns what is chosen, ``Learner.decide_below`` how
-  the others do, and ``CatchUpState.ask`` how a replica finds out what it has missed.
-- *The distinguished proposer* (§2.4). ``Election`` says when a node should try to become it.
-- *Stable storage* (§2.5). ``Gate.send_when_durable`` keeps promises and votes back until they are on the disk.
-- *Gaps* (§3). ``Leadership.inherited`` fills them with no-ops.
-- *Reconfiguration* (§3). ``Configurations.decide`` lets a configuration govern α slots after its own.
+Lamport, "Paxos Made Simple" (2001):
 
-The paper does not say how long to wait for an answer (``Waits``), how to read without taking a slot
-(``Leadership.add_read``, ``LeaseGrants``), and what becomes of an acceptor that lost its disk (``Healing``).
+    §2.2  phase 1a (Prepare)      Follower._campaign, Proposer.send_prepares
+    §2.2  phase 1b (Promise)      Follower.on_prepare, Acceptor.prepare
+    §2.2  value selection (P2c)   PhaseOne
+    §2.2  phase 2a (Accept)       Proposer.propose
+    §2.2  phase 2b (Accepted)     Follower.on_accept, Acceptor.accept
+    §2.3  learning                Proposer.decide_chosen (leader), Learner.decide_below (followers)
+    §2.4  distinguished proposer  Election
+    §2.5  stable storage          DurabilityBarrier
+    §3    no-ops for gaps         LeaderState.next_recovered_value
+    §3    reconfiguration (α)     ConfigurationSchedule
+
+Chandra, Griesemer and Redstone, "Paxos Made Live" (2007):
+
+    §5.1  disk corruption         AcceptorRecovery (same problem, different protocol)
+    §5.2  master leases           LeaseGrants
+
+Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as the Raft thesis:
+
+    §3.10 leadership transfer     Proposer.transfer_leadership
+    §6.4  read index              LeaderState.take_confirmed_reads
+    §9.6  pre-vote                Follower.start_pre_vote
+
+Sets of nodes are `dict[NodeId, None]`, whose iteration order is defined, so that a simulation replays exactly.
 """
 
 from kvstore.paxos.core import Paxos

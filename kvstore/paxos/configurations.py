@@ -1,8 +1,10 @@
-"""Which configuration governs which slot, and what a quorum is there.
+"""Reconfiguration and quorums ("Paxos Made Simple", §3).
 
-A configuration decided in slot s governs the slots from s + α on. No slot ≥ s + α is proposed before s is decided, so a
-proposer always knows who votes on what it proposes. Phase 1 and the confirmation of a leadership speak for *all*
-undecided slots and therefore need a quorum of every configuration that governs one.
+A configuration decided in slot s takes effect at slot s + α. No slot ≥ s + α is proposed before s is decided, so the
+leader always knows the voters of a slot that it proposes in.
+
+A configuration is *active* while it applies to an undecided slot. Phase 1 and leadership confirmation cover all
+undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 """
 
 from collections.abc import Collection, Mapping
@@ -10,77 +12,78 @@ from collections.abc import Collection, Mapping
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.types import Configuration, NodeId, Slot
 
-__all__ = ["ConfigurationSchedule", "is_quorum"]
-
 
 def is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
-    """Whether ``nodes`` hold a majority of the voters; others among them do not count."""
+    """Return whether `nodes` include a majority of the configuration's voters."""
     return len([voter for voter in configuration.voters if voter in nodes]) >= configuration.quorum_size
 
 
 class ConfigurationSchedule:
+    """Maps each slot to the configuration in effect there."""
+
     def __init__(self, entries: tuple[EffectiveConfiguration, ...], *, alpha: int) -> None:
-        assert entries, "a cluster has a configuration from its first slot on"
+        assert entries, "at least one configuration is required"
         self._alpha = alpha
         self._entries = list(entries)
         self._assert_ordered()
 
     def at(self, slot: Slot) -> Configuration:
-        """The configuration that governs ``slot``. What is decided later than slot - α cannot change it."""
+        """Return the configuration in effect at `slot`. The result is final once slot - α is decided."""
         for entry in reversed(self._entries):
             if entry.from_slot <= slot:
                 return entry.configuration
-        raise AssertionError(f"slot {slot} lies before the first known configuration, {self._entries[0].from_slot}")
+        raise AssertionError(f"slot {slot} precedes the first known configuration at {self._entries[0].from_slot}")
 
     def effective_from(self, slot: Slot) -> Slot:
-        """Where the configuration that governs ``slot`` begins to govern."""
-        return next(g.from_slot for g in reversed(self._entries) if g.from_slot <= slot)
+        """Return the first slot of the configuration in effect at `slot`."""
+        return next(entry.from_slot for entry in reversed(self._entries) if entry.from_slot <= slot)
 
     def active(self, decided_end: Slot) -> tuple[Configuration, ...]:
-        """Every known configuration that governs a slot ≥ ``decided_end``, in slot order."""
-        later = tuple(g.configuration for g in self._entries if g.from_slot > decided_end)
+        """Return the configurations that apply to slots ≥ `decided_end`, in slot order."""
+        later = tuple(entry.configuration for entry in self._entries if entry.from_slot > decided_end)
         return (self.at(decided_end), *later)
 
     def decide(self, slot: Slot, configuration: Configuration) -> None:
-        """``configuration`` is decided in ``slot``: it governs the slots from ``slot`` + α on."""
+        """Schedule a configuration decided in `slot` to take effect α slots later."""
         self._entries.append(EffectiveConfiguration(Slot(slot + self._alpha), configuration))
         self._assert_ordered()
 
     def prune(self, decided_end: Slot) -> None:
-        """Drops what governs only decided slots."""
+        """Drop configurations that are no longer active."""
         while len(self._entries) > 1 and self._entries[1].from_slot <= decided_end:
             del self._entries[0]
 
     def lease_s(self, decided_end: Slot) -> float:
-        """The read lease of the configurations that govern undecided slots; 0 unless all of them want one."""
+        """Return the shortest read lease among the active configurations; 0 disables lease reads."""
         return min(configuration.lease_ms for configuration in self.active(decided_end)) / 1000
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[NodeId]) -> bool:
-        """Whether ``nodes`` hold a quorum of every configuration that governs an undecided slot."""
+        """Return whether `nodes` include a majority of every active configuration."""
         return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
 
     def quorum_floor(self, decided_end: Slot, values: Mapping[NodeId, float]) -> float:
-        """The greatest number that a quorum of every undecided configuration has reached: 7 where three have 5, 7 and
-        9.
+        """Return the highest value that a joint quorum has reached.
 
-        A node that is not in ``values`` has reached nothing.
+        For three voters with values 5, 7 and 9, the result is 7. A voter missing from `values` counts as -inf.
         """
         floors = []
         for configuration in self.active(decided_end):
-            reached = sorted((values.get(voter, float("-inf")) for voter in configuration.voters), reverse=True)
-            floors.append(reached[configuration.quorum_size - 1])
+            descending = sorted((values.get(voter, float("-inf")) for voter in configuration.voters), reverse=True)
+            floors.append(descending[configuration.quorum_size - 1])
         return min(floors)
 
     def members(self, decided_end: Slot) -> tuple[NodeId, ...]:
-        """Everyone in a configuration that governs an undecided slot, voters first, in a fixed order."""
+        """Return the voters and learners of all active configurations."""
         return tuple(dict.fromkeys(m for c in self.active(decided_end) for m in c.members))
 
     def voters(self, decided_end: Slot) -> tuple[NodeId, ...]:
+        """Return the voters of all active configurations."""
         return tuple(dict.fromkeys(v for c in self.active(decided_end) for v in c.voters))
 
     def snapshot(self) -> tuple[EffectiveConfiguration, ...]:
+        """Return an immutable copy of the schedule."""
         return tuple(self._entries)
 
     def _assert_ordered(self) -> None:
         slots = [entry.from_slot for entry in self._entries]
-        assert slots == sorted(set(slots)), f"configurations govern from distinct slots in order, not {slots}"
+        assert slots == sorted(set(slots)), f"configuration start slots must be strictly increasing: {slots}"

@@ -1,17 +1,7 @@
-"""Multi-Paxos as one passive object: inputs change it, one call drains it.
+"""The consensus core: one node's proposer, acceptor and learner behind a single sans-I/O interface.
 
-Time is an argument, chance is an injected ``Random``; it does no I/O and starts nothing. Bytes are proposed, bytes are
-decided: it knows nothing of keys. The roles of "Paxos Made Simple" live in rooms of their own, and this module is what
-connects them:
-
-- ``proposer`` stands, which is to begin phase 1 in a new ballot, and leads once that has succeeded. ``phase_one`` and
-  ``leadership`` are what it knows in either phase.
-- ``acceptor`` promises and accepts; ``follower`` answers for it, follows whoever leads, and doubts whoever is silent.
-- ``healing`` is how an acceptor that has lost its log comes to vote again (L11).
-- ``learner`` decides, in slot order and without gaps (L6); ``catch_up`` asks others for what is lacking.
-
-A message to oneself takes the same way as any other, through the same ``gate``, so that a leader's own acceptance
-counts only once it is durable (L2).
+A node's messages to itself pass through the same durability barrier as all others, so a leader's own vote counts only
+once it is on disk.
 """
 
 from random import Random
@@ -57,17 +47,21 @@ from kvstore.paxos.types import (
     WriteId,
 )
 
-__all__ = ["Paxos"]
-
 
 class Paxos:
-    """The consensus of one node. Whoever runs it does three things, again and again, in one thread:
+    """One node's Multi-Paxos state machine.
 
-    1. It tells the core what happens: ``receive`` a message, ``propose`` a value, ``tick`` at the ``next_deadline``.
-    2. It drains the core by ``take_effects`` and does what that returns: send messages, commit a write, apply slots.
-    3. Once the write is on the disk it calls ``persisted``. The next drain has the messages that waited for that.
+    The caller, or *driver*, repeats three steps on one thread:
 
-    ``now`` is in seconds, always by the same clock.
+    1. Feed in inputs: `receive` a message, `propose` a value, `tick` at `next_deadline`.
+    2. Call `take_effects` and carry them out: send messages, append to the log, apply decided slots.
+    3. Call `on_persisted` once a write is durable. The next effects contain the messages that waited for it.
+
+    Args:
+        config: Timeouts and limits.
+        recovered: State read from disk at startup.
+        rng: The only source of randomness.
+        now: Current time in seconds. All calls must use the same monotonic clock.
     """
 
     def __init__(self, config: PaxosConfig, recovered: DurableState, *, rng: Random, now: float) -> None:
@@ -124,56 +118,68 @@ class Paxos:
     # Inputs
 
     def receive(self, sender: NodeId, message: Message, now: float) -> None:
-        """A message from another node, in whatever order and however often the network brings it."""
+        """Handle a peer's message. Messages may be lost, duplicated or reordered."""
         self._advance_clock(now)
         self._dispatch(sender, message)
         self._make_progress()
 
     def is_late(self, vote: Accepted) -> bool:
-        """Whether ``vote`` need not be received any more: all its slots are decided here."""
+        """Return whether `vote` can be dropped because all its slots are already decided."""
         return vote.end <= self._learner.decided_end
 
     def propose(self, value: bytes, now: float) -> ProposalId:
-        """Proposes ``value`` in the next slot. Raises NotLeader(hint) or WindowFull; then nothing was proposed.
+        """Propose `value` in the next free slot.
 
-        Callers make values unique: equal bytes decided in the slot count as this proposal.
+        Values must be unique: if equal bytes are decided in the slot, they count as this proposal.
+
+        Returns:
+            An id that later appears in `Effects.decided` or `Effects.proposals_lost`.
+
+        Raises:
+            NotLeader: If this node is not the leader or is transferring leadership.
+            WindowFull: If `window_free` is 0.
         """
         return self._propose(Payload(value), now)
 
     def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
-        """Like ``propose``; decided in slot s, the configuration governs the slots from s + α on."""
+        """Propose a configuration, effective α slots after its own. Returns and raises like `propose`."""
         return self._propose(configuration, now)
 
     def confirm_leadership(self, now: float) -> ReadId:
-        """Asks a quorum whether this node still leads, for a linearizable read (L7). Raises NotLeader(hint).
+        """Request a read index for a linearizable read (Raft thesis, §6.4).
 
-        A ReadReady or a ReadFailed will have the id that this returns.
+        Returns:
+            An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
+
+        Raises:
+            NotLeader: If this node is not the leader.
         """
         self._advance_clock(now)
         return self._proposer.confirm_leadership()
 
     def announce_decided(self, now: float) -> None:
-        """Tells the followers with the next drain what is decided, not up to ``announce_delay_s`` later."""
+        """Send `decided_end` to the followers with the next effects instead of after `announce_delay_s`."""
         self._advance_clock(now)
         self._proposer.announce_decided(self._now)
 
     def transfer_leadership(self, target: NodeId, now: float) -> None:
-        """Hands over to ``target``. Raises NotLeader(hint).
+        """Stop proposing, and make `target` campaign once all slots in flight are decided.
 
-        From now on nothing new is proposed. Once all slots in flight are decided, ``target`` is asked to lead.
+        Raises:
+            NotLeader: If this node is not the leader.
         """
         self._advance_clock(now)
         self._proposer.transfer_leadership(target, self._now)
         self._make_progress()
 
     def on_link_lost(self, node_id: NodeId, now: float) -> None:
-        """A hint, not a fact: the connection to ``node_id`` broke. If it led, doubt it at once."""
+        """Report a broken connection. If `node_id` is the leader, a pre-vote starts before the election timeout."""
         self._advance_clock(now)
         if self._proposer.role is Role.FOLLOWER and self._election.leader == node_id:
             self._election.on_leader_disconnected(self._now)
 
     def tick(self, now: float) -> None:
-        """Time has passed. To be called at ``next_deadline`` at the latest."""
+        """Fire expired timers. Call this no later than `next_deadline`."""
         self._advance_clock(now)
         if self._now < self.next_deadline():
             return
@@ -186,7 +192,7 @@ class Paxos:
         self._make_progress()
 
     def on_persisted(self, write_id: WriteId, now: float) -> None:
-        """The write with this id, and every one before it, is on the disk (L2)."""
+        """Report that all writes up to and including `write_id` are durable."""
         self._advance_clock(now)
         self._outbox.on_persisted(write_id)
         if not self._recovery.may_vote:
@@ -196,10 +202,7 @@ class Paxos:
     def on_snapshot_installed(
         self, *, decided_end: Slot, configurations: tuple[EffectiveConfiguration, ...], now: float
     ) -> None:
-        """The state machine went on to another node's state, which contains every slot below ``decided_end``.
-
-        ``configurations`` came with that state: those that govern a slot from ``decided_end`` on.
-        """
+        """Skip ahead to a peer's snapshot, which covers the slots below `decided_end` and contains `configurations`."""
         self._advance_clock(now)
         if decided_end <= self._learner.decided_end:
             return
@@ -208,7 +211,7 @@ class Paxos:
         self._make_progress()
 
     def on_log_truncated(self, *, first_slot: Slot) -> None:
-        """The log was cut: slots below ``first_slot`` exist only in the state (L10)."""
+        """Report that the log no longer contains the slots below `first_slot`."""
         assert self._acceptor.first_slot <= first_slot <= self._learner.decided_end
         self._acceptor.first_slot = first_slot
         self._learner.on_log_truncated(first_slot)
@@ -216,7 +219,7 @@ class Paxos:
     # Outputs
 
     def take_effects(self) -> Effects:
-        """Everything that the inputs since the last call want done."""
+        """Return and clear the work accumulated since the last call."""
         self._proposer.send_heartbeat_if_due(self._now)
         effects = Effects(
             write=self._barrier.take_write(),
@@ -232,7 +235,7 @@ class Paxos:
         return effects
 
     def next_deadline(self) -> float:
-        """When ``tick`` has something to do, unless an input comes before."""
+        """Return the time of the next timer. Any input may change it."""
         soonest = min(self._proposer.next_deadline, self._recovery.retry_at)
         if self._proposer.role is not Role.LEADER:
             soonest = min(soonest, self._election.deadline)
@@ -242,34 +245,36 @@ class Paxos:
 
     @property
     def is_leader(self) -> bool:
+        """Whether this node believes that it is the leader."""
         return self._proposer.role is Role.LEADER
 
     @property
     def leader(self) -> NodeId | None:
-        """Whom this node believes to lead, itself included."""
+        """The presumed leader, which may be this node."""
         return self._election.leader
 
     @property
     def ballot(self) -> Ballot:
-        """The one in which ``leader`` leads. While there is none: the last in which anybody led or stood."""
+        """The leader's ballot or, without a leader, that of the latest leader or candidate."""
         return self._election.ballot
 
     @property
     def leadership_changed(self) -> bool:
-        """Whether the next drain tells of a change."""
+        """Whether the next effects will report a leadership change."""
         return self._leadership_reported != (self._election.leader, self._proposer.role, self._election.ballot)
 
     @property
     def window_free(self) -> int:
-        """How many slots may be proposed now; 0 on a node that does not lead."""
+        """Number of values that can be proposed now; 0 unless this node is the leader."""
         return self._proposer.window_free
 
     @property
     def promised(self) -> Ballot:
-        """The highest ballot whose promise is on this node's disk."""
+        """The highest ballot durably promised."""
         return self._barrier.durable_promise
 
     def status(self) -> Status:
+        """Return a summary of this node's state."""
         decided_end = self._learner.decided_end
         return Status(
             node_id=self._node_id,
@@ -286,12 +291,12 @@ class Paxos:
 
     @property
     def quorum_rto_s(self) -> float:
-        """Within which time a quorum answers its leader, as a rule; 0 where that is not known yet."""
+        """Retransmission timeout for a round trip from the leader to a quorum; 0 until measured."""
         return self._timeouts.quorum_rto_s
 
     @property
     def clock_drift_max(self) -> float:
-        """How far two nodes' clocks may drift apart, as a share of the time that passes (L14)."""
+        """Assumed bound on the drift between two nodes' clocks, as a fraction of elapsed time."""
         return self._config.clock_drift_max
 
     @property
@@ -300,24 +305,24 @@ class Paxos:
         return self._config.alpha
 
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
-        """Those that govern an undecided slot, as snapshots and ``DurableState`` carry them."""
+        """Return the configurations that apply to undecided slots."""
         return self._learner.configurations.snapshot()
 
     def best_successor(self) -> NodeId | None:
-        """Who could take over soonest, if this node leads and anyone could."""
+        """Return the best target for a leadership transfer; None if there is none or this node is not the leader."""
         return self._proposer.best_successor(self._now)
 
     def check_invariants(self) -> None:
-        """Asserts what must hold between any two inputs; the simulator calls it after each."""
+        """Assert internal consistency. The simulator calls this after every input."""
         acceptor = self._acceptor
         for slot, stored in acceptor.accepted.items():
-            assert stored.learned or stored.ballot <= acceptor.promised, f"slot {slot} accepted above the promise (L1)"
+            assert stored.learned or stored.ballot <= acceptor.promised, f"slot {slot} accepted above the promise"
         assert self._barrier.durable_promise <= acceptor.promised
         assert acceptor.first_slot <= self._learner.cache_start <= self._learner.decided_end
         self._proposer.check_invariants(promised=acceptor.promised)
         assert not self._outbox.to_self
 
-    # Between input and output
+    # Internal steps
 
     def _advance_clock(self, now: float) -> None:
         self._now = max(self._now, now)
@@ -363,10 +368,9 @@ class Paxos:
                 assert_never(message)
 
     def _make_progress(self) -> None:
-        """Does all that has become possible by an input.
+        """Take every step that the last input enabled.
 
-        This node answers its own messages. What a quorum has accepted is decided, and the slots that this makes free in
-        the window are filled with what phase 1 found. In the end it asks another node for decided slots that it lacks.
+        This needs a loop: deciding a slot opens the window for another recovered value, whose Accept also goes to self.
         """
         while True:
             while self._outbox.to_self:
@@ -385,13 +389,12 @@ class Paxos:
                 self._outbox.send(source, CatchUp(learned_end))
 
     def _on_election_timeout(self) -> None:
-        """The election's deadline has passed: no leader was heard, and if this node stood itself, it did not win."""
         was_candidate = self._proposer.role is Role.CANDIDATE
         if was_candidate:
             self._proposer.step_down(self._now)
         if self._follower.start_pre_vote(self._now) or was_candidate:
             return
-        # It hears no leader and may not stand; it may be a voter without having learned it yet.
+        # A non-voter without a leader may have been promoted in a slot that it has not learned yet.
         self._election.reset_timer(self._now)
         source = self._catch_up.next_probe_target(self._catch_up_peers)
         if source is not None:
@@ -419,7 +422,7 @@ class Paxos:
 
     @property
     def _catch_up_peers(self) -> tuple[NodeId, ...]:
-        """Whom to ask for decided slots: also a leader from a configuration that this node has yet to learn."""
+        """The other members, plus the leader if it joined in a configuration that this node has not learned yet."""
         members = self._learner.configurations.members(self._learner.decided_end)
         peers = tuple(member for member in members if member != self._node_id)
         leader = self._election.leader

@@ -1,14 +1,7 @@
-"""What an acceptor must not forget, and the records that carry it to the disk.
+"""Stable storage: log records and the durability barrier ("Paxos Made Simple", §2.5).
 
-A ``Write`` is one atomic batch: one commit, one fsync. ``DurableState`` is what the log gives back after a restart.
-
-The durability gate (L2), in code and not in a comment: what must be durable before it leaves waits here.
-
-Records gather into one write per drain. A message that speaks for records is held back until the write that carries the
-newest of them is reported persisted. Holding it for *everything* recorded so far, even records that it does not speak
-for, is always safe and keeps messages in the order in which they were made.
-
-Where messages leave. Those to oneself come back as inputs; those that speak for records wait at the gate (L2).
+The Persist before send invariant requires that a Promise, an Accepted or a new ballot leaves a node only after it is on
+disk. The core enforces this itself: the driver does not see such a message until it has reported the write as durable.
 """
 
 from collections import deque
@@ -17,31 +10,17 @@ from dataclasses import dataclass, field
 from kvstore.paxos.messages import Accepted, Envelope, Message
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Slot, Value, WriteId
 
-__all__ = [
-    "AcceptRecord",
-    "AcceptedValue",
-    "DurabilityBarrier",
-    "DurableState",
-    "EffectiveConfiguration",
-    "LearnRecord",
-    "Outbox",
-    "PromiseRecord",
-    "Record",
-    "RecoveryDoneRecord",
-    "Write",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class PromiseRecord:
-    """This acceptor promised ``ballot`` (L1)."""
+    """This acceptor promised `ballot`."""
 
     ballot: Ballot
 
 
 @dataclass(frozen=True, slots=True)
 class AcceptRecord:
-    """This acceptor accepted ``value`` in ``slot`` at ``ballot``; it thereby promised ``ballot`` as well."""
+    """This acceptor voted for `value` in `slot`, which implies a promise of `ballot`."""
 
     slot: Slot
     ballot: Ballot
@@ -50,10 +29,7 @@ class AcceptRecord:
 
 @dataclass(frozen=True, slots=True)
 class LearnRecord:
-    """``value`` is chosen in ``slot``: another replica, which knew it decided, said so. Not a vote.
-
-    ``ballot`` is one at which somebody had accepted it; it says nothing about this node's promise.
-    """
+    """`value` is known to be chosen in `slot`. This is not a vote, and `ballot` implies no promise."""
 
     slot: Slot
     ballot: Ballot
@@ -62,7 +38,7 @@ class LearnRecord:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryDoneRecord:
-    """From here on a log that was begun anew counts as whole: every other voter has promised ``ballot`` (L11)."""
+    """Acceptor recovery finished: every other voter promised `ballot`, and this node may vote again."""
 
     ballot: Ballot
 
@@ -72,7 +48,7 @@ Record = PromiseRecord | AcceptRecord | LearnRecord | RecoveryDoneRecord
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """One atomic batch of records, in the order in which they happened."""
+    """An ordered batch of records to append atomically, with one fsync."""
 
     write_id: WriteId
     records: tuple[Record, ...]
@@ -80,7 +56,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class AcceptedValue:
-    """The newest record of one slot. ``learned``: it is known to be chosen."""
+    """The latest record of a slot. `learned` is set if the value is known to be chosen."""
 
     ballot: Ballot
     value: Value
@@ -89,7 +65,7 @@ class AcceptedValue:
 
 @dataclass(frozen=True, slots=True)
 class EffectiveConfiguration:
-    """``configuration`` governs the slots from ``from_slot`` on, until the next one does."""
+    """A configuration and the slot at which it takes effect."""
 
     from_slot: Slot
     configuration: Configuration
@@ -97,13 +73,16 @@ class EffectiveConfiguration:
 
 @dataclass(frozen=True, slots=True)
 class DurableState:
-    """All that a restarted node knows.
+    """The state that a node reads from disk at startup.
 
-    ``accepted`` has the newest record of every slot ≥ ``decided_end`` (lower ones may be left out: a reader of the log
-    serves them). ``decided_end`` is the state machine's durable applied end: it may exceed the end of the local log,
-    because a leader can decide through its followers before its own commit returns. ``configurations`` are those that
-    govern a slot ≥ ``decided_end``, in slot order, as the state machine stores them. ``is_amnesiac``: the log was begun
-    anew, after another one was lost, and has no ``HealedRecord`` yet.
+    Attributes:
+        configurations: Configurations that apply to slots ≥ `decided_end`, in slot order.
+        promised: Highest ballot promised.
+        accepted: Latest record of each slot ≥ `decided_end`. Earlier slots are ignored.
+        first_slot: Start of the log.
+        decided_end: First slot missing from the state machine. It may exceed the end of the log, because a leader can
+            decide with its followers' votes before its own write completes.
+        is_recovering: The log was reset and has no `RecoveryDoneRecord` yet.
     """
 
     configurations: tuple[EffectiveConfiguration, ...]
@@ -116,15 +95,19 @@ class DurableState:
     @property
     def lease_s(self) -> float:
         """The longest read lease that this node may have granted before it stopped."""
-        values: list[Value] = [g.configuration for g in self.configurations]
+        values: list[Value] = [entry.configuration for entry in self.configurations]
         values += [accepted.value for accepted in self.accepted.values()]
         return max(value.lease_ms for value in values if isinstance(value, Configuration)) / 1000
 
 
 class DurabilityBarrier:
+    """Batches records into writes and holds back messages until those writes are durable.
+
+    A message waits for all earlier records, even unrelated ones. This is always safe and preserves message order.
+    """
+
     def __init__(self, *, durable_promise: Ballot) -> None:
-        self.durable_promise = durable_promise
-        """The highest ballot whose promise is known to be on the disk."""
+        self.durable_promise = durable_promise  # highest promise known to be on disk
         self._records: list[Record] = []
         self._next_write_id = WriteId(1)
         self._durable_write_id = WriteId(0)
@@ -132,23 +115,22 @@ class DurabilityBarrier:
         self._promises: deque[tuple[WriteId, Ballot]] = deque()
 
     def record(self, record: Record) -> None:
-        """Adds to the write that the next drain takes."""
+        """Add `record` to the next write."""
         self._records.append(record)
-        if not isinstance(record, PromiseRecord):
-            return
-        self._promises.append((self._next_write_id, record.ballot))
+        if isinstance(record, PromiseRecord):
+            self._promises.append((self._next_write_id, record.ballot))
 
     @property
     def latest_write_id(self) -> WriteId:
-        """The write that carries the newest record so far."""
+        """Id of the write that contains the most recent record."""
         return self._next_write_id if self._records else WriteId(self._next_write_id - 1)
 
     def is_durable(self, write_id: WriteId) -> bool:
-        """Whether this write was reported to be on the disk."""
+        """Return whether the driver has reported this write as durable."""
         return write_id <= self._durable_write_id
 
     def send_when_durable(self, envelope: Envelope[Message]) -> Envelope[Message] | None:
-        """The envelope itself where all that was recorded is durable already; else None, and it waits."""
+        """Return `envelope` if all records are already durable; otherwise hold it and return None."""
         write_id = self.latest_write_id
         if self.is_durable(write_id):
             return envelope
@@ -157,7 +139,7 @@ class DurabilityBarrier:
         return None
 
     def take_write(self) -> Write | None:
-        """All that was recorded since the last call; None where that is nothing."""
+        """Return the records added since the last call, if any, as one write."""
         if not self._records:
             return None
         write = Write(self._next_write_id, tuple(self._records))
@@ -166,7 +148,7 @@ class DurabilityBarrier:
         return write
 
     def on_persisted(self, write_id: WriteId) -> list[Envelope[Message]]:
-        """All writes up to ``write_id`` are on the disk: returns the messages that waited for them, in their order."""
+        """Mark all writes up to `write_id` as durable and return the messages that waited for them."""
         assert write_id < self._next_write_id, f"write {write_id} was reported persisted but never handed out"
         self._durable_write_id = max(self._durable_write_id, write_id)
         while self._promises and self._promises[0][0] <= self._durable_write_id:
@@ -177,7 +159,7 @@ class DurabilityBarrier:
         return envelopes
 
     def _coalesce_accepted(self, write_id: WriteId, envelope: Envelope[Message]) -> bool:
-        """Merges neighbouring Accepted of one ballot into one run, which never spans a hole."""
+        """Try to merge an Accepted into the last waiting one. A merged range must never span a gap."""
         if not self._waiting or not isinstance(envelope.message, Accepted):
             return False
         last_write_id, last = self._waiting[-1]
@@ -195,6 +177,8 @@ class DurabilityBarrier:
 
 
 class Outbox:
+    """Outgoing messages. Those addressed to this node go to `to_self`, which the core handles as input."""
+
     def __init__(self, node_id: NodeId, barrier: DurabilityBarrier) -> None:
         self._node_id = node_id
         self._barrier = barrier
@@ -202,21 +186,22 @@ class Outbox:
         self.to_self: deque[Message] = deque()
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Leaves with the next drain."""
+        """Send `message` with the next effects."""
         self._post(Envelope(to, message))
 
     def send_when_durable(self, to: NodeId, message: Message) -> None:
-        """Leaves once everything recorded so far is on the disk."""
+        """Send `message` once all records so far are durable."""
         envelope = self._barrier.send_when_durable(Envelope(to, message))
         if envelope is not None:
             self._post(envelope)
 
     def on_persisted(self, write_id: WriteId) -> None:
-        """Releases the messages that waited for this write, or for one before it."""
+        """Release the messages that waited for writes up to `write_id`."""
         for envelope in self._barrier.on_persisted(write_id):
             self._post(envelope)
 
     def take(self) -> tuple[Envelope[Message], ...]:
+        """Return and clear the messages that are ready for the network."""
         messages, self._messages = self._messages, []
         return tuple(messages)
 

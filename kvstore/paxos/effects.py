@@ -1,4 +1,4 @@
-"""What one drain of the core gives its shell to do."""
+"""Outputs of the consensus core: the work that `Paxos.take_effects` returns to its driver, and the node's status."""
 
 import enum
 from dataclasses import dataclass
@@ -7,20 +7,9 @@ from kvstore.paxos.durability import Write
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import Ballot, NodeId, ProposalId, ReadId, Slot, Value
 
-__all__ = [
-    "DecidedValue",
-    "Effects",
-    "LeadershipChanged",
-    "LogRead",
-    "ReadFailed",
-    "ReadReady",
-    "Role",
-    "Status",
-]
-
 
 class Role(enum.Enum):
-    """A candidate is in phase 1 of its ballot, a leader is past it and proposes; everybody else is a follower."""
+    """A candidate is running phase 1, a leader has completed it, and every other node is a follower."""
 
     FOLLOWER = "follower"
     CANDIDATE = "candidate"
@@ -29,7 +18,7 @@ class Role(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class DecidedValue:
-    """``value`` is decided in ``slot``. ``proposal_id``: what ``Paxos.propose`` returned, if it was proposed here."""
+    """A slot that is ready to apply. `proposal_id` is set if this node proposed the value."""
 
     slot: Slot
     value: Value
@@ -38,7 +27,7 @@ class DecidedValue:
 
 @dataclass(frozen=True, slots=True)
 class ReadReady:
-    """A state with ``applied_end`` ≥ ``index`` may answer the read (L7)."""
+    """The read is linearizable once the state machine has applied every slot below `index`."""
 
     read_id: ReadId
     index: Slot
@@ -46,14 +35,14 @@ class ReadReady:
 
 @dataclass(frozen=True, slots=True)
 class ReadFailed:
-    """Leadership was lost before a quorum confirmed it; confirm afresh with whoever leads."""
+    """Leadership was lost before a quorum confirmed the read. Retry it with the new leader."""
 
     read_id: ReadId
 
 
 @dataclass(frozen=True, slots=True)
 class LogRead:
-    """``requester`` lacks the decided slots [start, end). They are only in the log: send it what that has of them."""
+    """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk."""
 
     requester: NodeId
     start: Slot
@@ -62,7 +51,7 @@ class LogRead:
 
 @dataclass(frozen=True, slots=True)
 class LeadershipChanged:
-    """``leader`` is whom this node now believes to lead, in ``ballot``."""
+    """The presumed leader, its ballot or this node's role has changed."""
 
     leader: NodeId | None
     ballot: Ballot
@@ -71,10 +60,14 @@ class LeadershipChanged:
 
 @dataclass(frozen=True, slots=True)
 class Effects:
-    """``messages`` are safe to send now; ``write`` is one atomic batch; ``decided`` is in slot order without gaps.
+    """Work for the driver, like `Ready` in etcd's raft library.
 
-    ``proposals_lost``: proposals of this node that ``decided`` will never name. Another value is decided in their slot,
-    or a snapshot took its place, and nobody here knows which value it was.
+    Attributes:
+        write: Records to append to the log and then acknowledge with `Paxos.on_persisted`.
+        messages: Safe to send immediately, even before `write` is durable.
+        decided: Slots to apply, in order and without gaps.
+        proposals_lost: Local proposals that will never appear in `decided`. Either another value won their slot, or a
+            snapshot covered the slot and the outcome is unknown.
     """
 
     write: Write | None
@@ -89,10 +82,7 @@ class Effects:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A look at one node. ``promised`` is durable; ``window_free`` is how many more slots may be proposed now.
-
-    ``may_vote``: False on a node that has lost its log and is not healed yet (L11).
-    """
+    """A node's consensus state. `promised` is the durable promise; `may_vote` is False during acceptor recovery."""
 
     node_id: NodeId
     role: Role

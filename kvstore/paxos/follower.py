@@ -1,12 +1,6 @@
-"""What a node does about whoever else stands or leads: it votes, follows, doubts, and at last stands itself.
+"""The follower side of the protocol: phases 1b and 2b ("Paxos Made Simple", §2.2), heartbeats and elections.
 
-Every node has this side, a leader too: its own Prepare and its own Accepts are answered here like anybody's. Prepare
-and Accept go to the acceptor, and its answers leave once they are durable ("Paxos Made Simple", §2.2; L2). To whoever
-else speaks in a ballot that our promise allows, our own proposer yields.
-
-A node that hears no leader asks the others (``election`` says why), and raises a round when a quorum doubts with it or
-when the leader asks it to take over. A node whose acceptor has lost its log answers nobody, and stands to have a vote
-again (``healing``).
+Every node runs this code. A leader's own Prepare and Accept messages are handled here like any peer's.
 """
 
 from kvstore.paxos.acceptor import Acceptor
@@ -32,10 +26,10 @@ from kvstore.paxos.read_lease import LeaseGrants
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import Ballot, NodeId, PaxosConfig, Slot
 
-__all__ = ["Follower"]
-
 
 class Follower:
+    """Replies to candidates and leaders on behalf of the acceptor, and starts a campaign when the leader fails."""
+
     def __init__(
         self,
         config: PaxosConfig,
@@ -65,7 +59,7 @@ class Follower:
     # Voting
 
     def on_prepare(self, sender: NodeId, message: Prepare, now: float) -> None:
-        """Phase 1b: promises the ballot and reports a page of what was accepted, or refuses with a Nack."""
+        """Run phase 1b: promise the ballot and report one page of accepted values, or reply with a Nack."""
         if not self._recovery.may_vote and sender != self._node_id:
             return
         if message.ballot < self._acceptor.promised:
@@ -74,7 +68,7 @@ class Follower:
         if self._lease_grants.blocks_candidate(
             transferred_from=message.transferred_from, now=now, ballot=message.ballot
         ):
-            return  # no Nack: that would make it raise its round, and it asks again by itself
+            return  # The candidate will retry. A Nack would only make it raise its ballot.
         self._lease_grants.on_promise(message.ballot)
         if message.ballot > self._acceptor.promised:
             if sender != self._node_id:
@@ -82,7 +76,7 @@ class Follower:
                 self._election.set_leader(None, message.ballot)
             self._acceptor.prepare(message.ballot)
         if sender != self._node_id and self._election.leader is None:
-            # Also whoever asks on, page by page, is to be left the time to win.
+            # Every page request shows progress, so give the candidate more time.
             self._election.end_pre_vote()
             self._election.reset_timer(now)
         entries, next_slot = self._acceptor.read_page(
@@ -103,7 +97,7 @@ class Follower:
         )
 
     def on_accept(self, sender: NodeId, message: Accept, now: float) -> None:
-        """Phase 2b: votes for the value and says so, or refuses with a Nack."""
+        """Run phase 2b: vote for the value and reply with Accepted, or reply with a Nack."""
         if not self._recovery.may_vote and sender != self._node_id:
             self._follow_without_voting(sender, message.ballot, message.decided_end, now)
             return
@@ -113,14 +107,14 @@ class Follower:
         if sender != self._node_id:
             self._follow(message.ballot, now)
         if message.slot < self._acceptor.first_slot:
-            return  # only the state has it (L4); the leader learns that from our Promise
-        # A ballot that our promise allows may still be an old one, with a value that lost: what is decided stays.
-        # What is far ahead would have to be kept for long. A leader must accept all that it proposes, and a follower,
-        # which hears of a decided window only with the next one, two windows of it.
+            return  # The slot is decided and truncated, which the leader learns from this node's Promise.
+        # Undecided slots stay in memory, so bound them. Allow at least two windows, because a follower learns that one
+        # window is decided only from the Accepts of the next.
         lookahead_slots = max(self._config.cached_slots_max, 2 * self._config.inflight_slots_max)
         in_window = message.slot < self._learner.decided_end + lookahead_slots
         if (
             in_window
+            # A ballot that the promise allows can still be stale and carry a value that lost.
             and not self._learner.conflicts_with_decided(message.slot, message.value)
             and self._acceptor.accept(message.ballot, message.slot, message.value)
         ):
@@ -130,7 +124,7 @@ class Follower:
     # Following
 
     def on_heartbeat(self, sender: NodeId, message: Heartbeat, now: float) -> None:
-        """Follows the leader, decides what it says is decided, and confirms that it leads."""
+        """Learn the leader's `decided_end`, confirm its leadership and grant a read lease if leases are enabled."""
         if not self._recovery.may_vote:
             self._follow_without_voting(sender, message.ballot, message.decided_end, now)
             return
@@ -149,12 +143,11 @@ class Follower:
         )
 
     def _follow(self, ballot: Ballot, now: float) -> None:
-        """The leader of ``ballot`` has sent something, and no promise of this node forbids to follow it."""
         self._proposer.step_down_if_preempted(ballot, now)
         self._election.follow(ballot, now)
 
     def _follow_without_voting(self, leader: NodeId, ballot: Ballot, decided_end: Slot, now: float) -> None:
-        """What a node without a vote does instead: follow and learn, even from a leader below its own promise."""
+        """Follow and learn during acceptor recovery, even from a leader below this node's promise."""
         if self._proposer.role is Role.FOLLOWER or ballot > self._election.ballot:
             self._follow(ballot, now)
         self._learn_decided_end(leader, ballot, decided_end)
@@ -163,13 +156,13 @@ class Follower:
         self._catch_up.observe(source, end)
         self._learner.decide_below(end, ballot=ballot)
 
-    # Doubting
+    # Pre-vote (Raft thesis, §9.6)
 
     def on_pre_vote(self, sender: NodeId, message: PreVote, now: float) -> None:
-        """Answers whether this node hears a leader."""
+        """Reply whether this node has a live leader."""
         if not self._recovery.may_vote:
             return
-        # Who asks does not lead, not even if it did a moment ago.
+        # A PreVote from the presumed leader means that it has stepped down.
         has_live_leader = self._proposer.role is Role.LEADER or (
             self._election.leader not in (None, sender) and self._election.has_live_leader(now)
         )
@@ -181,7 +174,7 @@ class Follower:
         )
 
     def start_pre_vote(self, now: float) -> bool:
-        """Asks the others whether they hear a leader; False on a node that may not stand."""
+        """Send PreVote to the other voters. Return False if this node is not eligible to campaign."""
         if not self._is_voter:
             return False
         self._election.clear_leader()
@@ -193,16 +186,14 @@ class Follower:
         return True
 
     def on_pre_vote_reply(self, sender: NodeId, message: PreVoteReply, now: float) -> None:
+        """Count a reply to a pre-vote or recovery poll, and campaign once there are enough."""
         self._election.observe_ballot(message.promised)
         if not self._recovery.may_vote:
-            if (
-                self._recovery.record_reply(sender, message.pre_vote_id, peers=self._other_voters)
-                and self._is_nearly_up_to_date
-            ):
+            all_replied = self._recovery.record_reply(sender, message.pre_vote_id, peers=self._other_voters)
+            if all_replied and self._is_nearly_up_to_date:
                 self._campaign(now)
-                self._election.deadline = self._recovery.start_campaign_timer(
-                    now
-                )  # it needs everybody, those too that lease reads
+                # Recovery needs every voter's promise, so it may have to outlast their read leases.
+                self._election.deadline = self._recovery.start_campaign_timer(now)
             return
         responders = self._timeouts.on_pre_vote_reply(message.pre_vote_id, sender)
         if self._learner.configurations.is_joint_quorum(self._learner.decided_end, responders):
@@ -211,19 +202,16 @@ class Follower:
             self._campaign_if_pre_vote_won(now)
 
     def start_recovery_poll(self, now: float) -> None:
-        """Asks all others what they have promised, so that this node can stand in a higher ballot (``healing``).
-
-        It waits with that until it has learned nearly all that is decided, since it could not lead before.
-        """
+        """Poll the voters for their promised ballots, once caught up enough to lead (see `acceptor_recovery`)."""
         poll_id = self._recovery.start_poll(now)
         if self._proposer.role is Role.FOLLOWER and self._is_nearly_up_to_date:
             for voter in self._other_voters:
                 self._outbox.send(voter, PreVote(poll_id))
 
-    # Standing
+    # Campaigning
 
     def on_transfer(self, message: Transfer, now: float) -> None:
-        """The leader asks this node to take over: it stands at once, without asking whether others hear a leader."""
+        """Campaign at the leader's request, skipping the pre-vote (Raft thesis, §3.10)."""
         if message.ballot < self._acceptor.promised or self._proposer.role is not Role.FOLLOWER or not self._is_voter:
             return
         self._campaign(now, transferred_from=message.ballot)
@@ -234,9 +222,10 @@ class Follower:
             self._campaign(now)
 
     def _campaign(self, now: float, *, transferred_from: Ballot | None = None) -> None:
-        """Phase 1a: takes a ballot above all that it knows of, promises it itself, and asks the others for promises.
+        """Run phase 1a in a ballot higher than any seen so far.
 
-        The Prepare leaves once this node's own promise is durable (L2, L3).
+        The local acceptor promises first, and Prepare is sent only once that promise is durable. A restarted node
+        therefore never reuses a ballot (the Unique ballots invariant).
         """
         self._election.end_pre_vote()
         if self._lease_grants.blocks_candidate(transferred_from=transferred_from, now=now):
@@ -250,9 +239,8 @@ class Follower:
 
     @property
     def _is_voter(self) -> bool:
-        return self._recovery.may_vote and self._node_id in self._learner.configurations.voters(
-            self._learner.decided_end
-        )
+        voters = self._learner.configurations.voters(self._learner.decided_end)
+        return self._recovery.may_vote and self._node_id in voters
 
     @property
     def _other_voters(self) -> tuple[NodeId, ...]:
@@ -261,5 +249,4 @@ class Follower:
 
     @property
     def _is_nearly_up_to_date(self) -> bool:
-        """Whether one more page has all that this node lacks of the decided slots."""
         return self._catch_up.known_end - self._learner.decided_end <= self._config.page_entries_max

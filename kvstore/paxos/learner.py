@@ -1,13 +1,10 @@
-"""The learner: which slots are decided here, in order and without gaps (L6), and what others may learn from it.
+"""The learner and its catch-up protocol ("Paxos Made Simple", §2.3).
 
-It decides a slot for one of three reasons: the leader on this node saw a quorum accept it, a leader's ``decided_end``
-covers it and it was accepted here at that leader's ballot or a higher one (L5), or another replica sent it as decided.
-It remembers what this node proposed in which slot, so that a proposal whose leader lost its leadership is still
-answered truthfully once its slot is decided.
+A node learns that a value is chosen in one of three ways:
 
-How a replica that is behind asks for the slots that it lacks.
-
-It asks one node at a time, and the next one when that one does not answer or cannot help.
+- As leader, it counts a quorum of votes (`decide_chosen`).
+- As follower, it voted for the value and then receives the leader's `decided_end` (`decide_below`).
+- It fetches the value from a peer (`learn`), as directed by `CatchUpScheduler`.
 """
 
 from collections.abc import Callable
@@ -20,10 +17,14 @@ from kvstore.paxos.messages import CatchUp, Decided, DecidedEntry, SnapshotOffer
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import Ballot, Configuration, NodeId, PaxosConfig, ProposalId, Slot, Value
 
-__all__ = ["CatchUpScheduler", "Learner"]
-
 
 class Learner:
+    """Decides slots in order and without gaps, calling `on_decided` for each, and serves them to lagging peers.
+
+    Local proposals are tracked here rather than in the leader, so that their outcome is reported even after it steps
+    down.
+    """
+
     def __init__(
         self,
         config: PaxosConfig,
@@ -36,24 +37,21 @@ class Learner:
         self._on_decided = on_decided
         self.configurations = ConfigurationSchedule(recovered.configurations, alpha=config.alpha)
         self.decided_end = recovered.decided_end
-        self.cache_start = recovered.decided_end
-        """Decided slots from here on are in memory; lower ones must be read from the log."""
+        self.cache_start = recovered.decided_end  # first decided slot still in memory
         self._cached_bytes = 0
-        self._snapshot_end = Slot(0)
-        """Where the last snapshot ended; 0: there was none."""
+        self._snapshot_end = Slot(0)  # end of the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}
-        """What this node has proposed in slots that are not decided yet."""
         self._decided: list[DecidedValue] = []
         self._lost: list[ProposalId] = []
 
     # Deciding
 
     def decide(self, value: Value) -> None:
-        """``value`` is chosen in slot ``decided_end``: the only place where a slot becomes decided."""
+        """Decide the chosen `value` in slot `decided_end`. All three ways of learning end here."""
         slot = self.decided_end
         stored = self._acceptor.accepted.get(slot)
         assert stored is not None, f"slot {slot} is decided without a record of it"
-        assert stored.value == value, f"slot {slot}: {value} is decided and {stored.value} is recorded (L5)"
+        assert stored.value == value, f"slot {slot}: decided {value} but recorded {stored.value}"
         self._on_decided(slot, value)
         winning_id: ProposalId | None = None
         for proposal_id, proposed in self._proposals.pop(slot, ()):
@@ -74,9 +72,9 @@ class Learner:
             self._evict_oldest()
 
     def decide_chosen(self, value: Value, *, ballot: Ballot) -> bool:
-        """The leader on this node saw a quorum accept ``value`` at ``ballot``; False while the disk must come first."""
+        """Decide the next slot, in which a quorum accepted `value`. Return False if a log write must finish first."""
         stored = self._acceptor.accepted.get(self.decided_end)
-        if stored is None or stored.value != value:  # a leader that does not vote on this slot keeps it all the same
+        if stored is None or stored.value != value:  # The leader is not a voter of this slot.
             self._acceptor.learn(DecidedEntry(self.decided_end, ballot, value))
         if not self._acceptor.is_safe_to_decide(self.decided_end):
             return False
@@ -84,7 +82,7 @@ class Learner:
         return True
 
     def decide_learned(self) -> None:
-        """Decides the slots that come next, as far as their values are known to be chosen."""
+        """Decide consecutive slots for as long as their chosen values are known."""
         while (stored := self._acceptor.accepted.get(self.decided_end)) is not None and stored.learned:
             if not self._acceptor.is_safe_to_decide(self.decided_end):
                 break
@@ -92,24 +90,25 @@ class Learner:
 
     @property
     def learned_end(self) -> Slot:
-        """The first slot whose chosen value this node does not know. Undecided slots below only wait for the disk."""
+        """The first slot whose chosen value is unknown. Undecided slots below it are waiting for a log write."""
         slot = self.decided_end
         while (stored := self._acceptor.accepted.get(slot)) is not None and stored.learned:
             slot = Slot(slot + 1)
         return slot
 
     def conflicts_with_decided(self, slot: Slot, value: Value) -> bool:
-        """Whether ``value`` must not be accepted in ``slot``, since another value is decided there, or may be.
-
-        It may be where the decided value is in memory no longer and cannot be compared.
-        """
+        """Return whether `slot` is decided with another value, or with one that is no longer in memory to compare."""
         if slot >= self.decided_end:
             return False
         stored = self._acceptor.accepted.get(slot)
         return stored is None or stored.value != value
 
     def decide_below(self, end: Slot, *, ballot: Ballot) -> None:
-        """The leader of ``ballot`` knows every slot below ``end`` decided: so do we where we accepted at ≥ it (L5)."""
+        """Decide the slots below `end`, which the leader of `ballot` reports as decided.
+
+        Only a vote in `ballot` or higher is certain to hold the chosen value ("Paxos Made Simple", §2.2, P2b). An older
+        vote may have lost, so deciding stops there and catch-up fetches the slot.
+        """
         slot = self.decided_end
         while slot < end:
             stored = self._acceptor.accepted.get(slot)
@@ -123,7 +122,7 @@ class Learner:
         self.decide_learned()
 
     def learn(self, entries: tuple[DecidedEntry, ...]) -> bool:
-        """Takes decided slots from another replica; False where none of them was new."""
+        """Store decided entries from a peer. Return whether any of them was new."""
         before = end = self.learned_end
         for entry in entries:
             if entry.slot > end:
@@ -134,26 +133,28 @@ class Learner:
         self.decide_learned()
         return end > before
 
-    # Proposals of this node
+    # Outcomes
 
     def track_proposal(self, slot: Slot, proposal_id: ProposalId, value: Value) -> None:
-        """This node proposes ``value`` in ``slot``: it wants to know whether that is what will be decided there."""
+        """Remember a local proposal until its slot is decided."""
         self._proposals.setdefault(slot, []).append((proposal_id, value))
 
     def take_decided(self) -> tuple[DecidedValue, ...]:
+        """Return the slots decided since the last call."""
         decided, self._decided = self._decided, []
         return tuple(decided)
 
     def take_lost(self) -> tuple[ProposalId, ...]:
+        """Return the proposals lost since the last call."""
         lost, self._lost = self._lost, []
         return tuple(lost)
 
-    # What others may learn here
+    # Serving lagging peers
 
     def serve_catch_up(self, requester: NodeId, request: CatchUp) -> Decided | SnapshotOffer | LogRead:
-        """A page of decided slots from memory, or what to read from the log, or that the log no longer has them."""
+        """Return a page of slots from memory, a `LogRead` if they are on disk, or a `SnapshotOffer` if truncated."""
         start = request.from_slot
-        # Below a snapshot the log, until it is cut, has what was accepted here, which may never have been chosen (L5).
+        # Until it is truncated, the log below an installed snapshot may hold votes for values that were never chosen.
         first_slot = max(self._acceptor.first_slot, self._snapshot_end)
         if start < first_slot:
             return SnapshotOffer(first_slot, self.decided_end)
@@ -174,7 +175,7 @@ class Learner:
     # Snapshots and truncation
 
     def on_snapshot_installed(self, decided_end: Slot, configurations: tuple[EffectiveConfiguration, ...]) -> None:
-        """The state contains every slot below ``decided_end``. Proposals of this node below it are lost."""
+        """Skip to `decided_end` and report the local proposals below it as lost."""
         for slot in [s for s in self._acceptor.accepted if s < decided_end]:
             self._acceptor.evict(slot)
         for slot in [s for s in self._proposals if s < decided_end]:
@@ -187,7 +188,7 @@ class Learner:
         self.decide_learned()
 
     def on_log_truncated(self, first_slot: Slot) -> None:
-        """The log begins at ``first_slot`` now (L10)."""
+        """Evict the cached slots below `first_slot`."""
         while self.cache_start < first_slot:
             self._evict_oldest()
 
@@ -200,30 +201,30 @@ class Learner:
 
 
 class CatchUpScheduler:
+    """Chooses when and from which peer to fetch missing slots, one request at a time."""
+
     def __init__(self, timeouts: AdaptiveTimeouts) -> None:
         self._timeouts = timeouts
-        self.known_end = Slot(0)
-        """The highest ``decided_end`` that anyone has spoken of."""
+        self.known_end = Slot(0)  # highest decided_end reported by any peer
         self._source: NodeId | None = None
-        self.retry_at: float | None = None
-        """When to ask again: the question that is out counts as lost, or nobody had an answer; None: at once."""
+        self.retry_at: float | None = None  # earliest time of the next request; None means immediately
         self._in_flight = False
         self._empty_responses = 0
         self._probes = 0
 
     def observe(self, source: NodeId, decided_end: Slot) -> None:
-        """``source`` said that every slot below ``decided_end`` is decided."""
+        """Record that `source` has decided every slot below `decided_end`."""
         if decided_end > self.known_end:
             self.known_end = decided_end
             if self.retry_at is None:
                 self._source = source
 
     def is_idle(self, decided_end: Slot) -> bool:
-        """Whether nothing is lacking and no question is out, so that there is no need to ``ask``."""
+        """Return whether no slots are missing and no retry timer is running."""
         return decided_end >= self.known_end and self.retry_at is None
 
     def start_request(self, *, decided_end: Slot, peers: tuple[NodeId, ...], now: float) -> NodeId | None:
-        """Whom to ask now: None where nothing is lacking or a question is still out."""
+        """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
         if decided_end >= self.known_end or not peers:
             self.retry_at = None
             self._in_flight = False
@@ -240,10 +241,9 @@ class CatchUpScheduler:
         return self._source
 
     def on_response(self, *, made_progress: bool, peers: tuple[NodeId, ...]) -> None:
-        """An answer came. The next question may go out at once, to someone else if this one did not help.
+        """Allow the next request immediately, to another peer if this one had nothing new.
 
-        Once nobody could help, it waits until ``retry_at``: two nodes that know nothing new would otherwise answer
-        each other as fast as the network goes.
+        After every peer has failed to help, wait until `retry_at` to avoid a busy loop over the network.
         """
         was_in_flight, self._in_flight = self._in_flight, False
         if made_progress:
@@ -259,12 +259,11 @@ class CatchUpScheduler:
             self._empty_responses = 0
 
     def next_probe_target(self, peers: tuple[NodeId, ...]) -> NodeId | None:
-        """Whom to ask though nothing is known to be lacking: somebody else each time."""
+        """Return the next peer, round-robin, to query when no slots are known to be missing."""
         self._probes += 1
         return peers[self._probes % len(peers)] if peers else None
 
     def _rotate_source(self, peers: tuple[NodeId, ...]) -> None:
-        """The next question goes to another node."""
         if self._source in peers:
             self._source = peers[(peers.index(self._source) + 1) % len(peers)]
         else:

@@ -1,7 +1,7 @@
-"""What nodes say to each other: one type per message, every field required.
+"""Messages between consensus nodes. Phase numbers follow "Paxos Made Simple", §2.2.
 
-Which law a message serves, and when it may leave a node, is told in ``docs/protocol.md``; the durability gate itself is
-in ``kvstore.paxos.durability``.
+A `decided_end` field is always the sender's first undecided slot. Prepare, Promise and Accepted wait for the sender's
+log write (see `durability`); all other messages are sent immediately.
 """
 
 from dataclasses import dataclass
@@ -9,40 +9,17 @@ from typing import Generic, TypeVar
 
 from kvstore.paxos.types import Ballot, NodeId, Slot, Value
 
-__all__ = [
-    "Accept",
-    "Accepted",
-    "AcceptedEntry",
-    "CatchUp",
-    "Decided",
-    "DecidedEntry",
-    "Envelope",
-    "Heartbeat",
-    "HeartbeatReply",
-    "Message",
-    "Nack",
-    "PreVote",
-    "PreVoteReply",
-    "Prepare",
-    "Promise",
-    "SnapshotOffer",
-    "Transfer",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """The sender hears no leader, and asks whether the receiver does. It grants nothing, and needs no disk.
-
-    ``suspicion`` numbers the question; the answer has the same number.
-    """
+    """Checks, before a campaign, whether the receiver has a live leader (Raft thesis, §9.6)."""
 
     pre_vote_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class PreVoteReply:
-    """The answer. ``promised`` lets the asker choose a round that can win; ``decided_end`` lets it catch up."""
+    """Grants the pre-vote unless `has_live_leader`. `promised` lets the candidate choose a ballot that can win."""
 
     pre_vote_id: int
     has_live_leader: bool
@@ -52,9 +29,9 @@ class PreVoteReply:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Phase 1a for all slots ≥ ``from_slot``. Asks for the page of accepted values that begins there.
+    """Phase 1a for all slots ≥ `from_slot`. Also requests the page of accepted values that starts there.
 
-    ``released``: the ballot whose leader asked for this candidacy, and reads by its lease no longer.
+    In a leadership transfer, `transferred_from` is the ballot of the old leader, which has given up its read lease.
     """
 
     ballot: Ballot
@@ -64,7 +41,7 @@ class Prepare:
 
 @dataclass(frozen=True, slots=True)
 class AcceptedEntry:
-    """What an acceptor has in one slot: ``value``, which was accepted there at ``ballot``."""
+    """An acceptor's latest vote in one slot."""
 
     slot: Slot
     ballot: Ballot
@@ -73,7 +50,7 @@ class AcceptedEntry:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """Phase 1b, one page. It counts only once its last page (``next_slot`` is None) has come."""
+    """One page of phase 1b. `next_slot` is None on the last page; `first_slot` is the start of the sender's log."""
 
     ballot: Ballot
     from_slot: Slot
@@ -85,7 +62,7 @@ class Promise:
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Phase 2a. ``decided_end`` tells the acceptor what the leader knows to be decided."""
+    """Phase 2a: the leader proposes `value` in `slot`."""
 
     ballot: Ballot
     slot: Slot
@@ -95,7 +72,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """Phase 2b for every slot in [start, end): durable here at exactly this ballot. A run never spans a hole."""
+    """Phase 2b: the sender durably accepted every slot in [start, end) in exactly this ballot."""
 
     ballot: Ballot
     start: Slot
@@ -104,17 +81,17 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Nack:
-    """Refuses a Prepare, an Accept or a Heartbeat of a ballot below ``promised``. It needs no disk."""
+    """Rejects a Prepare, Accept or Heartbeat whose ballot is below `promised`."""
 
     promised: Ballot
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The leader of ``ballot`` tells that it is there, and asks for confirmation that it still leads.
+    """Shows that the leader is alive and requests confirmation of its leadership.
 
-    ``read_round`` numbers the rounds of heartbeats. ``sent_at``, by the leader's clock, comes back with the answer.
-    ``answer_s``: within which time a quorum answers the leader, as it has measured; 0: not yet.
+    The reply echoes `read_round`, which numbers the heartbeats, and `sent_at`, which is on the leader's clock.
+    `quorum_rto_s` is the leader's retransmission timeout for a round trip to a quorum, or 0 until measured.
     """
 
     ballot: Ballot
@@ -126,9 +103,9 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """The sender has promised no higher ballot than the leader's when it answers.
+    """Confirms that the sender has promised no ballot above the leader's.
 
-    ``lease_s``: for how long, from its own receipt of the heartbeat, it hears no other candidate (``lease``).
+    The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat (see `read_lease`).
     """
 
     ballot: Ballot
@@ -140,14 +117,14 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """Asks for decided slots from ``from_slot`` on."""
+    """Requests the decided slots from `from_slot` on."""
 
     from_slot: Slot
 
 
 @dataclass(frozen=True, slots=True)
 class DecidedEntry:
-    """``value`` is chosen in ``slot``. ``ballot`` is one at which it was accepted somewhere, and binds nobody."""
+    """A chosen value. Some acceptor accepted it in `ballot`, which does not affect the receiver's promise."""
 
     slot: Slot
     ballot: Ballot
@@ -156,7 +133,7 @@ class DecidedEntry:
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """Chosen values in slot order without gaps; ``decided_end`` is the sender's, so that the receiver may ask on."""
+    """Reply to CatchUp: one page of consecutive decided slots."""
 
     entries: tuple[DecidedEntry, ...]
     decided_end: Slot
@@ -164,7 +141,7 @@ class Decided:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotOffer:
-    """The sender's log begins at ``first_slot``: what lies below exists only in its state."""
+    """Reply to CatchUp: the slots below `first_slot` are available only as a snapshot."""
 
     first_slot: Slot
     decided_end: Slot
@@ -172,7 +149,7 @@ class SnapshotOffer:
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """The leader of ``ballot`` asks the receiver to lead. It proposes nothing after this."""
+    """The leader has stopped proposing, and the receiver should campaign now (TimeoutNow in the Raft thesis, §3.10)."""
 
     ballot: Ballot
 
@@ -199,7 +176,7 @@ Content_co = TypeVar("Content_co", covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class Envelope(Generic[Content_co]):
-    """A message and whom it is for: a ``Message``, or one that replicas have for each other above consensus."""
+    """A message and its destination. The replica layer also uses it for its own message types."""
 
     to: NodeId
     message: Content_co

@@ -1,11 +1,8 @@
-"""The proposer: phase 1 for all slots at once, then phase 2 slot by slot ("Paxos Made Simple", §2.2 and §3).
+"""The proposer: phase 1 once for all slots, then phase 2 per slot ("Paxos Made Simple", §2.2 and §3).
 
-A node that stands has a candidacy: a ``PhaseOne``, which gathers promises. Once a quorum of every configuration that
-governs an undecided slot has promised, it leads: it has a ``Leadership``, which knows the slots in flight. These two
-know; the proposer speaks. It asks for promises and for acceptances until they come, adopts what phase 1 found (L4),
-proposes, beats, confirms reads (L7), hands over, and gives up when a higher ballot rules or no quorum answers.
-
-When to stand, it is told. Of the acceptor on its own node it knows nothing: that one is asked, and answers, as all are.
+`Follower` decides when to campaign. The candidate becomes leader once a quorum has promised, re-proposes the values
+recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum.
+The proposer reaches the local acceptor only through messages, like any other acceptor.
 """
 
 from kvstore.paxos.acceptor_recovery import AcceptorRecovery
@@ -30,10 +27,10 @@ from kvstore.paxos.types import (
     WindowFull,
 )
 
-__all__ = ["Proposer"]
-
 
 class Proposer:
+    """Sends a candidate's and a leader's messages and handles the replies."""
+
     def __init__(
         self,
         config: PaxosConfig,
@@ -54,7 +51,6 @@ class Proposer:
         self._election = election
         self._recovery = recovery
         self.role = Role.FOLLOWER
-        """What this node is: a follower where it neither stands nor leads."""
         self._candidacy: PhaseOne | None = None
         self._leader_state: LeaderState | None = None
         self._next_proposal_id = 1
@@ -64,25 +60,26 @@ class Proposer:
 
     @property
     def next_deadline(self) -> float:
-        """When something is to be sent again, or a heartbeat is due, or a handover has failed."""
+        """Time of the next retransmission, heartbeat or transfer timeout."""
         if self._leader_state is not None:
             return self._leader_state.next_deadline
         return self._candidacy.resend_at if self._candidacy is not None else float("inf")
 
     def check_invariants(self, *, promised: Ballot) -> None:
+        """Assert that role, ballot and window are consistent with each other and with the local promise."""
         assert (self._candidacy is not None) == (self.role is Role.CANDIDATE)
         assert (self._leader_state is not None) == (self.role is Role.LEADER)
         phase_one = self._phase_one
-        assert phase_one is None or phase_one.ballot == self._election.ballot, "whoever knows of a higher one gave up"
+        assert phase_one is None or phase_one.ballot == self._election.ballot, "preempted but did not step down"
         if self._leader_state is not None:
-            assert self._leader_state.ballot == promised, "a leader that promised a higher ballot stepped down"
+            assert self._leader_state.ballot == promised, "the leader promised another ballot but did not step down"
             for slot in self._leader_state.in_flight:
                 assert self._learner.decided_end <= slot < self._learner.decided_end + self._config.alpha
 
     # Phase 1
 
     def become_candidate(self, ballot: Ballot, *, transferred_from: Ballot | None, now: float) -> Prepare:
-        """Begins a candidacy. Returns the Prepare for this node's own acceptor, which is asked first (L2, L3)."""
+        """Start phase 1 and return the Prepare that the local acceptor must handle before `send_prepares`."""
         self.role = Role.CANDIDATE
         self._candidacy = PhaseOne(ballot, self._learner.decided_end, transferred_from=transferred_from)
         self._election.set_leader(None, ballot)
@@ -90,7 +87,7 @@ class Proposer:
         return Prepare(ballot, self._learner.decided_end, transferred_from)
 
     def send_prepares(self, now: float) -> None:
-        """Asks the voters whose promises are lacking, now and every ``resend_s``; it waits for our own promise (L2)."""
+        """Send Prepare to the voters whose promises are still needed, once the local promise is durable."""
         phase_one = self._phase_one
         assert phase_one is not None
         unprepared = self._configurations.active(self._learner.decided_end)
@@ -103,7 +100,7 @@ class Proposer:
                 self._outbox.send_when_durable(voter, Prepare(phase_one.ballot, next_page, phase_one.transferred_from))
 
     def on_promise(self, sender: NodeId, message: Promise, now: float) -> None:
-        """Asks for the next page of the promise; with the last page of a quorum's, this node leads."""
+        """Request the promise's next page, or become leader if this page completes a quorum."""
         phase_one = self._phase_one
         if phase_one is None or phase_one.ballot != message.ballot or not phase_one.receive(sender, message):
             return
@@ -111,13 +108,13 @@ class Proposer:
         if next_page is not None:
             assert self._barrier.durable_promise >= phase_one.ballot
             if self._candidacy:
-                self._election.reset_timer(now)  # it advances, however long it takes
+                self._election.reset_timer(now)  # Do not time out a campaign that is making progress.
             self._outbox.send(sender, Prepare(phase_one.ballot, next_page, phase_one.transferred_from))
         elif self._candidacy and self._has_enough_promises(phase_one):
             self._become_leader(phase_one, now)
 
     def on_catch_up_progress(self, now: float) -> None:
-        """More is decided here. A candidate without a vote may lead once that is all that the promises spoke of."""
+        """Become leader if the campaign was only waiting for missing slots, as in acceptor recovery."""
         if self._candidacy is not None and self._has_enough_promises(self._candidacy):
             self._become_leader(self._candidacy, now)
 
@@ -141,7 +138,7 @@ class Proposer:
 
     @property
     def window_free(self) -> int:
-        """How many slots may be proposed now, on top of what this leader inherited."""
+        """Number of new values that can be proposed now; 0 until all recovered values are proposed."""
         leader_state = self._leader_state
         if leader_state is None or leader_state.transfer is not None or leader_state.next_recovered_value() is not None:
             return 0
@@ -150,7 +147,7 @@ class Proposer:
         return max(0, self._learner.decided_end + self._config.inflight_slots_max - leader_state.next_slot)
 
     def propose(self, value: Value, now: float) -> ProposalId:
-        """Proposes ``value`` in the next slot. Raises NotLeader(hint) or WindowFull; then nothing was proposed."""
+        """Run phase 2a for a new value. See `Paxos.propose` for the result and errors."""
         leader_state = self._leader_state
         if leader_state is None:
             raise NotLeader(self._election.leader)
@@ -165,7 +162,7 @@ class Proposer:
         return proposal_id
 
     def propose_recovered_values(self, now: float) -> None:
-        """Proposes what phase 1 found, in slot order, as far as the window allows (L4)."""
+        """Run phase 2a for the values recovered in phase 1, as far as the window allows."""
         leader_state = self._leader_state
         if leader_state is None:
             return
@@ -184,12 +181,12 @@ class Proposer:
         leader_state.mark_announced(self._learner.decided_end)
 
     def on_accepted(self, sender: NodeId, message: Accepted) -> None:
-        """Counts the votes of ``sender``, if they are for this ballot."""
+        """Count the votes of `sender` if they are for the current ballot."""
         if self._leader_state is not None and message.ballot == self._leader_state.ballot:
             self._leader_state.record_votes(sender, start=message.start, end=message.end)
 
     def decide_chosen(self, now: float) -> None:
-        """Decides, in slot order, what a quorum has accepted in this ballot."""
+        """Decide, in slot order, the proposals that a quorum has accepted."""
         leader_state = self._leader_state
         if leader_state is None:
             return
@@ -201,18 +198,18 @@ class Proposer:
             leader_state.announce_by(now + self._config.announce_delay_s)
 
     def on_decided(self, slot: Slot, value: Value, now: float) -> None:
-        """``slot`` is decided here, for whatever reason."""
+        """Handle a newly decided slot, which another leader may have proposed."""
         if self._leader_state is not None and self._leader_state.is_contradicted(slot, value):
             self.step_down(now)
         if self._leader_state is not None:
             self._leader_state.on_decided(slot, value, now=now)
         if isinstance(value, Configuration) and (phase_one := self._phase_one) is not None:
-            phase_one.resend_at = now
+            phase_one.resend_at = now  # Extend phase 1 to the new voters.
 
-    # Leading
+    # Timers and heartbeats
 
     def tick(self, now: float) -> None:
-        """Time has passed: a handover has failed, or what got no answer is sent again."""
+        """Retransmit unacknowledged messages, or step down if a leadership transfer has timed out."""
         if self._leader_state is not None:
             self._tick_leader(self._leader_state, now)
         if (phase_one := self._phase_one) is not None and now >= phase_one.resend_at:
@@ -229,15 +226,12 @@ class Proposer:
                     self._outbox.send(member, accept)
 
     def announce_decided(self, now: float) -> None:
-        """Tells followers with the next drain what is decided, if nothing has told them yet."""
+        """Schedule an immediate heartbeat if the followers have not been sent the current `decided_end`."""
         if self._leader_state is not None and self._leader_state.announced_end < self._learner.decided_end:
             self._leader_state.announce_by(now)
 
     def send_heartbeat_if_due(self, now: float) -> None:
-        """Sends a Heartbeat if one is due: by the interval, for a read, or for news of decided slots (``announce_by``).
-
-        A leader that no quorum answers any more steps down instead.
-        """
+        """Send a heartbeat if one is due, or step down instead if this leader cannot make progress."""
         self.release_confirmed_reads(now)
         leader_state = self._leader_state
         if leader_state is None or not leader_state.is_heartbeat_due(now):
@@ -258,18 +252,19 @@ class Proposer:
         self.release_confirmed_reads(now)
 
     def _is_stalled(self, leader_state: LeaderState, now: float) -> bool:
-        """Whether no quorum answers any more, or nothing can be decided."""
         decided_end, timeout_s = self._learner.decided_end, self._timeouts.election_timeout_s
         if now - leader_state.last_quorum_contact(decided_end, now=now) >= timeout_s:
-            return True
-        # Who reported slots that we may not propose (L4) may be gone: another phase 1 asks those who are there.
+            return True  # CheckQuorum (Raft thesis, §6.2)
+        # Slots below start_slot must be learned, but the only node that decided them may be down. A new phase 1 can
+        # recover them from the votes of the remaining acceptors.
         return decided_end < leader_state.phase_one.start_slot and now - leader_state.last_decided_at >= 2 * timeout_s
 
     def on_heartbeat_reply(self, sender: NodeId, message: HeartbeatReply, now: float) -> None:
+        """Record a follower's confirmation and lease, and sample the quorum's round-trip time."""
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
-        # Who grants may restart, and then knows the newest configuration's lease only.
+        # After a restart the follower honours only the lease duration of the latest configuration.
         lease_s = min(message.lease_s, self._configurations.lease_s(self._learner.decided_end))
         leader_state.record_heartbeat_reply(
             sender,
@@ -283,10 +278,10 @@ class Proposer:
             leader_state.rtt_sampled_at = contact_at
             self._timeouts.add_sample(now - contact_at)
 
-    # Reads
+    # Linearizable reads (Raft thesis, §6.4)
 
     def confirm_leadership(self) -> ReadId:
-        """Begins a linearizable read (L7). Raises NotLeader(hint)."""
+        """Queue a read at the current `decided_end`. See `Paxos.confirm_leadership` for the result and errors."""
         if self._leader_state is None:
             raise NotLeader(self._election.leader)
         read_id = ReadId(self._next_read_id)
@@ -295,29 +290,31 @@ class Proposer:
         return read_id
 
     def release_confirmed_reads(self, now: float) -> None:
-        """Hands out the reads for which it is confirmed by now that this node leads (L7)."""
+        """Move the reads for which leadership is confirmed to the next effects."""
         if self._leader_state is not None and self._leader_state.reads:
             self._reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end, now=now)
 
     def take_reads_ready(self) -> tuple[ReadReady, ...]:
+        """Return the reads confirmed since the last call."""
         ready, self._reads_ready = self._reads_ready, []
         return tuple(ready)
 
     def take_reads_failed(self) -> tuple[ReadFailed, ...]:
+        """Return the reads that failed since the last call."""
         failed, self._reads_failed = self._reads_failed, []
         return tuple(failed)
 
-    # Handing over
+    # Leadership transfer (Raft thesis, §3.10)
 
     def transfer_leadership(self, target: NodeId, now: float) -> None:
-        """From now on nothing new is proposed. Raises NotLeader(hint)."""
+        """Stop proposing and start a transfer to `target`. See `Paxos.transfer_leadership` for errors."""
         if self._leader_state is None:
             raise NotLeader(self._election.leader)
         assert target != self._node_id
         self._leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
 
     def send_transfer_if_ready(self) -> None:
-        """Asks the successor to lead, once nothing is in flight."""
+        """Send the pending Transfer once every proposal is decided."""
         leader_state = self._leader_state
         if leader_state is None or leader_state.transfer is None or leader_state.transfer.sent:
             return
@@ -327,16 +324,16 @@ class Proposer:
         self._outbox.send(leader_state.transfer.target, Transfer(leader_state.ballot))
 
     def best_successor(self, now: float) -> NodeId | None:
-        """Who could take over soonest, if this node leads and anyone could."""
+        """Return the most up-to-date live voter; None if there is none or this node is not the leader."""
         if self._leader_state is None:
             return None
         voters = self._configurations.at(self._learner.decided_end).voters
         return self._leader_state.best_successor(voters, now=now, timeout_s=self._timeouts.election_timeout_s)
 
-    # Giving up
+    # Stepping down
 
     def on_nack(self, message: Nack, now: float) -> None:
-        """An acceptor has promised a higher ballot: this one is given up ("Paxos Made Simple", §2.2)."""
+        """Abandon the ballot if an acceptor has promised a higher one ("Paxos Made Simple", §2.2)."""
         self._election.observe_ballot(message.promised)
         phase_one = self._phase_one
         if phase_one is not None and message.promised > phase_one.ballot:
@@ -344,15 +341,15 @@ class Proposer:
             self._election.back_off(now)
 
     def step_down_if_preempted(self, ballot: Ballot, now: float) -> None:
-        """Gives up if ``ballot``, in which somebody else stands or leads, is higher than our own."""
+        """Step down if another node's `ballot` is higher than this proposer's."""
         phase_one = self._phase_one
         if phase_one is not None and ballot > phase_one.ballot:
             self.step_down(now)
 
     def step_down(self, now: float) -> None:
-        """Stops standing or leading. What is in flight may still be decided: others may adopt it in their ballots."""
+        """Become a follower and fail pending reads. Proposals in flight may still be chosen under a later leader."""
         if self._leader_state is not None:
-            self._reads_failed += [ReadFailed(read_id) for read_id in self._leader_state.take_all_reads()]
+            self._reads_failed += [ReadFailed(read.read_id) for read in self._leader_state.reads]
         self.role = Role.FOLLOWER
         self._candidacy = None
         self._leader_state = None
@@ -360,11 +357,8 @@ class Proposer:
             self._election.clear_leader()
         self._election.reset_timer(now)
 
-    # Small questions
-
     @property
     def _phase_one(self) -> PhaseOne | None:
-        """Of the ballot in which this node stands or leads."""
         return self._leader_state.phase_one if self._leader_state is not None else self._candidacy
 
     @property

@@ -1,52 +1,26 @@
-"""The nouns of Multi-Paxos, named as the papers name them.
+"""Identifiers, log values, errors and settings of the consensus core.
 
-Watermarks are half open: ``decided_end`` is the first slot that is not known to be decided.
-
-What a caller may have to handle. Everything impossible is an assertion instead.
-
-The constants of one node. Durations are seconds; every queue, page and window has a bound (L13).
+Slot ranges are half-open throughout: `decided_end` is the first slot that is not known to be decided.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, NewType
 
-__all__ = [
-    "ZERO_BALLOT",
-    "Ballot",
-    "Configuration",
-    "NodeId",
-    "Noop",
-    "NotLeader",
-    "PaxosConfig",
-    "PaxosError",
-    "Payload",
-    "ProposalId",
-    "ReadId",
-    "Slot",
-    "Value",
-    "WindowFull",
-    "WriteId",
-]
-
 NodeId = NewType("NodeId", int)
-"""A node's number, from 1. 0 is nobody: it appears only in ``ZERO_BALLOT``."""
+"""A node's id, starting at 1. Only `ZERO_BALLOT` uses 0."""
 
 Slot = NewType("Slot", int)
-"""A position in the log, from 0."""
+"""A log position, starting at 0. Each slot is one instance of Paxos."""
 
+# Per-process counters, starting at 1. Writes must reach the disk in id order.
 WriteId = NewType("WriteId", int)
-"""Numbers the writes of one process in the order in which they must reach the disk, from 1."""
-
 ProposalId = NewType("ProposalId", int)
-"""Numbers what one process has proposed, from 1."""
-
 ReadId = NewType("ReadId", int)
-"""Numbers the times that one process was asked whether it leads, from 1."""
 
 
 class Ballot(NamedTuple):
-    """A proposal number, ordered as Lamport orders it: by round, then by node ("Paxos Made Simple", §2.2)."""
+    """A proposal number. The node id keeps different proposers' numbers disjoint ("Paxos Made Simple", §2.5)."""
 
     round: int
     node_id: NodeId
@@ -66,17 +40,21 @@ class Noop:
 
 @dataclass(frozen=True, slots=True)
 class Payload:
-    """Bytes for the state machine. Callers make them unique, so that equal bytes mean the same proposal."""
+    """Opaque bytes for the state machine. Callers keep them unique, so that equal bytes mean the same proposal."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Who votes. Decided in slot s, it governs the slots from s + α on.
+    """Cluster membership. A configuration decided in slot s takes effect at slot s + α.
 
-    ``addresses`` maps each member to ``host:port`` of its peer port. ``lease_ms`` > 0: a leader may answer reads by a
-    lease of that length (``kvstore.paxos.read_lease``).
+    Attributes:
+        epoch: Version number of the configuration.
+        voters: Acceptors that count towards quorums.
+        learners: Members that replicate the log without voting.
+        addresses: Peer address (`host:port`) of each member.
+        lease_ms: Read lease duration; 0 disables lease reads.
     """
 
     epoch: int
@@ -86,18 +64,18 @@ class Configuration:
     lease_ms: int = 0
 
     def __post_init__(self) -> None:
-        assert self.voters, "a configuration has at least one voter"
-        assert self.voters == tuple(sorted(set(self.voters))), f"voters are sorted and distinct: {self.voters}"
-        assert not set(self.voters) & set(self.learners), "nobody is voter and learner at once"
+        assert self.voters, "a configuration needs at least one voter"
+        assert self.voters == tuple(sorted(set(self.voters))), f"voters must be sorted and distinct: {self.voters}"
+        assert not set(self.voters) & set(self.learners), "a node cannot be both voter and learner"
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """Voters and learners, in a fixed order (L8: never iterate a set)."""
+        """The voters, followed by the learners."""
         return self.voters + self.learners
 
     @property
     def quorum_size(self) -> int:
-        """Any two quorums share a voter."""
+        """A majority of the voters, so that any two quorums intersect."""
         return len(self.voters) // 2 + 1
 
 
@@ -105,33 +83,37 @@ Value = Noop | Payload | Configuration
 
 
 class PaxosError(Exception):
-    """Base of the errors that the core raises to its caller; nothing was changed."""
+    """The core rejected a call, which had no effect."""
 
 
 class NotLeader(PaxosError):
-    """Only a leader proposes and confirms. ``hint`` is whom this node believes to lead, if anyone."""
+    """The call requires the leader. `hint` is the presumed leader, if any."""
 
     def __init__(self, hint: NodeId | None) -> None:
-        super().__init__(f"not the leader; node {hint} may be" if hint else "not the leader; no leader is known")
+        super().__init__(f"not the leader; try node {hint}" if hint else "not the leader; no leader is known")
         self.hint = hint
 
 
 class WindowFull(PaxosError):
-    """As many slots are in flight as may be: propose again once one is decided."""
+    """Too many slots are in flight. Retry after one is decided."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PaxosConfig:
-    """``alpha`` is a constant of the cluster, fixed when it forms; the rest may differ from node to node.
+    """One node's consensus settings. Only `alpha` must be the same on all nodes.
 
-    A node suspects its leader after a random time in [``election_timeout_s``, 2 · ``election_timeout_s``] of silence.
-    Where a quorum takes long to answer, elections wait longer than that, up to ``wait_growth_max`` times as long.
-    ``announce_delay_s`` is how long a leader waits for an Accept to carry news of a decided slot before it sends a
-    Heartbeat for it. ``clock_drift_max`` is by what share of a lease two nodes' clocks may drift apart (L14).
-
-    A leader proposes in at most ``inflight_slots_max`` slots that are not decided yet. ``page_*`` bound what one
-    Promise or one Decided carries, ``cached_*`` the decided slots that stay in memory for replicas that are a little
-    behind.
+    Attributes:
+        heartbeat_s: Heartbeat interval.
+        election_timeout_s: A follower starts a pre-vote after one to two times this long without leader contact.
+        timeout_growth_max: Factor by which a slow network may stretch the time allowed for an election.
+        announce_delay_s: How long the leader waits to piggyback a decision on an Accept before it sends a heartbeat.
+        clock_drift_max: Assumed bound on the drift between two clocks, as a fraction of elapsed time.
+        alpha: Number of slots after which a decided configuration takes effect ("Paxos Made Simple", §3).
+        inflight_slots_max: The leader's window: the limit on proposed but undecided slots.
+        page_entries_max: Entry limit of one Promise or Decided message.
+        page_bytes_max: Size limit of one Promise or Decided message.
+        cached_slots_max: Number of decided slots kept in memory for lagging peers.
+        cached_bytes_max: Size limit of that cache.
     """
 
     node_id: NodeId
@@ -154,7 +136,7 @@ class PaxosConfig:
                 f"({self.election_timeout_s * 1000:g} ms)"
             )
         if not self.timeout_growth_max >= 1:
-            raise ValueError(f"wait_growth_max ({self.timeout_growth_max:g}) must be at least 1")
+            raise ValueError(f"timeout_growth_max ({self.timeout_growth_max:g}) must be at least 1")
         if not 0 <= self.clock_drift_max < 1:
             raise ValueError(f"clock_drift_max ({self.clock_drift_max}) must be from 0 to less than 1")
         if not 1 <= self.inflight_slots_max <= self.alpha:

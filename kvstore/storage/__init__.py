@@ -1,4 +1,4 @@
-"""The acceptor log on disk: what a node may not forget, and the proof that it did not. Start at ``port``."""
+"""The acceptor log: durable, integrity-checked storage for Paxos promises and votes. Start with `interface`."""
 
 from kvstore.storage.errors import StorageError
 from kvstore.storage.interface import AcceptorLog, ClusterInfo, Identity, LogStats, RecoveredLog

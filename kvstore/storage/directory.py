@@ -1,22 +1,11 @@
-"""The data directory: who may look into it, who holds it, and where things lie in it.
+"""A node's data directory: layout, permissions and locking.
 
-::
+The directory contains:
 
-    DIR/lock         held (flock) as long as the node runs; holds its pid
-    DIR/acceptor.db  what this node promised and accepted
-    DIR/high-water   what is durable in acceptor.db
-    DIR/state.db     the state machine's, which this room never opens
-
-The kernel drops the lock when the process ends, however it ends; the file stays.
-
-Reading a state beside its owner, which may put another file in its place: never both at one moment.
-
-SQLite opens a database when it is told to, and what lies beside it (``-wal``, ``-shm``) by name, with the first read.
-Were the state exchanged in between, the old database would be read with the new one's WAL. Worse, two connections of
-one process would hold the new ``-shm`` for two different databases; POSIX locks do not keep a process from itself, one
-cuts the file off while the other has it in memory, and the process dies of SIGBUS. Tried: within seconds.
-
-Once a connection has read, it has all its files, and the exchange does not touch it any more.
+    lock         holds the pid; locked with flock until the process exits
+    acceptor.db  the acceptor log
+    high-water   the last known end of the acceptor log
+    state.db     the state machine database
 """
 
 import fcntl
@@ -30,12 +19,12 @@ from pathlib import Path
 
 from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable, UnsafeDirectory
 
-__all__ = ["DataDirectory", "open_state_read_only", "state_swap_lock", "sync_directory", "translate_os_errors"]
+_STATE_SWAP_LOCK = threading.Lock()
 
 
 @contextmanager
 def translate_os_errors(path: Path) -> Iterator[None]:
-    """Raises DirectoryUnusable for any OSError."""
+    """Convert any `OSError` into `DirectoryUnusable`."""
     try:
         yield
     except OSError as error:
@@ -43,7 +32,12 @@ def translate_os_errors(path: Path) -> Iterator[None]:
 
 
 class DataDirectory:
-    """Making one checks the directory, and creates it where it is missing. Raises Unsafe- or DirectoryUnusable."""
+    """The data directory at `path`, which is created if missing.
+
+    Raises:
+        UnsafeDirectory: If other users can access it.
+        DirectoryUnusable: If it cannot be created or is not a directory.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -66,7 +60,7 @@ class DataDirectory:
             raise UnsafeDirectory(path, mode=mode)
 
     def lock(self) -> None:
-        """Raises DirectoryLocked where another process, or another log of this one, holds it."""
+        """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process."""
         assert self._lock_fd is None, "locked already"
         with translate_os_errors(self._lock_file):
             fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT, 0o600)
@@ -84,18 +78,19 @@ class DataDirectory:
         self._lock_fd = fd
 
     def unlock(self) -> None:
+        """Release the lock if it is held."""
         if self._lock_fd is not None:
             os.close(self._lock_fd)
             self._lock_fd = None
 
     def bytes_on_disk(self) -> int:
-        """Of the log's own files."""
+        """Return the total size of the acceptor log's files."""
         files = (self.database, self.database_wal, self.high_water)
         return sum(file.stat().st_size for file in files if file.exists())
 
 
 def sync_directory(path: Path) -> None:
-    """Makes the names in ``path`` durable."""
+    """Make file creations and renames in `path` durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -103,14 +98,12 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-_STATE_SWAP_LOCK = threading.Lock()
-
-
 def open_state_read_only(state: Path) -> sqlite3.Connection:
-    """A connection that reads only, and has read. Raises sqlite3.Error."""
+    """Open the state database read-only, safely against a concurrent swap. May raise `sqlite3.Error`."""
     with _STATE_SWAP_LOCK:
         connection = sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
         try:
+            # The first read opens the -wal and -shm files. After that, a swap cannot affect this connection.
             connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
         except BaseException:
             connection.close()
@@ -120,6 +113,11 @@ def open_state_read_only(state: Path) -> sqlite3.Connection:
 
 @contextmanager
 def state_swap_lock() -> Iterator[None]:
-    """From before the old state is closed until the new one is open and was read: nobody else opens one meanwhile."""
+    """Block `open_state_read_only` while the caller closes, replaces, reopens and first reads the state database.
+
+    SQLite opens the -wal and -shm files by name on the first read. A swap between open and first read would pair the
+    old database with the new WAL. Two databases would also share one -shm file; POSIX locks do not exclude connections
+    of the same process, so one could truncate the file while the other has it mapped, causing SIGBUS.
+    """
     with _STATE_SWAP_LOCK:
         yield

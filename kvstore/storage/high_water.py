@@ -1,19 +1,15 @@
-"""The high-water file: a small witness of what is durable in the acceptor log (L11).
+"""The high-water file: an independent record of where the acceptor log ends, used to detect lost commits.
 
-SQLite drops the tail of a WAL behind a flipped bit, and a database without its WAL, without an error. So after every
-commit, and before anything that was gated on it leaves the node, the log's end is written here. A database that is
-behind this file has lost something; one that is ahead of it is normal, since the file is written after the commit, and
-synced later still.
+SQLite silently discards the tail of a WAL after a flipped bit, and silently opens a database whose WAL is missing. The
+end of the log is therefore written here after every commit, before any message that depends on the commit is sent. A
+database behind this mark has lost data; one ahead of it is normal.
 
-The mark is *written* in ``append`` (SIGKILL loses nothing that the page cache has) and *synced* by a thread of its own
-within 10 ms: losing the last marks with the power only makes the witness less strict. It waits for most of that time,
-so that the commits of several rounds share a sync: each is one more flush for the disk that the next commit needs, and
-a thread that wants the interpreter's lock.
+Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,
+so that several commits share one flush. Losing the latest marks in a power failure only makes the check less strict.
 
-**Slots.** Each mark has a checksum, and the file has three slots in blocks of their own, of which the intact one with
-the highest generation counts. Two would alternate safely only if every write were synced before the next; here several
-writes fall into one sync, and more come while it runs. So at any time one slot is known durable and left alone, one may
-be under way to the disk, and one takes the writes: whatever the power cuts short, the durable one stays.
+The file has three checksummed blocks, and the intact one with the highest generation is current. Two would not be
+enough, because writes continue during a sync: one block is durable and left alone, one is being synced, and one takes
+new writes. A torn write can never affect the durable block.
 """
 
 import errno
@@ -31,13 +27,11 @@ from kvstore.storage.errors import LogIntegrityError, LogWriteFailed, UnknownFor
 from kvstore.storage.interface import STORAGE_ID_BYTES
 from kvstore.storage.records import CHAIN_BYTES
 
-__all__ = ["BLOCKS", "BLOCK_BYTES", "CLUSTER_ID_BYTES_MAX", "HighWaterFile", "HighWaterMark", "read_mark"]
-
 BLOCKS = 3
 BLOCK_BYTES = 4096
 CLUSTER_ID_BYTES_MAX = 32
 
-_SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for the sync itself and a wait for the interpreter's lock
+_SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for acquiring the GIL and for the sync itself
 _MAGIC = b"KVHIGHWM"
 _VERSION = 1
 _PREFIX = struct.Struct("<8sI")  # magic, version
@@ -49,7 +43,7 @@ _PREFIX_BYTES = _PREFIX.pack(_MAGIC, _VERSION)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HighWaterMark:
-    """The end of a log, and whose log it is. ``highest_accepted`` is -1 while no slot has a record."""
+    """The identity and end of a log. `highest_accepted` is the last recorded slot, or -1 in a new log."""
 
     node_id: NodeId
     storage_id: bytes
@@ -63,22 +57,26 @@ class HighWaterMark:
 
 
 class HighWaterFile:
-    """Writes marks. One thread writes, another syncs; ``start`` begins it."""
+    """Writes marks to an existing file and syncs them on a background thread.
+
+    Attributes:
+        durable_sequence: Log sequence of the last synced mark. A power failure can revert the file to that mark, so the
+            log must not be truncated beyond it.
+    """
 
     def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = os.fdatasync) -> None:
         self._path = path
         self._fdatasync = fdatasync
         self._fd = os.open(path, os.O_RDWR)
-        newest = max(((g, block) for block, (g, _) in _decode_blocks(path.read_bytes()).items()), default=(0, 0))
-        self._generation = newest[0]
-        self._active = newest[1]
-        """The slot that takes the writes."""
-        self._synced = newest[1]
-        """The slot whose content is known to be durable. Only ``settle`` ever finds the two equal."""
+        blocks = _decode_blocks(path.read_bytes())
+        self._generation, newest = max(
+            ((generation, block) for block, (generation, _) in blocks.items()), default=(0, 0)
+        )
+        self._active = newest  # block that takes writes
+        self._synced = newest  # block known to be durable; differs from _active after write_durably
         self._dirty = False
         self._last: HighWaterMark | None = None
         self.durable_sequence = 0
-        """What is cut from the log must lie below: whatever mark the power leaves, the log reaches back to it."""
         self._failure: OSError | None = None
         self._changed = threading.Condition()
         self._closing = threading.Event()
@@ -86,7 +84,7 @@ class HighWaterFile:
 
     @staticmethod
     def create(path: Path, mark: HighWaterMark) -> None:
-        """The file appears whole and durable, or not at all. Raises DirectoryUnusable."""
+        """Create the file atomically and durably, or raise `DirectoryUnusable`."""
         new = path.with_name(path.name + ".new")
         with translate_os_errors(new):
             fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -100,10 +98,10 @@ class HighWaterFile:
             sync_directory(path.parent)
 
     def write_durably(self, mark: HighWaterMark) -> None:
-        """Writes ``mark`` to all slots, one after the other, each durable before the next is touched."""
-        assert not self._thread.is_alive(), "settle shares the file with nobody"
+        """Write `mark` to every block, syncing each one before touching the next."""
+        assert not self._thread.is_alive(), "the sync thread must not be running"
         try:
-            self._fdatasync(self._fd)  # what an earlier process wrote last may not be durable yet
+            self._fdatasync(self._fd)  # The previous process's last write may not be durable yet.
             for _ in range(BLOCKS):
                 self._active = (self._synced + 1) % BLOCKS
                 self._write_block(mark)
@@ -116,10 +114,11 @@ class HighWaterFile:
         self.durable_sequence = mark.sequence
 
     def start(self) -> None:
+        """Start the sync thread. Call `write_durably` first."""
         self._thread.start()
 
     def write(self, mark: HighWaterMark) -> None:
-        """Returns when ``mark`` is in the page cache. Raises LogWriteFailed, also for a sync that failed since."""
+        """Write `mark` to the page cache. Raise `LogWriteFailed` if this write or an earlier sync failed."""
         with self._changed:
             if self._failure is not None:
                 raise self._record_failure(self._failure)
@@ -132,7 +131,7 @@ class HighWaterFile:
                 self._changed.notify()
 
     def sync(self) -> None:
-        """Makes durable what was written. Writes that come meanwhile go to a slot of their own."""
+        """Make the latest mark durable. Concurrent writes go to the spare block."""
         with self._changed:
             if not self._dirty:
                 return
@@ -140,13 +139,13 @@ class HighWaterFile:
             self._active = _spare_block(target, self._synced)
             self._dirty = False
         self._fdatasync(self._fd)
-        assert last is not None, "nothing is dirty before the first write"
+        assert last is not None, "dirty before the first write"
         with self._changed:
             self._synced = target
             self.durable_sequence = last.sequence
 
     def close(self) -> None:
-        """Ends the thread; what was written is durable, in all slots, unless a sync has failed before."""
+        """Close the file, first making the latest mark durable in all blocks unless an I/O error occurred."""
         self._stop_thread()
         try:
             if self._last is not None and self._failure is None:
@@ -155,7 +154,7 @@ class HighWaterFile:
             os.close(self._fd)
 
     def abandon(self) -> None:
-        """Ends the thread and syncs nothing more: what a crash of the process leaves."""
+        """Close the file without syncing, as a process crash would."""
         self._stop_thread()
         os.close(self._fd)
 
@@ -184,7 +183,7 @@ class HighWaterFile:
             try:
                 self.sync()
             except OSError as error:
-                self._failure = error  # the next append ends the process; a second fsync might claim success
+                self._failure = error  # Fail the next write. A retried fsync could falsely succeed.
                 return
 
     def _record_failure(self, error: OSError) -> LogWriteFailed:
@@ -193,7 +192,12 @@ class HighWaterFile:
 
 
 def read_mark(path: Path) -> HighWaterMark | None:
-    """The newest intact mark, None where there is no file. Raises UnknownFormat, or Amnesia where none is intact."""
+    """Return the latest intact mark, or None if the file does not exist.
+
+    Raises:
+        UnknownFormat: If the file has an unsupported version.
+        LogIntegrityError: If no block is intact.
+    """
     with translate_os_errors(path):
         try:
             content = path.read_bytes()
@@ -206,26 +210,23 @@ def read_mark(path: Path) -> HighWaterMark | None:
         magic, version = _PREFIX.unpack_from(content)
         if magic == _MAGIC and version != _VERSION:
             raise UnknownFormat(f"the high-water file {path}", found=version, supported=_VERSION)
-    raise LogIntegrityError(
-        f"no slot of {path} is intact", in_file="nothing readable", in_database="what nobody can vouch for"
-    )
+    raise LogIntegrityError(f"no block of {path} is intact", in_file="unreadable", in_database="not checked")
 
 
 def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
-    """The intact slots with generation and mark."""
+    """Map the number of each intact block to its generation and mark."""
     blocks = ((block, content[block * BLOCK_BYTES :][:_MARK_BYTES]) for block in range(BLOCKS))
     return {block: decoded for block, data in blocks if (decoded := _decode(data)) is not None}
 
 
-def _spare_block(one: int, other: int) -> int:
-    """The slot that is neither."""
-    assert one != other, f"slot {one} takes the writes and is the durable one"
-    return BLOCKS - one - other
+def _spare_block(active: int, synced: int) -> int:
+    assert active != synced, f"block {active} is both the active and the durable block"
+    return BLOCKS - active - synced  # The block numbers 0, 1 and 2 add up to 3.
 
 
 def _encode(mark: HighWaterMark, *, generation: int) -> bytes:
     cluster_id = mark.cluster_id or b""
-    assert len(mark.storage_id) == STORAGE_ID_BYTES, f"a birth id of {len(mark.storage_id)} bytes"
+    assert len(mark.storage_id) == STORAGE_ID_BYTES, f"a storage id of {len(mark.storage_id)} bytes"
     assert len(mark.chain) == CHAIN_BYTES, f"a chain hash of {len(mark.chain)} bytes"
     assert len(cluster_id) <= CLUSTER_ID_BYTES_MAX, f"a cluster id of {len(cluster_id)} bytes"
     content = _PREFIX_BYTES + _BODY.pack(
@@ -246,26 +247,13 @@ def _encode(mark: HighWaterMark, *, generation: int) -> bytes:
 
 
 def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
-    """Generation and mark, None where the block is not an intact mark of this version."""
     content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
     if len(data) != _MARK_BYTES or not content.startswith(_PREFIX_BYTES):
         return None
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         return None
-    (
-        generation,
-        node,
-        storage_id,
-        incarnation,
-        length,
-        cluster,
-        sequence,
-        chain,
-        ballot_round,
-        ballot_node,
-        highest,
-        first,
-    ) = _BODY.unpack_from(content, _PREFIX.size)
+    generation, node, storage_id, incarnation, length, cluster, *position = _BODY.unpack_from(content, _PREFIX.size)
+    sequence, chain, ballot_round, ballot_node, highest, first = position
     mark = HighWaterMark(
         node_id=NodeId(node),
         storage_id=storage_id,

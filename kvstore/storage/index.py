@@ -1,13 +1,7 @@
-"""Which record is the newest of each slot, in memory: eight bytes a slot.
+"""The in-memory index of the acceptor log, shared by both log implementations.
 
-It is rebuilt from the verified records at every start. An index in the database would be one more thing on the disk
-that a flipped bit can make wrong without a word (a vote that is not found is a vote forgotten), and one more page to
-write per commit. Slots come in runs, but a replica that took a snapshot jumps: hence blocks.
-
-What a log holds, in memory: all but the values. It follows from the anchor and the records behind that.
-
-Who appends needs to know where the log ends, who reads, which record is the newest of a slot, and the witness beside
-the log is told what it amounts to. A start finds it all out by reading every record (``kvstore.storage.recovery``).
+It is rebuilt from verified records at every start. An index on disk would cost an extra page write per commit, and a
+flipped bit in it could silently hide a vote.
 """
 
 from array import array
@@ -22,19 +16,25 @@ from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.interface import Identity, RecoveredLog
 from kvstore.storage.records import LEARN, RECOVERY_DONE, Anchor, Row, decode_value, verify_checksum
 
-__all__ = ["LogIndex", "RowReader", "SlotIndex"]
-
 _BLOCK_SLOTS = 1024
 _EMPTY_BLOCK = array("q", [0]) * _BLOCK_SLOTS
 
+RowReader: TypeAlias = Callable[[int], Row | None]
+"""Returns the unverified row with the given sequence number, or None."""
+
 
 class SlotIndex:
+    """Maps each slot to the sequence number of its latest record, using eight bytes per slot.
+
+    Slots are dense except for the jump after a snapshot install, so they are stored in fixed-size blocks.
+    """
+
     def __init__(self, first_slot: Slot = Slot(0)) -> None:
         self._blocks: dict[int, array[int]] = {}
-        self.end = first_slot
-        """One past the highest slot that has a record; where the log begins, if there is none behind that."""
+        self.end = first_slot  # one past the highest recorded slot, and at least the start of the log
 
     def set(self, slot: int, sequence: int) -> None:
+        """Make `sequence` the latest record of `slot`."""
         assert sequence > 0, "sequences begin at 1; 0 means none"
         number, offset = divmod(slot, _BLOCK_SLOTS)
         block = self._blocks.get(number)
@@ -46,13 +46,13 @@ class SlotIndex:
             self.end = Slot(slot + 1)
 
     def get(self, slot: int) -> int:
-        """The sequence of the newest record of ``slot``, 0 where there is none."""
+        """Return the sequence of the latest record of `slot`, or 0 if it has none."""
         number, offset = divmod(slot, _BLOCK_SLOTS)
         block = self._blocks.get(number)
         return 0 if block is None else block[offset]
 
     def truncate(self, first_slot: Slot) -> None:
-        """The log begins at ``first_slot`` now."""
+        """Drop the slots below `first_slot`."""
         self.end = max(self.end, first_slot)
         first_block, offset = divmod(first_slot, _BLOCK_SLOTS)
         for number in [number for number in self._blocks if number < first_block]:
@@ -61,11 +61,11 @@ class SlotIndex:
             self._blocks[first_block][:offset] = _EMPTY_BLOCK[:offset]
 
     def oldest_sequence(self, *, from_slot: Slot) -> int | None:
-        """The lowest sequence among the newest records of the slots from there on; None where there are none."""
+        """Return the lowest sequence that a slot ≥ `from_slot` refers to, if any."""
         return min((sequence for _, sequence in self.items(from_slot=from_slot)), default=None)
 
     def items(self, *, from_slot: int) -> Iterator[tuple[Slot, int]]:
-        """All (slot, sequence) from there on, in slot order."""
+        """Yield (slot, sequence) for each recorded slot ≥ `from_slot`, in slot order."""
         for number in sorted(n for n in self._blocks if n >= from_slot // _BLOCK_SLOTS):
             first = number * _BLOCK_SLOTS
             for offset, sequence in enumerate(self._blocks[number]):
@@ -73,13 +73,10 @@ class SlotIndex:
                     yield Slot(first + offset), sequence
 
 
-RowReader: TypeAlias = Callable[[int], Row | None]
-"""The row of a sequence, as it lies there; None where there is none."""
-
-
 class LogIndex:
+    """Summary of a log that starts after `anchor`: its last sequence and chain hash, promise and slot index."""
+
     def __init__(self, anchor: Anchor) -> None:
-        """Those of a log without records."""
         self.anchor = anchor
         self.sequence = anchor.sequence
         self.chain = anchor.chain
@@ -88,21 +85,22 @@ class LogIndex:
         self.is_recovering = anchor.is_recovering
 
     def add(self, row: Row) -> None:
-        """The next record: just written, or read and verified."""
+        """Add the next record, which was just written or verified."""
         self.sequence, self.chain = row.sequence, row.chain
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
         elif row.kind == RECOVERY_DONE:
             self.is_recovering = False
-        if row.implies_promise and row[3:5] > self.promised:
+        if row.implies_promise and (row.round, row.node) > self.promised:
             self.promised = row.ballot
 
     @property
     def records(self) -> int:
+        """Number of records in the log."""
         return self.sequence - self.anchor.sequence
 
     def high_water_mark(self, identity: Identity) -> HighWaterMark:
-        """What the witness is told of the log of ``identity``."""
+        """Return the mark for the current end of the log."""
         return HighWaterMark(
             node_id=identity.node_id,
             storage_id=identity.storage_id,
@@ -118,7 +116,7 @@ class LogIndex:
     # Reading
 
     def recover(self, *, from_slot: Slot, read: RowReader) -> RecoveredLog:
-        """As ``AcceptorLog.recover``. Raises Lost- or CorruptRecord."""
+        """Implement `AcceptorLog.recover`, verifying each row that is read."""
         accepted = {}
         for slot, sequence in self.slots.items(from_slot=from_slot):
             row, value = _verify_slot_record(read(sequence), sequence, slot)
@@ -132,7 +130,7 @@ class LogIndex:
         )
 
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int, read: RowReader) -> tuple[DecidedEntry, ...]:
-        """As ``AcceptorLog.read_decided``. Raises Lost- or CorruptRecord."""
+        """Implement `AcceptorLog.read_decided`, verifying each row that is read."""
         entries: list[DecidedEntry] = []
         size = 0
         for slot in map(Slot, range(start, end)):
@@ -146,13 +144,13 @@ class LogIndex:
             entries.append(DecidedEntry(slot, row.ballot, decode_value(value)))
         return tuple(entries)
 
-    # Cutting
+    # Truncation
 
     def truncation_point(self, *, first_slot: Slot, durable_mark_sequence: int) -> int:
-        """The last sequence that can go where the log shall begin at ``first_slot``: a prefix of the append order goes.
+        """Return the last sequence that can be deleted when the log is truncated to `first_slot`.
 
-        What a slot from there on still needs may keep older records. So does the witness: a loss of power may take it
-        back to its mark at the sequence ``witnessed``, and the log must reach back to that.
+        The hash chain allows deleting only a prefix in append order. That prefix must not contain the latest record of
+        a retained slot, nor extend past the last synced high-water mark, which a restart may have to verify.
         """
         assert first_slot >= self.anchor.first_slot, f"the log begins at {self.anchor.first_slot}, not at {first_slot}"
         oldest = self.slots.oldest_sequence(from_slot=first_slot)
@@ -160,7 +158,7 @@ class LogIndex:
         return max(self.anchor.sequence, min(end, durable_mark_sequence))
 
     def anchor_at(self, sequence: int, *, chain: bytes, first_slot: Slot) -> Anchor:
-        """What takes the place of the records up to ``sequence``, the last of which has the hash ``chain``."""
+        """Return the anchor that replaces the records up to `sequence`, whose last chain hash is `chain`."""
         return Anchor(
             sequence=sequence,
             chain=chain,
@@ -170,16 +168,15 @@ class LogIndex:
         )
 
     def truncate(self, anchor: Anchor) -> None:
-        """The log begins behind ``anchor`` now."""
+        """Move the start of the log to `anchor`."""
         self.anchor = anchor
         self.slots.truncate(anchor.first_slot)
 
 
 def _verify_slot_record(row: Row | None, sequence: int, slot: Slot) -> tuple[Row, bytes]:
-    """The record ``sequence``, which is the newest of ``slot``, and its value."""
     if row is None:
         raise MissingRecord(sequence, found=None)
     verify_checksum(row)
-    assert row.slot == slot, f"record {sequence} is of slot {row.slot}, the index says {slot}"
+    assert row.slot == slot, f"record {sequence} has slot {row.slot} but is indexed under slot {slot}"
     assert row.value is not None, f"record {sequence} of slot {slot} has no value"
     return row, row.value

@@ -1,9 +1,7 @@
-"""The acceptor log as the node and the simulator see it: a durable memory of promises, votes and learned values.
+"""The acceptor log interface, implemented by `SqliteAcceptorLog` and `MemoryAcceptorLog`.
 
-The log knows records and their order. It does not know who leads, what is chosen, or what a value means. Both
-implementations (``SqliteAcceptorLog``, ``MemoryAcceptorLog``) pass the same contract tests.
-
-What every implementation of the log checks before it stores which cluster this is.
+The log stores promises, votes and learned values in append order. Each record has a *sequence* number, which is
+distinct from its Paxos *slot*: a slot can have several records, and a promise has no slot.
 """
 
 from collections.abc import Mapping
@@ -15,27 +13,19 @@ from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Ballot, NodeId, Slot
 from kvstore.storage.errors import WrongCluster
 
-__all__ = [
-    "STORAGE_ID_BYTES",
-    "STORAGE_ID_TIME_BYTES",
-    "AcceptorLog",
-    "ClusterInfo",
-    "Identity",
-    "LogStats",
-    "RecoveredLog",
-    "validate_cluster_info",
-]
-
 STORAGE_ID_TIME_BYTES = 6
-"""Like a ULID, a birth id starts with its Unix creation time in milliseconds; the other bytes are random."""
+"""Like a ULID, a storage id starts with its Unix creation time in milliseconds; the other bytes are random."""
 STORAGE_ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """Who this node is. ``birth_id``: 16 random bytes, made when the disk was new. ``incarnation`` grows at each open.
+    """The owner of a log.
 
-    ``cluster_id`` is None until the cluster has formed.
+    Attributes:
+        storage_id: Generated when the data directory is initialized, so that peers can detect a replaced disk.
+        incarnation: Incremented each time the log is opened.
+        cluster_id: None until cluster bootstrap completes.
     """
 
     node_id: NodeId
@@ -46,10 +36,12 @@ class Identity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterInfo:
-    """What all initial members agreed on when the cluster formed.
+    """The settings that all initial members agreed on at cluster bootstrap.
 
-    ``births`` (birth ids) and ``peers`` (``host:port``) are by node, in the order of the node ids. ``alpha`` is in
-    slots: see ``PaxosConfig``. ``lease_ms``: how long a read lease lasts; 0: there are none.
+    Attributes:
+        peers: Peer address (`host:port`) of each member.
+        alpha: Number of slots after which a decided configuration takes effect.
+        lease_ms: Read lease duration; 0 disables lease reads.
     """
 
     cluster_id: bytes
@@ -62,17 +54,20 @@ class ClusterInfo:
     def created_at_ms(self) -> int:
         """Unix time at which the last initial member first started; equal on all nodes.
 
-        Meaningless for clusters formed by versions whose birth ids were entirely random.
+        Meaningless for clusters created by versions whose storage ids were entirely random.
         """
         return int.from_bytes(max(self.storage_ids.values())[:STORAGE_ID_TIME_BYTES], "big")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveredLog:
-    """``accepted`` has the newest record of every slot asked for, ``log_end`` is one past the highest recorded slot.
+    """The acceptor state read from the log at startup.
 
-    ``promised`` is the highest ballot promised or accepted; a learned value's ballot binds nobody. ``is_amnesiac``: an
-    earlier log was lost, and nobody has vouched for this one yet (L11).
+    Attributes:
+        promised: Highest ballot promised or accepted. Ballots of learned values do not count.
+        accepted: Latest record of each requested slot.
+        log_end: One past the highest recorded slot.
+        is_recovering: The log was reset and acceptor recovery has not finished.
     """
 
     promised: Ballot
@@ -84,7 +79,7 @@ class RecoveredLog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogStats:
-    """``commits`` since the log was opened; ``records`` and ``bytes_on_disk`` as they are now."""
+    """The log's current size, and the number of commits since it was opened."""
 
     commits: int
     records: int
@@ -92,86 +87,73 @@ class LogStats:
 
 
 class AcceptorLog(Protocol):
-    """The log of one node, open."""
+    """One node's open, verified acceptor log."""
 
     @property
-    def identity(self) -> Identity: ...
+    def identity(self) -> Identity:
+        """The owner of this log."""
 
     @property
     def cluster_info(self) -> ClusterInfo | None:
-        """What ``form`` stored; None as long as the cluster has not formed."""
+        """The result of cluster bootstrap, or None before it completes."""
 
     @property
     def sequence(self) -> int:
-        """The number of the last durable record, from 1; 0 where there is none."""
+        """Sequence number of the last durable record; 0 in a new log."""
 
     def append(self, write: Write) -> None:
-        """Writes all records of ``write``, and returns when they are durable (L2).
+        """Append the records atomically and return once they are durable.
 
-        Where it raises ``DiskFull``, none of them is. After any other error nobody knows: the process must end.
+        Raises:
+            DiskFull: Nothing was written, and the log remains usable.
+            LogWriteFailed: The outcome is unknown, and the process must exit.
         """
 
     def recover(self, *, from_slot: Slot) -> RecoveredLog:
-        """What a restarted acceptor must know, with the values of the slots ≥ ``from_slot``."""
+        """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
 
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
-        """The newest record of each slot of [start, end), up to the first slot without one or ``bytes_max``.
+        """Return the latest record of each slot in [start, end), which the caller must know to be decided.
 
-        The first entry is returned however large it is. That the slots are decided is the caller's knowledge.
+        Reading stops at a slot without a record or at `bytes_max`. The first entry is returned regardless of its size.
         """
 
     def truncate(self, *, first_slot: Slot) -> None:
-        """The log begins at ``first_slot`` from now on, durably. Raises like ``append``.
+        """Durably discard the slots below `first_slot`, keeping the promise. Raises like `append`.
 
-        A state that is durable contains every slot below (L10). What was promised stays.
+        The state machine must already contain those slots durably (the Safe truncation invariant).
         """
 
-    def store_cluster_info(
-        self,
-        *,
-        cluster_id: bytes,
-        storage_ids: Mapping[NodeId, bytes],
-        peers: Mapping[NodeId, str],
-        alpha: int,
-        lease_ms: int = 0,
-    ) -> None:
-        """Stores durably which cluster this is. With the same cluster id again, it does nothing.
-
-        Raises ``WrongCluster`` if another cluster id is stored.
-        """
+    def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
+        """Durably store the result of cluster bootstrap, or raise `WrongCluster` on a conflict. Idempotent."""
 
     def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
-        """``node_id`` said that its log is durable up to this sequence.
-
-        That is written to the disk together with a later ``append``, or at ``close``.
-        """
+        """Remember how far a peer's log is durable. This is persisted with a later commit or on `close`."""
 
     def peer_sequence(self, node_id: NodeId) -> int:
-        """The highest sequence that was remembered of ``node_id``; 0: none.
+        """Return the highest sequence recorded for a peer, or 0. A peer that reports less has lost data."""
 
-        If the peer comes with a lower one, it has lost a part of its log (L11).
-        """
-
-    def stats(self) -> LogStats: ...
+    def stats(self) -> LogStats:
+        """Return size and commit counters."""
 
     def close(self) -> None:
-        """Lets go of the files. A second call does nothing."""
+        """Close the log. Idempotent."""
 
 
 def validate_cluster_info(stored: ClusterInfo | None, given: ClusterInfo, identity: Identity) -> bool:
-    """Whether ``given`` is news. Raises WrongCluster where it contradicts what is stored, or this node's own birth."""
+    """Return whether `given` still has to be stored. Raise `WrongCluster` if it contradicts `stored` or `identity`."""
     assert given.alpha > 0, f"alpha must be positive, not {given.alpha}"
-    assert given.cluster_id, "a cluster id has at least one byte"
+    assert given.cluster_id, "the cluster id is empty"
     if stored is not None:
         if stored.cluster_id != given.cluster_id:
             raise WrongCluster("cluster id", stored=stored.cluster_id.hex(), given=given.cluster_id.hex())
         if stored != given:
-            raise WrongCluster("formation", stored=str(stored), given=str(given))
+            raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(given))
         return False
     storage_id = given.storage_ids.get(identity.node_id)
     if storage_id != identity.storage_id:
         raise WrongCluster(
-            f"birth id of node {identity.node_id}",
+            f"storage id of node {identity.node_id}",
             stored=identity.storage_id.hex(),
             given=storage_id.hex() if storage_id is not None else "missing",
         )

@@ -1,13 +1,9 @@
-"""The acceptor log without a disk, for simulators and tests: the same contract, and a ``MemoryDisk`` that survives.
+"""An in-memory acceptor log for the simulator and tests.
 
-The disk holds what lies in the files of a directory: records, the facts beside them, and the witness's mark. So it can
-be damaged like these, and whoever opens a log on it proves it whole first, as ``SqliteAcceptorLog`` does.
-
-A crash is simulated by dropping the log and opening the disk again. A log whose disk was opened anew is a dead process:
-whoever still writes through it is a bug that an assertion shows.
+`MemoryDisk` holds the same rows, metadata and high-water mark as a data directory, so it can be corrupted in the same
+ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
 """
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from random import Random
 
@@ -29,33 +25,31 @@ from kvstore.storage.meta import Meta
 from kvstore.storage.records import Row, build_rows, initial_anchor
 from kvstore.storage.recovery import build_reset_meta, verify_files_present, verify_identity, verify_log
 
-__all__ = ["MemoryAcceptorLog", "MemoryDisk", "MemoryHighWater"]
-
 
 class MemoryHighWater:
-    """In the place of the high-water file. ``mark`` is None where there is none."""
+    """Stand-in for `HighWaterFile`. A `mark` of None represents a missing file."""
 
     def __init__(self) -> None:
         self.mark: HighWaterMark | None = None
 
     @property
     def durable_sequence(self) -> int:
-        """Of the oldest mark that a loss of power may leave."""
+        """Sequence of the oldest mark that a power failure could leave behind."""
         assert self.mark is not None, "nothing was written yet"
         return self.mark.sequence
 
     def write_durably(self, mark: HighWaterMark) -> None:
-        """Durable at once, and no older one is left."""
+        """Store `mark` so that it survives a power failure."""
         self.mark = mark
 
     def write(self, mark: HighWaterMark) -> None:
-        """Durable soon, as everywhere; here that is now."""
+        """Store `mark`. Subclasses may delay its durability, as the real file does."""
         self.write_durably(mark)
 
 
 @dataclass(slots=True)
 class MemoryDisk:
-    """What is durable; ``records`` are in the order of their sequences. ``full``: it refuses every write."""
+    """The data that survives a crash. `records` is keyed and ordered by sequence; `full` makes every write fail."""
 
     meta: Meta | None = None
     records: dict[int, Row] = field(default_factory=dict)
@@ -63,20 +57,20 @@ class MemoryDisk:
     full: bool = False
 
     def reset_log(self, node_id: NodeId, *, now_s: int) -> None:
-        """An amnesiac log takes the place of one that cannot be vouched for (``kvstore.storage.recovery``)."""
+        """Replace the log with an empty, recovering one, like `recovery.reset_log`."""
         meta = build_reset_meta(self.high_water.mark, self.meta, node_id=node_id, now_s=now_s)
-        assert meta is not None, f"nothing says that this was node {node_id}"
+        assert meta is not None, f"cannot identify the disk as node {node_id}'s"
         self.meta = meta
         self.records = {}
         self.high_water.write_durably(LogIndex(meta.anchor).high_water_mark(meta.identity))
 
 
 class MemoryAcceptorLog:
-    """An ``AcceptorLog``."""
+    """An `AcceptorLog` on a `MemoryDisk`. Create it with `open`."""
 
     @classmethod
     def open(cls, disk: MemoryDisk, *, node_id: NodeId, rng: Random) -> "MemoryAcceptorLog":
-        """``rng`` makes the birth id. Raises StorageError where this is not provably the whole log of ``node_id``."""
+        """Initialize or verify the log like `SqliteAcceptorLog.open`. `rng` generates a new disk's storage id."""
         if disk.meta is None and disk.high_water.mark is None:
             storage_id = rng.randbytes(STORAGE_ID_BYTES)
             disk.meta = Meta(
@@ -85,7 +79,7 @@ class MemoryAcceptorLog:
                 cluster_info=None,
                 peer_sequences={},
             )
-        meta = verify_files_present(disk.meta, disk.high_water.mark, high_water="the witness")
+        meta = verify_files_present(disk.meta, disk.high_water.mark, high_water="the high-water mark")
         if meta.identity.node_id != node_id:
             raise WrongNode("a memory disk", stored=meta.identity.node_id, given=node_id)
         mark = disk.high_water.mark or LogIndex(meta.anchor).high_water_mark(meta.identity)
@@ -97,7 +91,6 @@ class MemoryAcceptorLog:
         return cls(disk, disk.meta, index)
 
     def __init__(self, disk: MemoryDisk, meta: Meta, index: LogIndex) -> None:
-        """Use ``open``."""
         self._disk = disk
         self._meta = meta
         self._index = index
@@ -107,17 +100,21 @@ class MemoryAcceptorLog:
 
     @property
     def identity(self) -> Identity:
+        """The owner of this log."""
         return self._meta.identity
 
     @property
     def cluster_info(self) -> ClusterInfo | None:
+        """The result of cluster bootstrap, or None before it completes."""
         return self._meta.cluster_info
 
     @property
     def sequence(self) -> int:
+        """Sequence number of the last record."""
         return self._index.sequence
 
     def append(self, write: Write) -> None:
+        """Append the records atomically."""
         rows = build_rows(write.records, sequence=self._index.sequence, chain=self._index.chain)
         assert rows, f"write {write.write_id} has no records"
         self._begin_commit()
@@ -127,12 +124,15 @@ class MemoryAcceptorLog:
         self._end_commit()
 
     def recover(self, *, from_slot: Slot) -> RecoveredLog:
+        """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
         return self._index.recover(from_slot=from_slot, read=self._disk.records.get)
 
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
+        """Return the slots [start, end), up to the first gap or `bytes_max`."""
         return self._index.read_decided(start, end, bytes_max=bytes_max, read=self._disk.records.get)
 
     def truncate(self, *, first_slot: Slot) -> None:
+        """Discard the slots below `first_slot`."""
         before = self._index.anchor
         end = self._index.truncation_point(
             first_slot=first_slot, durable_mark_sequence=self._disk.high_water.durable_sequence
@@ -145,47 +145,39 @@ class MemoryAcceptorLog:
         self._store(replace(self._meta, anchor=self._index.anchor))
         self._end_commit()
 
-    def store_cluster_info(
-        self,
-        *,
-        cluster_id: bytes,
-        storage_ids: Mapping[NodeId, bytes],
-        peers: Mapping[NodeId, str],
-        alpha: int,
-        lease_ms: int = 0,
-    ) -> None:
-        cluster_info = ClusterInfo(
-            cluster_id=cluster_id, storage_ids=dict(storage_ids), peers=dict(peers), alpha=alpha, lease_ms=lease_ms
-        )
+    def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
+        """Store the result of cluster bootstrap."""
         if not validate_cluster_info(self._meta.cluster_info, cluster_info, self._meta.identity):
             return
         self._begin_commit()
-        identity = replace(self._meta.identity, cluster_id=cluster_id)
+        identity = replace(self._meta.identity, cluster_id=cluster_info.cluster_id)
         self._store(replace(self._meta, identity=identity, cluster_info=cluster_info))
         self._end_commit()
 
     def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+        """Remember a peer's log sequence, to be stored with the next commit."""
         self._peer_sequences[node_id] = max(log_sequence, self.peer_sequence(node_id))
 
     def peer_sequence(self, node_id: NodeId) -> int:
+        """Return the highest sequence recorded for a peer, or 0."""
         return self._peer_sequences.get(node_id, 0)
 
     def stats(self) -> LogStats:
+        """Return size and commit counters. The size covers only the values."""
         size = sum(len(row.value) for row in self._disk.records.values() if row.value is not None)
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
+        """Store pending peer sequences and close the log."""
         if not self._closed:
             self._closed = True
             self._store_peers()
 
     def _begin_commit(self) -> None:
         assert not self._closed, "the log is closed"
-        assert self._disk.meta is self._meta, (
-            f"incarnation {self.identity.incarnation} is dead: the disk belongs to {self._disk.meta}"
-        )
+        assert self._disk.meta is self._meta, f"incarnation {self.identity.incarnation} wrote after a restart"
         if self._disk.full:
-            raise DiskFull("a memory disk", reason="it was told to be full")
+            raise DiskFull("a memory disk", reason="simulated full disk")
 
     def _end_commit(self) -> None:
         self._store_peers()

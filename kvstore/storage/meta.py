@@ -1,7 +1,6 @@
-"""The few facts beside the records, as JSON in rows of their own, each with a checksum.
+"""The acceptor log's metadata, stored as checksummed JSON rows in the `meta` table.
 
-They change in the same transaction as what they speak of, or alone. All rows are read at once at open: nothing is
-looked up by name, so no index on the disk is trusted.
+Writers run inside the caller's transaction. The reader scans the whole table, so that it never trusts an on-disk index.
 """
 
 import json
@@ -16,14 +15,14 @@ from kvstore.storage.errors import CorruptMeta
 from kvstore.storage.interface import ClusterInfo, Identity
 from kvstore.storage.records import Anchor
 
-__all__ = ["Meta", "read_meta", "write_anchor", "write_cluster_info", "write_identity", "write_peer_sequences"]
-
+# Row names and JSON keys are part of the stored format, so some differ from the names used in the code.
 _IDENTITY, _ANCHOR, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
+_STORAGE_ID, _STORAGE_IDS, _IS_RECOVERING = "birth_id", "births", "is_amnesiac"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Meta:
-    """``identity`` carries the incarnation that was last begun; 0 is a birth that was not finished."""
+    """All metadata of a log. An incarnation of 0 means that initialization has not finished."""
 
     identity: Identity
     anchor: Anchor
@@ -32,23 +31,23 @@ class Meta:
 
 
 def read_meta(connection: sqlite3.Connection) -> Meta | None:
-    """None where the log has no identity. Raises CorruptMeta."""
+    """Return the metadata, or None if the log has no identity. Raise `CorruptMeta` if it fails verification."""
     rows: dict[str, Any] = {}
     for name, value, checksum in connection.execute("SELECT name, value, checksum FROM meta").fetchall():
         computed = _checksum(str(name), str(value))
         if computed != checksum:
-            raise CorruptMeta(str(name), stored=str(checksum), computed=str(computed))
+            raise CorruptMeta(str(name), reason=f"stored checksum {checksum}, computed {computed}")
         rows[name] = json.loads(value)
     if _IDENTITY not in rows:
         return None
     if _ANCHOR not in rows:
-        raise CorruptMeta(_ANCHOR, stored="missing", computed="nothing")
+        raise CorruptMeta(_ANCHOR, reason="the row is missing")
     cluster_info = _decode_cluster_info(rows[_CLUSTER_INFO]) if _CLUSTER_INFO in rows else None
     identity, anchor = rows[_IDENTITY], rows[_ANCHOR]
     return Meta(
         identity=Identity(
             node_id=NodeId(identity["node_id"]),
-            storage_id=bytes.fromhex(identity["birth_id"]),
+            storage_id=bytes.fromhex(identity[_STORAGE_ID]),
             incarnation=identity["incarnation"],
             cluster_id=cluster_info.cluster_id if cluster_info else None,
         ),
@@ -57,7 +56,7 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
             chain=bytes.fromhex(anchor["chain"]),
             promised=Ballot(anchor["promised"][0], NodeId(anchor["promised"][1])),
             first_slot=Slot(anchor["first_slot"]),
-            is_recovering=anchor.get("is_amnesiac", False),
+            is_recovering=anchor.get(_IS_RECOVERING, False),
         ),
         cluster_info=cluster_info,
         peer_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
@@ -65,49 +64,44 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
 
 
 def write_identity(connection: sqlite3.Connection, identity: Identity) -> None:
-    _write(
-        connection,
-        _IDENTITY,
-        {"node_id": identity.node_id, "birth_id": identity.storage_id.hex(), "incarnation": identity.incarnation},
-    )
+    """Store the identity, except for the cluster id, which `write_cluster_info` stores."""
+    fields = {"node_id": identity.node_id, _STORAGE_ID: identity.storage_id.hex(), "incarnation": identity.incarnation}
+    _write(connection, _IDENTITY, fields)
 
 
 def write_anchor(connection: sqlite3.Connection, anchor: Anchor) -> None:
-    _write(
-        connection,
-        _ANCHOR,
-        {
-            "sequence": anchor.sequence,
-            "chain": anchor.chain.hex(),
-            "promised": anchor.promised,
-            "first_slot": anchor.first_slot,
-            "is_amnesiac": anchor.is_recovering,
-        },
-    )
+    """Store the summary of the log's truncated prefix."""
+    fields = {
+        "sequence": anchor.sequence,
+        "chain": anchor.chain.hex(),
+        "promised": anchor.promised,
+        "first_slot": anchor.first_slot,
+        _IS_RECOVERING: anchor.is_recovering,
+    }
+    _write(connection, _ANCHOR, fields)
 
 
 def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo) -> None:
-    _write(
-        connection,
-        _CLUSTER_INFO,
-        {
-            "cluster_id": cluster_info.cluster_id.hex(),
-            "births": {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
-            "peers": {str(node): address for node, address in cluster_info.peers.items()},
-            "alpha": cluster_info.alpha,
-            "lease_ms": cluster_info.lease_ms,
-        },
-    )
+    """Store the result of cluster bootstrap."""
+    fields = {
+        "cluster_id": cluster_info.cluster_id.hex(),
+        _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
+        "peers": {str(node): address for node, address in cluster_info.peers.items()},
+        "alpha": cluster_info.alpha,
+        "lease_ms": cluster_info.lease_ms,
+    }
+    _write(connection, _CLUSTER_INFO, fields)
 
 
 def write_peer_sequences(connection: sqlite3.Connection, sequences: Mapping[NodeId, int]) -> None:
+    """Store the highest log sequence seen from each peer."""
     _write(connection, _PEERS, {str(node): sequence for node, sequence in sequences.items()})
 
 
 def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
     return ClusterInfo(
         cluster_id=bytes.fromhex(fields["cluster_id"]),
-        storage_ids={NodeId(int(node)): bytes.fromhex(storage_id) for node, storage_id in fields["births"].items()},
+        storage_ids={NodeId(int(node)): bytes.fromhex(storage_id) for node, storage_id in fields[_STORAGE_IDS].items()},
         peers={NodeId(int(node)): address for node, address in fields["peers"].items()},
         alpha=fields["alpha"],
         lease_ms=fields["lease_ms"],

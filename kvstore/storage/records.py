@@ -1,22 +1,11 @@
-"""A value as bytes: a version byte, a kind byte, the payload.
+"""The stored format of log records: value encoding, checksums and the hash chain.
 
-Equal values have equal bytes. The format is storage's own: what is on the wire may change without the disk.
+Each row has a CRC-32 over its content and sequence number, which detects corrupt and misplaced rows. It guards against
+faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
 
-One row of the append-only log: what happened, in which order, and a checksum over all of it.
-
-The checksum is CRC-32 (zlib's): over a 30 kB value it takes 7 µs where an 8-byte BLAKE2b takes 32 µs, and it finds
-every burst of up to 32 flipped bits and all but one in four billion other damages. It guards against disks, not against
-people. It covers the sequence, so that a record read from another's place does not pass either. A CRC says nothing
-about what is missing: that is the chain's part (``kvstore.storage.records``).
-
-The chain of hashes through the log: each record's hash is keyed by that of the record before it.
-
-Two logs whose hashes at some sequence are equal are equal up to there. So the sixteen bytes in the high-water file
-vouch for the whole log, and a tail that SQLite dropped in silence, a database put back from a copy, or rows exchanged
-between nodes all show (L11). The chain begins at an anchor: at first a hash of who the node is, later whatever record
-was the last of a prefix that was cut off.
-
-A record's value enters the chain by its checksum, so each byte of it is read once.
+A checksum cannot detect missing rows, so each row also has a chain hash keyed by the previous row's. Two logs with the
+same hash at a sequence are equal up to there. The single hash in the high-water file therefore exposes a lost tail, a
+restored copy or another node's rows. Values enter the chain through their checksum, so each byte is read only once.
 """
 
 import hashlib
@@ -31,23 +20,11 @@ from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, R
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.storage.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
 
-__all__ = [
-    "ACCEPT",
-    "CHAIN_BYTES",
-    "LEARN",
-    "PROMISE",
-    "RECOVERY_DONE",
-    "Anchor",
-    "Row",
-    "_record_fields",
-    "build_rows",
-    "compute_checksum",
-    "decode_value",
-    "encode_value",
-    "initial_anchor",
-    "verify_checksum",
-    "verify_row",
-]
+PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4  # values of Row.kind
+CHAIN_BYTES = 16
+
+_CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, value length or -1
+_CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, node, checksum
 
 _VERSION = 1
 _NOOP, _PAYLOAD, _CONFIGURATION = 0, 1, 2
@@ -57,6 +34,7 @@ _CONFIGURATION_HEADER = bytes((_VERSION, _CONFIGURATION))
 
 
 def encode_value(value: Value) -> bytes:
+    """Encode `value` canonically, and independently of the wire format, as version byte, kind byte and payload."""
     match value:
         case Payload(data):
             return _PAYLOAD_HEADER + data
@@ -69,7 +47,7 @@ def encode_value(value: Value) -> bytes:
 
 
 def decode_value(encoded: bytes) -> Value:
-    """The inverse. The bytes are trusted: their checksum was compared. Raises UnknownFormat."""
+    """Decode a value whose checksum has been verified. Raise `UnknownFormat` for an unsupported version."""
     version, kind = encoded[0], encoded[1]
     if version != _VERSION:
         raise UnknownFormat("a value in the acceptor log", found=version, supported=_VERSION)
@@ -78,7 +56,7 @@ def decode_value(encoded: bytes) -> Value:
     if kind == _NOOP:
         assert len(encoded) == len(_NOOP_BYTES), f"a no-op has no payload, not {len(encoded) - 2} bytes"
         return Noop()
-    assert kind == _CONFIGURATION, f"a value of version {_VERSION} has no kind {kind}"
+    assert kind == _CONFIGURATION, f"unknown value kind {kind}"
     return _decode_configuration(encoded[2:])
 
 
@@ -104,14 +82,8 @@ def _decode_configuration(payload: bytes) -> Configuration:
     )
 
 
-PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4
-CHAIN_BYTES = 16
-
-_CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, length of the value or -1
-
-
 class Row(NamedTuple):
-    """As it lies in the table, the columns in their order. ``slot`` and ``value`` are None where it speaks of all."""
+    """A row of the `records` table, in column order. Only ACCEPT and LEARN rows have a `slot` and a `value`."""
 
     sequence: int
     kind: int
@@ -124,16 +96,16 @@ class Row(NamedTuple):
 
     @property
     def ballot(self) -> Ballot:
+        """The ballot stored in `round` and `node`."""
         return Ballot(self.round, NodeId(self.node))
 
     @property
     def implies_promise(self) -> bool:
-        """A promise or an accept binds this acceptor to the ballot; a learned value does not."""
+        """Whether this record commits the acceptor to its ballot."""
         return self.kind != LEARN
 
 
 def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | None]:
-    """Kind, slot, ballot and encoded value."""
     match record:
         case AcceptRecord(slot, ballot, value):
             return ACCEPT, slot, ballot, encode_value(value)
@@ -148,20 +120,14 @@ def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | Non
 
 
 def compute_checksum(sequence: int, kind: int, slot: int | None, ballot: Ballot, value: bytes | None) -> int:
-    """Positional, being called for every record."""
-    header = _CHECKSUM_INPUT.pack(
-        sequence,
-        kind,
-        -1 if slot is None else slot,
-        ballot[0],
-        ballot[1],
-        -1 if value is None else len(value),
-    )
+    """Return the CRC-32 of a record."""
+    length = -1 if value is None else len(value)
+    header = _CHECKSUM_INPUT.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], length)
     return zlib.crc32(header) if value is None else zlib.crc32(value, zlib.crc32(header))
 
 
 def verify_checksum(row: Row) -> None:
-    """Raises CorruptRecord, or UnknownFormat for an intact record of a kind that only a newer program writes."""
+    """Raise `CorruptRecord` on a checksum mismatch, or `UnknownFormat` for an intact record of an unknown kind."""
     try:
         computed = compute_checksum(row.sequence, row.kind, row.slot, row.ballot, row.value)
     except (struct.error, TypeError):  # a flipped bit in a row's header changes the types of its columns
@@ -175,14 +141,11 @@ def verify_checksum(row: Row) -> None:
     assert (row.value is None) == is_slotless, f"record {row.sequence}: a value in kind {row.kind}"
 
 
-_CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, node, checksum
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Anchor:
-    """What the log's lost prefix amounts to: the records after ``sequence`` continue it. At birth nothing is lost.
+    """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
 
-    ``is_amnesiac``: nobody knows what it amounted to, and no record before ``sequence`` says that it matters no more.
+    `is_recovering` is set if the log was reset and acceptor recovery had not finished when the anchor was written.
     """
 
     sequence: int
@@ -193,7 +156,7 @@ class Anchor:
 
 
 def initial_anchor(*, node_id: NodeId, storage_id: bytes, reset_sequence: int | None = None) -> Anchor:
-    """The anchor of a log without records; ``amnesiac_from``: after which sequence one begins whose past was lost."""
+    """Return the anchor of an empty log. With `reset_sequence`, the log starts there and needs acceptor recovery."""
     chain = hashlib.blake2b(
         storage_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_BYTES, person=b"kv-acceptor-log"
     )
@@ -207,7 +170,7 @@ def initial_anchor(*, node_id: NodeId, storage_id: bytes, reset_sequence: int | 
 
 
 def build_rows(records: Iterable[Record], *, sequence: int, chain: bytes) -> list[Row]:
-    """The rows that append ``records`` to a log that ends with ``sequence`` and ``chain``."""
+    """Return the rows that append `records` to a log that ends at `sequence` with the hash `chain`."""
     assert len(chain) == CHAIN_BYTES, f"a chain hash has {CHAIN_BYTES} bytes, not {len(chain)}"
     rows = []
     for record in records:
@@ -221,7 +184,11 @@ def build_rows(records: Iterable[Record], *, sequence: int, chain: bytes) -> lis
 
 
 def verify_row(row: Row, *, sequence: int, chain: bytes) -> None:
-    """That ``row`` is intact and follows the record ``sequence``. Raises CorruptRecord, LostRecord or BrokenChain."""
+    """Verify that `row` is intact and directly follows the record with `sequence` and the hash `chain`.
+
+    Raises:
+        StorageError: `MissingRecord`, `CorruptRecord`, `BrokenChain` or `UnknownFormat`.
+    """
     if row.sequence != sequence + 1:
         raise MissingRecord(sequence + 1, found=row.sequence)
     verify_checksum(row)

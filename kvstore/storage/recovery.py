@@ -1,26 +1,7 @@
-"""Proving at start that the log is whole (L11): every record, the chain through them, and the witness beside them.
+"""Startup of the acceptor log: initialize a new one, verify an existing one, or reset a corrupt one.
 
-What is proved are rows and a mark, wherever they lie: in the files of a directory, or on the disk of a simulator.
-
-Beginning a log anew where the old one cannot be vouched for any more (L11): the same node, without a past.
-
-The new log says of itself that it is amnesiac: who has it does not vote before all others have told it what it may have
-promised and voted (``kvstore.paxos.acceptor_recovery``). Who the node is comes from whatever is still readable, the
-high-water
-file or the database; where neither is, nobody can say.
-
-The new log's sequences and incarnations begin with the time of day, far beyond those of the old one. So whatever peers
-remember of the old one, they hear the new one, and never again the old one, should somebody put it back. And should it
-be put back again, and the log begun anew once more, no number is used twice: time is what no copy takes back.
-
-The old files are kept as ``acceptor.db.damaged``. A crash on the way, or a disk that fails, leaves files that do not
-belong together: then it is done again.
-
-How a node's log comes into the world, and whose it is.
-
-A birth is where neither database nor high-water file knows of anybody (L11). It comes in three durable steps: the
-database with incarnation 0, the high-water file, incarnation 1. A crash between them leaves a birth to be finished:
-nothing was said in this identity's name before the log was open.
+A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an empty log with the
+same identity, marked as recovering; `kvstore.paxos.acceptor_recovery` then makes it a voter again.
 """
 
 import secrets
@@ -42,30 +23,78 @@ from kvstore.storage.meta import Meta, read_meta, write_anchor, write_cluster_in
 from kvstore.storage.records import Anchor, Row, initial_anchor, verify_row
 from kvstore.storage.schema import translate_errors
 
-__all__ = [
-    "RESET_SEQUENCE_GAP",
-    "build_reset_meta",
-    "check_owner",
-    "check_same_owner",
-    "create_high_water_file",
-    "load_or_create",
-    "read_rows",
-    "reset_log",
-    "try_read_meta",
-    "verify_files_present",
-    "verify_identity",
-    "verify_log",
-]
+RESET_SEQUENCE_GAP: Final = 1 << 30  # a sequence jump of this size indicates a log reset
+_RESET_INCARNATION_GAP: Final = 1 << 16
+_RECORDS_PER_S: Final = 1_000_000_000  # above any real append rate
+_EPOCH_S: Final = 1_577_836_800  # 2020-01-01; incarnations have 31 bits, which lasts until 2088
+
+
+# Initialization
+
+
+def load_or_create(
+    connection: sqlite3.Connection, data: DataDirectory, mark: HighWaterMark | None, node_id: NodeId
+) -> Meta:
+    """Return the log's metadata, creating a node identity first if the directory is new.
+
+    Initialization has three durable steps: the database with incarnation 0 (here), the high-water file, and incarnation
+    1. It can resume after a crash at any step, because the identity is not used until the log is open.
+
+    Raises:
+        LogIntegrityError: If the database or the high-water file was lost.
+    """
+    is_new = schema.is_new(connection)
+    if is_new and mark is None:
+        identity = Identity(node_id=node_id, storage_id=_new_storage_id(), incarnation=0)
+        connection.execute("BEGIN IMMEDIATE")
+        schema.migrate(connection)
+        write_identity(connection, identity)
+        write_anchor(connection, initial_anchor(node_id=node_id, storage_id=identity.storage_id))
+        connection.execute("COMMIT")
+        sync_directory(data.path)
+    meta = None if is_new and mark is not None else read_meta(connection)
+    return verify_files_present(meta, mark, high_water=data.high_water)
+
+
+def _new_storage_id() -> bytes:
+    now_ms = time.time_ns() // 1_000_000
+    return now_ms.to_bytes(STORAGE_ID_TIME_BYTES, "big") + secrets.token_bytes(STORAGE_ID_BYTES - STORAGE_ID_TIME_BYTES)
+
+
+def create_high_water_file(data: DataDirectory, meta: Meta) -> HighWaterMark:
+    """Create the high-water file of an empty log and return its mark."""
+    mark = LogIndex(meta.anchor).high_water_mark(meta.identity)
+    HighWaterFile.create(data.high_water, mark)
+    return mark
+
+
+# Verification
+
+
+def check_owner(data: DataDirectory, mark: HighWaterMark | None, node_id: NodeId) -> None:
+    """Raise `WrongNode` or `MixedFiles`, without modifying any file, if `mark` belongs to another node."""
+    if mark is not None and mark.node_id != node_id:
+        meta = try_read_meta(data.database, immutable=True)
+        if meta is not None:
+            check_same_owner(data.path, mark, meta.identity)
+        raise WrongNode(data.path, stored=mark.node_id, given=node_id)
+
+
+def check_same_owner(directory: Path, mark: HighWaterMark | None, stored: Identity) -> None:
+    """Raise `MixedFiles` if the high-water file and the database have different owners."""
+    if mark is not None and _owner(mark) != _owner(stored):
+        raise MixedFiles(directory, in_database=_owner(stored), in_file=_owner(mark))
+
+
+def _owner(source: Identity | HighWaterMark) -> str:
+    return f"node {source.node_id} (storage id {source.storage_id.hex()})"
 
 
 def verify_files_present(meta: Meta | None, mark: HighWaterMark | None, *, high_water: Path | str) -> Meta:
-    """That neither the database nor its ``witness`` was lost. Raises Amnesia.
-
-    Where a birth was cut short, the witness is still to come.
-    """
+    """Return `meta`. Raise `LogIntegrityError` if it is missing, or if an initialized log has no mark."""
     if meta is None:
         raise LogIntegrityError(
-            "the database knows no node",
+            "the database has no node identity",
             in_file=f"node {mark.node_id}, sequence {mark.sequence}" if mark else "nothing",
             in_database="nothing",
         )
@@ -79,32 +108,31 @@ def verify_files_present(meta: Meta | None, mark: HighWaterMark | None, *, high_
 
 
 def verify_identity(stored: Identity, mark: HighWaterMark) -> None:
-    """That file and database belong together and the database is not the older of the two. Raises Amnesia."""
+    """Raise `LogIntegrityError` if the database has another identity or an older incarnation than `mark`."""
     if stored.storage_id != mark.storage_id or stored.node_id != mark.node_id:
-        raise LogIntegrityError(
-            "the two are of different births",
-            in_file=f"node {mark.node_id}, birth {mark.storage_id.hex()}",
-            in_database=f"node {stored.node_id}, birth {stored.storage_id.hex()}",
-        )
+        raise LogIntegrityError("the identities differ", in_file=_owner(mark), in_database=_owner(stored))
     if stored.incarnation < mark.incarnation:
         raise LogIntegrityError(
-            "the database is an older one",
+            "the database is an old copy",
             in_file=f"incarnation {mark.incarnation}",
             in_database=f"incarnation {stored.incarnation}",
         )
     if mark.cluster_id is not None and stored.cluster_id != mark.cluster_id:
         raise LogIntegrityError(
-            "the two are of different clusters",
+            "the cluster ids differ",
             in_file=f"cluster {mark.cluster_id.hex()}",
             in_database=f"cluster {stored.cluster_id.hex()}" if stored.cluster_id else "no cluster yet",
         )
 
 
 def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> LogIndex:
-    """What is in the log, once each row behind ``anchor`` is verified and all that the witness saw durable is there.
+    """Verify every row after `anchor` and return the log's index.
 
-    A tail beyond the mark is normal: the witness hears of a commit when it is over. Raises Amnesia, and what
-    ``verify_link`` raises.
+    Rows beyond `mark` are normal, because the mark is written after the commit.
+
+    Raises:
+        LogIntegrityError: If the log does not contain everything that `mark` covers.
+        StorageError: If a row fails `verify_row`.
     """
     index = LogIndex(anchor)
     chain_at_mark = anchor.chain if mark.sequence == anchor.sequence else None
@@ -117,7 +145,7 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
         raise LogIntegrityError(
             "records were lost", in_file=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
         )
-    if chain_at_mark is None:  # a cut leaves what the witness may still speak of
+    if chain_at_mark is None:  # Truncation never passes the durable mark.
         raise LogIntegrityError(
             "the log begins after the mark",
             in_file=f"sequence {mark.sequence}",
@@ -125,14 +153,14 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
         )
     if chain_at_mark != mark.chain:
         raise LogIntegrityError(
-            f"the records up to {mark.sequence} are not those that were written",
+            f"the hash chains differ at sequence {mark.sequence}",
             in_file=f"chain hash {mark.chain.hex()}",
             in_database=f"chain hash {chain_at_mark.hex()}",
         )
     highest = index.slots.end - 1
     if index.promised < mark.promised or highest < mark.highest_accepted or anchor.first_slot < mark.first_slot:
         raise LogIntegrityError(
-            "the log holds less than was promised",
+            "the promise or slot range is behind the mark",
             in_file=f"promised {mark.promised}, slots {mark.first_slot} to {mark.highest_accepted}",
             in_database=f"promised {index.promised}, slots {anchor.first_slot} to {highest}",
         )
@@ -140,8 +168,8 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
 
 
 def read_rows(connection: sqlite3.Connection, *, anchor: Anchor, path: Path) -> Iterator[Row]:
-    """The rows of the database at ``path``, not verified yet. Raises UnreadableLog."""
-    # A damaged list of free pages passes every read, and destroys records at the next write.
+    """Return the unverified rows after `anchor`. Raise `UnreadableLog` if SQLite's own integrity check fails."""
+    # A corrupt freelist goes unnoticed by reads but destroys records on the next write.
     result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
     if result != "ok":
         raise UnreadableLog(path, reason=" ".join(str(result).split()), is_corruption=True)
@@ -153,26 +181,24 @@ def read_rows(connection: sqlite3.Connection, *, anchor: Anchor, path: Path) -> 
     return map(Row._make, cursor)
 
 
-RESET_SEQUENCE_GAP: Final = 1 << 30
-"""Less than what an old log and one begun anew are apart."""
-
-_RESET_INCARNATION_GAP: Final = 1 << 16
-_RECORDS_PER_S: Final = 1_000_000_000
-"""More than any log ever takes."""
-_EPOCH_S: Final = 1_577_836_800
-"""The year 2020: incarnations have 31 bits (``kvstore.replica.writes``), and so they last until 2088."""
+# Reset
 
 
 def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
-    """Puts an amnesiac log in the place of one that nobody has open. False, nothing touched, where nothing says who
-    this node is, or that it is ``node_id``. Raises StorageError."""
+    """Replace the log with an empty, recovering one. The old database is kept as `acceptor.db.damaged`.
+
+    Returns:
+        False, with nothing changed, if the remaining files do not identify a node or contradict `node_id`.
+
+    Raises:
+        StorageError: If the directory is in use or cannot be written.
+    """
     data = DataDirectory(directory)
     data.lock()
     try:
         now_s = int(time.time()) - _EPOCH_S
-        meta = build_reset_meta(
-            _try_read_mark(data.high_water), try_read_meta(data.database), node_id=node_id, now_s=now_s
-        )
+        mark, old_meta = _try_read_mark(data.high_water), try_read_meta(data.database)
+        meta = build_reset_meta(mark, old_meta, node_id=node_id, now_s=now_s)
         if meta is not None:
             with translate_errors(data.database):
                 _replace_files(data, meta)
@@ -184,8 +210,12 @@ def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
 def build_reset_meta(
     mark: HighWaterMark | None, meta: Meta | None, *, node_id: NodeId | None, now_s: int
 ) -> Meta | None:
-    """What the new log says, from what is left of the old one. None where that does not say who this node is, or that
-    it is ``node_id``. ``now_s``: the time, by which no node starts more than once a second for long."""
+    """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node.
+
+    The new sequence and incarnation derive from the wall clock `now_s`, far above the old ones (assuming less than one
+    restart per second on average). Peers therefore accept the new log and reject the old one if it is ever restored,
+    and resetting that restored copy again reuses no numbers.
+    """
     sources = [source for source in (mark, None if meta is None else meta.identity) if source is not None]
     if not sources:
         return None
@@ -213,13 +243,15 @@ def build_reset_meta(
 
 
 def _advance_counter(number: int, *, now: int, gap: int) -> int:
-    """``now``, unless the clock has gone back."""
+    """Return the clock-derived value `now`, or skip ahead by `gap` if the clock has gone backwards."""
     return now if now > number else number + gap
 
 
 def _replace_files(data: DataDirectory, meta: Meta) -> None:
-    """The witness first, and the database last: wherever this is cut short, something says who the node is, and the
-    two do not belong together."""
+    """Replace the high-water file first and the database last.
+
+    If this is interrupted, one file still identifies the node and verification fails, so the reset is repeated.
+    """
     new = data.database.with_name(f"{data.database.name}.new")
     for leftover in data.path.glob(f"{new.name}*"):
         leftover.unlink()
@@ -233,7 +265,7 @@ def _replace_files(data: DataDirectory, meta: Meta) -> None:
         if meta.peer_sequences:
             write_peer_sequences(connection, meta.peer_sequences)
         connection.execute("COMMIT")
-    HighWaterFile.create(data.high_water, LogIndex(meta.anchor).high_water_mark(meta.identity))
+    create_high_water_file(data, meta)
     for suffix in ("-wal", ""):
         old = data.database.with_name(data.database.name + suffix)
         if old.exists():
@@ -249,9 +281,9 @@ def _try_read_mark(path: Path) -> HighWaterMark | None:
 
 
 def try_read_meta(database: Path, *, immutable: bool = False) -> Meta | None:
-    """What the database says beside its records, if that can be read.
+    """Return the metadata of `database`, or None if it is unreadable.
 
-    ``leave_no_trace``: SQLite makes no files beside it, asks for no lock, and sees nothing that is in the WAL alone.
+    With `immutable`, SQLite creates no files, takes no lock and ignores the WAL.
     """
     if not database.exists():
         return None
@@ -261,49 +293,3 @@ def try_read_meta(database: Path, *, immutable: bool = False) -> Meta | None:
             return read_meta(connection)
     except (sqlite3.Error, StorageError, ValueError, KeyError):
         return None
-
-
-def check_owner(data: DataDirectory, mark: HighWaterMark | None, node_id: NodeId) -> None:
-    """Before anything is touched. Raises WrongNode, or MixedFiles."""
-    if mark is not None and mark.node_id != node_id:
-        meta = try_read_meta(data.database, immutable=True)
-        if meta is not None:
-            check_same_owner(data.path, mark, meta.identity)
-        raise WrongNode(data.path, stored=mark.node_id, given=node_id)
-
-
-def check_same_owner(directory: Path, mark: HighWaterMark | None, stored: Identity) -> None:
-    """Each of the two is sound, but they are not of one node. Raises MixedFiles."""
-    owners = [
-        f"node {source.node_id} (birth {source.storage_id.hex()})" for source in (stored, mark) if source is not None
-    ]
-    if len({*owners}) > 1:
-        raise MixedFiles(directory, in_database=owners[0], in_file=owners[1])
-
-
-def load_or_create(
-    connection: sqlite3.Connection, data: DataDirectory, mark: HighWaterMark | None, node_id: NodeId
-) -> Meta:
-    """What the database says, after the first step of a birth where there is nobody yet. Raises Amnesia."""
-    new = schema.is_new(connection)
-    if new and mark is None:
-        identity = Identity(node_id=node_id, storage_id=_new_storage_id(), incarnation=0)
-        connection.execute("BEGIN IMMEDIATE")
-        schema.migrate(connection)
-        write_identity(connection, identity)
-        write_anchor(connection, initial_anchor(node_id=node_id, storage_id=identity.storage_id))
-        connection.execute("COMMIT")
-        sync_directory(data.path)
-    meta = None if new and mark is not None else read_meta(connection)
-    return verify_files_present(meta, mark, high_water=data.high_water)
-
-
-def _new_storage_id() -> bytes:
-    now_ms = time.time_ns() // 1_000_000
-    return now_ms.to_bytes(STORAGE_ID_TIME_BYTES, "big") + secrets.token_bytes(STORAGE_ID_BYTES - STORAGE_ID_TIME_BYTES)
-
-
-def create_high_water_file(data: DataDirectory, meta: Meta) -> HighWaterMark:
-    mark = LogIndex(meta.anchor).high_water_mark(meta.identity)
-    HighWaterFile.create(data.high_water, mark)
-    return mark

@@ -1,17 +1,12 @@
-"""The acceptor database: its tables, their versions, and the settings without which a commit is not durable.
+"""SQLite specifics of the acceptor log: schema, durability settings and error translation.
 
-One connection owns the file, and holds SQLite's exclusive lock on it: SQLite 3.7.0 to 3.51.2 can corrupt a WAL database
-that two connections write and checkpoint. So nobody can look into a running node's log; a stopped one's is an ordinary
-database (``sqlite-utils rows acceptor.db records``).
-
-**A WAL that keeps its size** is the fastest to commit to: overwriting allocated blocks changes nothing in the file
-system's own journal. So the WAL is grown once, at open, beyond what a checkpoint lets it become, and never cut.
-
-What SQLite and the file system say of the acceptor log, in our words: no foreign exception leaves this room.
+A single connection holds an exclusive lock on the file, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL database that
+two connections write and checkpoint. The log can therefore be inspected only while the node is stopped, for example
+with `sqlite-utils rows acceptor.db records`.
 """
 
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
@@ -21,45 +16,32 @@ from sqlite_utils import Database
 from kvstore.storage.directory import translate_os_errors
 from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
-__all__ = [
-    "CHECKPOINT_FRAMES",
-    "FORMAT_VERSION",
-    "FREE_PAGES_MAX",
-    "PAGE_BYTES",
-    "SQLITE_READ_ERRORS",
-    "allocate_wal",
-    "connect",
-    "format_sqlite_error",
-    "is_disk_full",
-    "is_new",
-    "migrate",
-    "release_free_pages",
-    "translate_errors",
-]
-
+FORMAT_VERSION = 1
 PAGE_BYTES = 4096
+# WAL length that triggers a checkpoint. With 30 kB records, 256 has the same mean cost as SQLite's default of 1,000
+# but lowers the worst append from 5.8 ms to 1.8 ms.
 CHECKPOINT_FRAMES = 256
-"""When the WAL is moved into the database. Measured with 30 kB records: 256 costs as much in the mean as 1,000, and its
-worst append is 1.8 ms instead of 5.8."""
+FREE_PAGES_MAX = 2048  # free pages kept for reuse after truncation
+# SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
+SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 
-FREE_PAGES_MAX = 2048
-"""More free pages than that are given back to the file system, some with each cut."""
-
+# A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
+_CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 _VACUUM_PAGES = 1024
 _BUSY_TIMEOUT_S = 1.0
 
 
 def connect(path: Path) -> sqlite3.Connection:
-    """The one owner connection: statements commit by themselves outside of an explicit BEGIN. Raises SettingRefused.
+    """Open the exclusive connection in autocommit mode, or raise `PragmaRejected` if it would not be durable.
 
-    Checkpoints are asked for, never automatic: SQLite hides the errors of an automatic one, a failed sync among them.
+    Automatic checkpoints are disabled because SQLite hides their errors, including a failed fsync.
     """
     is_empty = not path.exists() or path.stat().st_size == 0
     connection = sqlite3.connect(path, timeout=_BUSY_TIMEOUT_S, isolation_level=None)
     try:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-        if is_empty:  # it counts for a new file only, and would write to any other
+        if is_empty:  # On an existing file this pragma would only cause a write.
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         connection.execute("PRAGMA journal_size_limit = -1")
@@ -73,7 +55,7 @@ def connect(path: Path) -> sqlite3.Connection:
 
 
 def set_pragma(connection: sqlite3.Connection, setting: str, *, value: str, expected: str) -> None:
-    """Sets, reads back, and raises SettingRefused where the two differ: SQLite itself keeps silent."""
+    """Set a pragma and read it back. Raise `PragmaRejected` if SQLite silently ignored it."""
     connection.execute(f"PRAGMA {setting} = {value}")
     found = str(connection.execute(f"PRAGMA {setting}").fetchone()[0])
     if found != expected:
@@ -81,7 +63,7 @@ def set_pragma(connection: sqlite3.Connection, setting: str, *, value: str, expe
 
 
 def is_new(connection: sqlite3.Connection) -> bool:
-    """Whether nothing was ever stored. Raises UnknownFormat where it was, in a version that is not known here."""
+    """Return whether the database is empty. Raise `UnknownFormat` if it has an unsupported version."""
     version = _version(connection)
     empty = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()[0] == 0
     if version > FORMAT_VERSION or (version == 0 and not empty):
@@ -90,18 +72,18 @@ def is_new(connection: sqlite3.Connection) -> bool:
 
 
 def migrate(connection: sqlite3.Connection) -> None:
-    """Brings the tables to this program's version, inside the caller's transaction."""
-    assert connection.in_transaction, "half a migration must not stay"
+    """Bring the schema to `FORMAT_VERSION` inside the caller's transaction."""
+    assert connection.in_transaction, "a migration must be atomic"
     database = Database(connection, execute_plugins=False)
-    for migration in _MIGRATIONS[_version(connection) :]:
-        migration(database)
+    if _version(connection) == 0:
+        _create(database)
     connection.execute(f"PRAGMA user_version = {FORMAT_VERSION}")
 
 
 def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
-    """Grows the WAL to its working size, unless it has kept it, and begins it anew.
+    """Preallocate and restart the WAL, because overwriting allocated blocks avoids file system journal commits.
 
-    Best effort: a full disk must not keep a node down.
+    This is best effort: a full disk must not prevent startup.
     """
     working_bytes = (CHECKPOINT_FRAMES + CHECKPOINT_FRAMES // 4) * (PAGE_BYTES + 24)
     try:
@@ -115,7 +97,7 @@ def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
 
 
 def release_free_pages(connection: sqlite3.Connection) -> None:
-    """Returns some of the free pages to the file system, where there are more than the log soon needs again."""
+    """Return a bounded number of the free pages beyond `FREE_PAGES_MAX` to the file system."""
     (free,) = connection.execute("PRAGMA freelist_count").fetchone()
     if free > FREE_PAGES_MAX:
         connection.execute(f"PRAGMA incremental_vacuum({min(free - FREE_PAGES_MAX, _VACUUM_PAGES)})").fetchall()
@@ -143,23 +125,12 @@ def _create(database: Database) -> None:
         not_null={"kind", "round", "node", "checksum", "chain"},
     )
     database.create_table("meta", {"name": str, "value": str, "checksum": int}, pk="name")
-    database.create_table("ballast", {"bytes": bytes})
-
-
-_MIGRATIONS: tuple[Callable[[Database], None], ...] = (_create,)
-FORMAT_VERSION = len(_MIGRATIONS)
-
-
-SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
-"""What reading a damaged database raises: SQLite quotes what it finds, and Python's module cannot decode all of it."""
-
-_CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-"""SQLITE_ERROR: a flipped bit in the schema makes a column unknown."""
+    database.create_table("ballast", {"bytes": bytes})  # scratch table for allocate_wal
 
 
 @contextmanager
 def translate_errors(path: Path) -> Iterator[None]:
-    """Raises DiskFull, UnreadableLog or DirectoryUnusable in their place."""
+    """Convert SQLite and OS errors into `DiskFull`, `UnreadableLog` or `DirectoryUnusable`."""
     try:
         with translate_os_errors(path):
             yield
@@ -171,10 +142,11 @@ def translate_errors(path: Path) -> Iterator[None]:
 
 
 def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
-    """What SQLite said, without the line breaks of what it quotes."""
+    """Return SQLite's error message on a single line."""
     message = error.object.decode(errors="replace") if isinstance(error, UnicodeDecodeError) else str(error)
     return " ".join(message.split())
 
 
 def is_disk_full(error: Exception) -> bool:
+    """Return whether `error` is SQLITE_FULL."""
     return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL

@@ -1,14 +1,6 @@
-"""Cutting the log: a prefix of the append order goes, and an anchor takes its place (L10).
+"""The production acceptor log: append-only records in SQLite, verified in full at every start.
 
-The anchor has what the prefix amounts to: the last sequence and its chain hash, which the next record continues; the
-highest promise; the first slot that the log still answers for. Whoever reads the log later proves the rest as before.
-
-The acceptor log in SQLite: append-only records, one commit per write, proved whole at every start.
-
-It keeps L2 (``append`` returns when the write is durable) and L11 (what cannot be proved whole is not opened), and
-decides nothing else. Start reading at ``open``: it tells the order in which a node finds out who it is.
-
-The hot path is one ``executemany`` inside one transaction; checksums and hashes are made before it, in memory.
+Each `append` is one transaction with one fsync, followed by an update of the high-water file.
 """
 
 import sqlite3
@@ -36,7 +28,7 @@ from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
 from kvstore.storage.interface import ClusterInfo, Identity, LogStats, RecoveredLog, validate_cluster_info
 from kvstore.storage.meta import Meta, write_anchor, write_cluster_info, write_identity, write_peer_sequences
-from kvstore.storage.records import Anchor, Row, build_rows
+from kvstore.storage.records import Row, build_rows
 from kvstore.storage.recovery import (
     RESET_SEQUENCE_GAP,
     check_owner,
@@ -49,48 +41,35 @@ from kvstore.storage.recovery import (
 )
 from kvstore.storage.schema import is_disk_full, translate_errors
 
-__all__ = ["SqliteAcceptorLog", "cut_prefix"]
-
-
-def cut_prefix(connection: sqlite3.Connection, index: LogIndex, *, end: int, first_slot: Slot) -> Anchor:
-    """Deletes the records up to the sequence ``end``, in the caller's transaction; returns what takes their place."""
-    chain = index.anchor.chain
-    if end > index.anchor.sequence:
-        (chain,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
-        connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
-    anchor = index.anchor_at(end, chain=chain, first_slot=first_slot)
-    write_anchor(connection, anchor)
-    return anchor
-
-
 _INSERT = (
     "INSERT INTO records (sequence, kind, slot, round, node, value, checksum, chain) VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 )
 _SELECT = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
-_PEER_SEQUENCE_INTERVAL = 64  # they change with every answer of a peer, and storing them makes a commit a sixth slower
+_PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
 
 
 class SqliteAcceptorLog:
-    """An ``AcceptorLog``. Belongs to the thread that opened it."""
+    """An `AcceptorLog` in a data directory. Create it with `open` and use it only on that thread."""
 
     @classmethod
     def open(
-        cls,
-        directory: Path,
-        *,
-        node_id: NodeId,
-        peers: Mapping[NodeId, str] | None = None,
-        lease_ms: int | None = None,
+        cls, directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str] | None = None, lease_ms: int | None = None
     ) -> Self:
-        """Opens, or gives birth to, the log of ``node_id``, in a directory that is created where it is missing.
+        """Lock the directory, initialize or verify its log, and start a new incarnation.
 
-        Raises StorageError, nothing written, unless this is provably the whole log of this node, in the cluster that
-        formed with ``peers`` and ``lease_ms`` (where they are given and it has formed). The next incarnation begins.
+        Args:
+            directory: The data directory, which is created if missing.
+            node_id: The node that must own the log.
+            peers: If given, must match the peer addresses stored at cluster bootstrap.
+            lease_ms: If given, must match the read lease duration stored at cluster bootstrap.
+
+        Raises:
+            StorageError: If the log is in use, corrupt or does not match the arguments. It is left unchanged.
         """
         with ExitStack() as undo:
             data = DataDirectory(directory)
-            check_owner(data, read_mark(data.high_water), node_id)  # before even the lock is touched
+            check_owner(data, read_mark(data.high_water), node_id)  # before writing the lock file
             data.lock()
             undo.callback(data.unlock)
             mark = read_mark(data.high_water)
@@ -128,7 +107,6 @@ class SqliteAcceptorLog:
         meta: Meta,
         index: LogIndex,
     ) -> None:
-        """Use ``open``."""
         self.directory = data
         self._connection = connection
         self._high_water = high_water
@@ -137,7 +115,7 @@ class SqliteAcceptorLog:
         self._index = index
         self._peer_sequences = dict(meta.peer_sequences)
         self._peers_changed = False
-        self._peers_due = 0
+        self._peers_due = 0  # commit count at which the peer sequences are next stored
         self._commits = 0
         self._wal_frames = 0
         self._failure: str | None = None
@@ -145,22 +123,26 @@ class SqliteAcceptorLog:
 
     @property
     def identity(self) -> Identity:
+        """The owner of this log."""
         return self._identity
 
     @property
     def cluster_info(self) -> ClusterInfo | None:
+        """The result of cluster bootstrap, or None before it completes."""
         return self._cluster_info
 
     @property
     def sequence(self) -> int:
+        """Sequence number of the last durable record."""
         return self._index.sequence
 
     @property
     def slot_range(self) -> tuple[Slot, Slot]:
-        """Where the log begins, and one past the highest slot that has a record."""
+        """The start of the log, and one past its highest recorded slot."""
         return self._index.anchor.first_slot, self._index.slots.end
 
     def append(self, write: Write) -> None:
+        """Commit the records and advance the high-water mark. See `AcceptorLog.append` for errors."""
         index = self._index
         rows = build_rows(write.records, sequence=index.sequence, chain=index.chain)
         assert rows, f"write {write.write_id} has no records"
@@ -176,73 +158,74 @@ class SqliteAcceptorLog:
             self._checkpoint()
 
     def recover(self, *, from_slot: Slot) -> RecoveredLog:
+        """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
         return self._index.recover(from_slot=from_slot, read=self._read)
 
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
+        """Return the slots [start, end), up to the first gap or `bytes_max`."""
         return self._index.read_decided(start, end, bytes_max=bytes_max, read=self._read)
 
     def truncate(self, *, first_slot: Slot) -> None:
-        end = self._index.truncation_point(
-            first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence
-        )
+        """Discard the slots below `first_slot`, replacing their records with an anchor for the hash chain."""
+        index, connection = self._index, self._connection
+        end = index.truncation_point(first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence)
         with self._transaction():
-            anchor = cut_prefix(self._connection, self._index, end=end, first_slot=first_slot)
-        self._index.truncate(anchor)
+            chain = index.anchor.chain
+            if end > index.anchor.sequence:
+                (chain,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
+                connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
+            anchor = index.anchor_at(end, chain=chain, first_slot=first_slot)
+            write_anchor(connection, anchor)
+        index.truncate(anchor)
         self._write_high_water_mark()
         with translate_errors(self.directory.database):
             schema.release_free_pages(self._connection)
         self._checkpoint()
 
-    def store_cluster_info(
-        self,
-        *,
-        cluster_id: bytes,
-        storage_ids: Mapping[NodeId, bytes],
-        peers: Mapping[NodeId, str],
-        alpha: int,
-        lease_ms: int = 0,
-    ) -> None:
-        cluster_info = ClusterInfo(
-            cluster_id=cluster_id, storage_ids=dict(storage_ids), peers=dict(peers), alpha=alpha, lease_ms=lease_ms
-        )
+    def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
+        """Durably store the result of cluster bootstrap."""
         if not validate_cluster_info(self._cluster_info, cluster_info, self._identity):
             return
         with self._transaction():
             write_cluster_info(self._connection, cluster_info)
         self._cluster_info = cluster_info
-        self._identity = replace(self._identity, cluster_id=cluster_id)
+        self._identity = replace(self._identity, cluster_id=cluster_info.cluster_id)
         self._write_high_water_mark()
 
     def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+        """Remember a peer's log sequence, to be stored with a later commit."""
         if log_sequence > self.peer_sequence(node_id):
             if log_sequence - self.peer_sequence(node_id) >= RESET_SEQUENCE_GAP:
-                self._peers_due = self._commits  # its log was begun anew: with the next promise to it this is durable
+                # The peer reset its log. That must be durable no later than the promise that lets it recover.
+                self._peers_due = self._commits
             self._peer_sequences[node_id] = log_sequence
             self._peers_changed = True
 
     def peer_sequence(self, node_id: NodeId) -> int:
+        """Return the highest sequence recorded for a peer, or 0."""
         return self._peer_sequences.get(node_id, 0)
 
     def stats(self) -> LogStats:
-        return LogStats(
-            commits=self._commits, records=self._index.records, bytes_on_disk=self.directory.bytes_on_disk()
-        )
+        """Return size and commit counters."""
+        size = self.directory.bytes_on_disk()
+        return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
+        """Store pending peer sequences, close the files and unlock the directory. Idempotent."""
         if self._closed:
             return
         self._closed = True
-        with ExitStack() as steps:  # the lock goes last, whatever fails before
+        with ExitStack() as steps:  # Unlock last, even if an earlier step fails.
             steps.callback(self.directory.unlock)
             steps.callback(self._connection.close)
             steps.callback(self._high_water.close)
             if self._peers_changed and self._failure is None:
                 self._peers_due = self._commits
                 with suppress(DiskFull), self._transaction():
-                    pass  # what peers said of themselves may be older after a restart
+                    pass  # The commit stores the peer sequences. Losing them only weakens rollback detection.
 
     def abandon(self) -> None:
-        """Lets go of the files and commits nothing more: what a crash of the process leaves. Again: nothing."""
+        """Close the files without committing anything more, as a process crash would. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -262,7 +245,7 @@ class SqliteAcceptorLog:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """One commit. Raises DiskFull, nothing changed, or LogWriteFailed, after which every further write does too."""
+        """Commit the body. `DiskFull` rolls it back; after `LogWriteFailed`, every later write fails too."""
         if self._failure is not None:
             raise LogWriteFailed(self.directory.database, reason=f"an earlier write failed: {self._failure}")
         try:
@@ -291,7 +274,6 @@ class SqliteAcceptorLog:
         return LogWriteFailed(self.directory.database, reason=self._failure)
 
     def _write_high_water_mark(self) -> None:
-        """Tells the high-water file what is durable now."""
         try:
             self._high_water.write(self._index.high_water_mark(self._identity))
         except LogWriteFailed as error:
@@ -304,12 +286,11 @@ class SqliteAcceptorLog:
             busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.Error as error:
             if is_disk_full(error):
-                return  # the commit stands, the WAL goes on growing, the next write may say DiskFull
+                return  # The commit is durable in the WAL; a later write may raise DiskFull.
             raise self._write_error(error) from error
-        assert not busy, "somebody else reads the database of the one owner"
+        assert not busy, "checkpoint blocked despite the exclusive lock"
 
     def _read(self, sequence: int) -> Row | None:
-        """Raises UnreadableLog."""
         with translate_errors(self.directory.database):
             found = self._connection.execute(_SELECT, (sequence,)).fetchall()
         return Row._make(found[0]) if found else None

@@ -21,6 +21,7 @@ from kvstore.state import Store
 from kvstore.state.errors import StateFailed
 from kvstore.state.schema import mark_installed
 from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.interface import ClusterInfo
 from tests.storage.helpers import accept, open_sqlite, write
 
 PEERS = {NodeId(1): "127.0.0.1:1", NodeId(2): "127.0.0.1:2"}
@@ -30,7 +31,9 @@ NONSENSE = b"this is no database" * 100
 def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
     me = log.identity.node_id
     log.store_cluster_info(
-        cluster_id=b"cluster1", storage_ids=dict.fromkeys(PEERS, log.identity.storage_id), peers=PEERS, alpha=64
+        ClusterInfo(
+            cluster_id=b"cluster1", storage_ids=dict.fromkeys(PEERS, log.identity.storage_id), peers=PEERS, alpha=64
+        )
     )
     return recover_replica(
         log,

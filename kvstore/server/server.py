@@ -49,6 +49,7 @@ from kvstore.state.restore import finish_restore, read_origin
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
+from kvstore.storage.interface import ClusterInfo
 from kvstore.storage.interface import ClusterInfo as StoredFormation
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
 from kvstore.transport.hello import bootstrap_cluster
@@ -334,11 +335,13 @@ class Server:
                     "kv-admin recover on this directory and kv-admin restore on the result"
                 )
             log.store_cluster_info(
-                cluster_id=outcome.cluster_id,
-                storage_ids=outcome.storage_ids,
-                peers=bootstrap.peers,
-                alpha=_ALPHA,
-                lease_ms=self._config.lease_ms,
+                ClusterInfo(
+                    cluster_id=outcome.cluster_id,
+                    storage_ids=outcome.storage_ids,
+                    peers=bootstrap.peers,
+                    alpha=_ALPHA,
+                    lease_ms=self._config.lease_ms,
+                )
             )
             bootstrap.on_persisted(outcome)
             logger.info(

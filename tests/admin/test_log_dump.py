@@ -14,7 +14,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.cli.admin import cli
-from tests.storage.helpers import a_place_in_use, accept, edit, flip, open_sqlite, promise, write
+from tests.storage.helpers import accept, edit, flip, open_sqlite, promise, random_used_offset, write
 
 RECORDS = 40
 
@@ -65,9 +65,9 @@ def overwrite_a_page(directory: Path) -> None:
 @pytest.mark.parametrize(
     ("damage", "said", "unread_max"),
     [
-        (flip_a_value, "record 22 of the acceptor log is corrupt: its checksum is 0x", 1),
-        (break_the_chain, "record 22 of the acceptor log does not continue the one before it: its chain hash is 00", 1),
-        (change_the_types, "record 22 of the acceptor log is corrupt: its checksum is 0x", 1),
+        (flip_a_value, "record 22 of the acceptor log is corrupt: stored checksum ", 1),
+        (break_the_chain, "record 22 of the acceptor log breaks the hash chain: stored 00", 1),
+        (change_the_types, "record 22 of the acceptor log is corrupt: stored checksum ", 1),
         (delete_a_record, "record 22 of the acceptor log is missing: record 23 was found in its place", 1),
         (overwrite_a_page, " of the acceptor log cannot be read: database disk image is malformed", 3),
     ],
@@ -105,7 +105,7 @@ def test_a_log_that_lost_its_end_is_told_up_to_there(directory: Path) -> None:
     edit(directory, f"DELETE FROM records WHERE sequence = {RECORDS}")
     done, found = dumped(directory)
     assert (done.exit_code, len(found)) == (1, RECORDS - 1)
-    assert "records were lost: the high-water file says sequence 40, the database says sequence 39" in done.output
+    assert "records were lost (high-water file: sequence 40; database: sequence 39)" in done.output
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_a_bit_flipped_anywhere_keeps_it_from_nothing(directory: Path) -> None:
     intact = log.read_bytes()
     marked = 0
     for _ in range(60):
-        flip(log, a_place_in_use(log, rng), rng.randrange(8))
+        flip(log, random_used_offset(log, rng), rng.randrange(8))
         done, found = dumped(directory)
         assert isinstance(done.exception, SystemExit | None), repr(done.exception)
         assert len(found) + done.output.count("Error: ") == len(done.output.splitlines())

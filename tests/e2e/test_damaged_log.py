@@ -112,7 +112,7 @@ def test_an_old_copy_of_the_whole_directory_is_found_out_and_heals(tmp_path: Pat
         shutil.rmtree(cluster.node_dir(hurt))
         shutil.copytree(tmp_path / "older", cluster.node_dir(hurt))
         cluster.restart(hurt)
-        wait(lambda: "an old copy of the acceptor log was put back" in cluster.log_path(hurt).read_text())
+        wait(lambda: "the acceptor log was rolled back to an old copy" in cluster.log_path(hurt).read_text())
         wait(lambda: healings(cluster, hurt))
         cluster.terminate(next(node_id for node_id in followers_of(cluster) if node_id != hurt))
         put(cluster, hurt, 2)

@@ -13,7 +13,7 @@ from kvstore.devcluster.state import wait_until
 from tests.e2e.clusters import WAIT_S, answers_itself, running
 from tests.e2e.test_damaged_log import HEALED
 from tests.e2e.test_snapshots import SHORT_LOG
-from tests.storage.helpers import a_place_in_use, flip
+from tests.storage.helpers import flip, random_used_offset
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -55,7 +55,7 @@ class Story:
             elif file.read_bytes().rstrip(b"\0"):
                 used.append(file)
         file = self._rng.choice(used)
-        flip(file, a_place_in_use(file, self._rng), bit=self._rng.randrange(8))
+        flip(file, random_used_offset(file, self._rng), bit=self._rng.randrange(8))
         self.flipped[file.name] += 1
         return file.name
 

@@ -131,7 +131,7 @@ def test_a_file_of_another_node_in_the_right_directory(formed: Formed, copies: F
 
     line = refusal(*formed.flags(1, directory))
 
-    assert f"{directory} has files of two nodes: acceptor.db is that of node {1 + (file == 'acceptor.db')} " in line
+    assert f"{directory} has files of two nodes: acceptor.db belongs to node {1 + (file == 'acceptor.db')} " in line
     assert picture(directory) == before
 
 
@@ -211,8 +211,8 @@ def test_a_flipped_bit_in_the_log_of_a_single_node(tmp_path: Path) -> None:
 
     line = refusal(*alone.flags(1, directory))
 
-    assert f"record {sequence} of the acceptor log is corrupt: its checksum is 0x" in line
-    assert "its content gives 0x" in line
+    assert f"record {sequence} of the acceptor log is corrupt: stored checksum " in line
+    assert ", computed " in line
     assert "must not vote" in line
     assert "restore a backup: kv-admin restore" in line
     assert picture(directory) == before

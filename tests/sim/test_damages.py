@@ -15,11 +15,11 @@ from tests.sim.stories import elect, read, start_world, write
 Strike = Callable[[LogFiles, Random], bool]
 
 DAMAGES: dict[str, tuple[Strike, str]] = {
-    "a lost file": (LogFiles.lose_file, "is not whole"),
+    "a lost file": (LogFiles.lose_file, "failed verification"),
     "a flipped bit": (LogFiles.flip_bit, "this node must not vote"),
     "a lost tail": (LogFiles.lose_tail, "records were lost"),
     "a false sync": (LogFiles.lose_synced, "this node must not vote"),
-    "an old log": (LogFiles.roll_back_log, "is not whole"),
+    "an old log": (LogFiles.roll_back_log, "failed verification"),
 }
 
 
@@ -124,5 +124,5 @@ def test_an_old_copy_of_log_and_witness_is_refused_by_the_others() -> None:
     assert world.run_until(lambda: bool(begun), within_s=1.0)
     (event,) = begun
     assert isinstance(event, LogReset)
-    assert event.reason.startswith("an old copy of the acceptor log was put back: node")
+    assert event.reason.startswith("the acceptor log was rolled back to an old copy: node")
     heals(world, hurt)

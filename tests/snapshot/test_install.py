@@ -55,7 +55,7 @@ def test_a_bit_that_changed_on_the_way_to_the_disk_is_found(tmp_path: Path) -> N
     content = database(tmp_path / "sent", "new")
     arrive(incoming, content)
     flip(incoming.path, len(content) - 100)
-    with pytest.raises(CorruptSnapshot, match=r"its digest is .*; it is fetched anew"):
+    with pytest.raises(CorruptSnapshot, match=r"its digest is .*; it will be fetched again"):
         incoming.verify()
 
 

@@ -71,7 +71,7 @@ def flip(file: Path, offset: int, bit: int = 0) -> None:
     file.write_bytes(content)
 
 
-def a_place_in_use(file: Path, rng: Random) -> int:
+def random_used_offset(file: Path, rng: Random) -> int:
     """An offset where something is written. Most pages of a log are free, and say nothing to anybody."""
     content = file.read_bytes()
     start, end = 0, len(content.rstrip(b"\0"))

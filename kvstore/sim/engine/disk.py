@@ -27,6 +27,7 @@ from kvstore.sim.engine.events import CommitLost, CommitPersisted, CommitStarted
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.high_water import HighWaterMark
+from kvstore.storage.interface import ClusterInfo
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
 from kvstore.storage.meta import Meta
 from kvstore.storage.records import Row, build_rows
@@ -291,7 +292,9 @@ class SimulatedDisk:
         storage_ids = {node_id: bytes([node_id]) * 16 for node_id in self._peers} | {
             self._node_id: log.identity.storage_id
         }
-        log.store_cluster_info(cluster_id=_CLUSTER_ID, storage_ids=storage_ids, peers=self._peers, alpha=self._alpha)
+        log.store_cluster_info(
+            ClusterInfo(cluster_id=_CLUSTER_ID, storage_ids=storage_ids, peers=self._peers, alpha=self._alpha)
+        )
         self._log = log
         return log
 

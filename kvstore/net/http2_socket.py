@@ -1,9 +1,7 @@
-"""What is sent in one streaming call, as its reader has room: so a slow one cannot fill the memory.
+"""The asyncio driver of a server-side HTTP/2 connection.
 
-A connection that somebody else began, on its socket: what both ends of it need, whoever serves the calls.
-
-All that is answered in one pass of the event loop leaves in one write. Who reads too slowly is not read from either
-until it has caught up: whatever it asked for would only wait here.
+All output of one event loop iteration goes out in one write. While the socket's write buffer is full, reading and
+response streams are paused, so a slow client cannot make responses pile up in memory.
 """
 
 import asyncio
@@ -13,10 +11,10 @@ from typing import Final, Generic, TypeVar, cast
 
 from kvstore.net.http2 import Calls, Connection
 
-__all__ = ["Http2Socket", "StreamWriter"]
-
 
 class StreamWriter:
+    """Sends the messages of one response stream, with backpressure."""
+
     def __init__(self, stream_id: int, calls: Calls, flush_soon: Callable[[], None]) -> None:
         self._stream_id = stream_id
         self._calls = calls
@@ -25,17 +23,17 @@ class StreamWriter:
         self._drain_waiter: asyncio.Future[None] | None = None
 
     def pause(self) -> None:
-        """The other side reads too slowly."""
+        """Make `send` block until `resume` is called."""
         self._writable = False
 
     def resume(self) -> None:
-        """It has caught up."""
+        """Unblock `send`."""
         self._writable = True
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_result(None)
 
     async def send(self, message: bytes) -> None:
-        """Returns when there is room for more."""
+        """Queue a message, then wait until the stream is writable."""
         self._writable &= self._calls.send(self._stream_id, message)
         self._flush_soon()
         if not self._writable:
@@ -44,14 +42,20 @@ class StreamWriter:
 
 
 _LINGER_S: Final = 1.0
-"""A connection that ended waits so long for the other side to read on and leave."""
+"""Time that the client gets to read the remaining output and disconnect, after GOAWAY."""
 
 StreamT = TypeVar("StreamT", bound=StreamWriter)
 
 
 class Http2Socket(asyncio.Protocol, Generic[StreamT]):
-    """Its heirs read in ``data_received``, keep the calls that send more than one message in ``_streams``, and call
-    ``_flush_soon`` when they have answered. ``gone`` is called when the connection has ended.
+    """Base class of accepted HTTP/2 connections.
+
+    A subclass implements `data_received`, registers response streams in `_streams`, and calls `_flush_soon` after
+    producing output.
+
+    Args:
+        connection: The protocol state.
+        on_closed: Called once the socket is closed.
     """
 
     def __init__(self, connection: Connection, on_closed: Callable[[], None]) -> None:
@@ -67,19 +71,19 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
 
     def close(self) -> None:
-        """Takes no more calls and cancels those that are open. What was answered still reaches one who reads."""
+        """Send GOAWAY and cancel the open calls. Output that is already written is still delivered."""
         self._connection.close()
         self._flush()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
-        """Returns when nothing is left of it; cuts it off when the time is up."""
+        """Wait for the socket to close, and abort the connection after `timeout_s`."""
         await asyncio.wait((self._close_waiter,), timeout=timeout_s)
         if self._transport is not None:
             self._transport.abort()
         await asyncio.wait((self._close_waiter,))
 
     def abort(self) -> None:
-        """At once, with all that waits for it."""
+        """Close immediately, discarding buffered output."""
         assert self._transport is not None
         self._connection.close()
         self._transport.abort()
@@ -90,10 +94,12 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's are none by descent
+        """Send the server's initial SETTINGS."""
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
         self._flush()
 
     def pause_writing(self) -> None:
+        """Pause reading and all response streams, because the write buffer is full."""
         assert self._transport is not None
         if not self._transport.is_closing():
             self._transport.pause_reading()
@@ -102,6 +108,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._paused = True
 
     def resume_writing(self) -> None:
+        """Resume reading and all response streams."""
         assert self._transport is not None
         if not self._transport.is_closing():
             self._transport.resume_reading()
@@ -110,6 +117,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._paused = False
 
     def connection_lost(self, _error: Exception | None) -> None:
+        """Cancel the open calls and report that the socket is closed."""
         self._connection.close()
         self._close_waiter.set_result(None)
         self._on_closed()
@@ -123,14 +131,14 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._flush_scheduled = False
         assert self._transport is not None
         output = self._connection.take_output()
-        if output and not self._transport.is_closing():  # uvloop refuses to write to who has left
+        if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
             self._transport.write(output)
         if self._connection.closed and not self._lingering and not self._transport.is_closing():
-            # To close a socket with something unread in it would take back what is on its way to the other side.
+            # Half-close: closing a socket with unread input sends a TCP reset, which can discard output in flight.
             self._lingering = True
             if self._transport.can_write_eof():
-                with contextlib.suppress(OSError):  # it may have left
+                with contextlib.suppress(OSError):  # the client may have disconnected
                     self._transport.write_eof()
             else:
-                self._transport.close()  # TLS says goodbye, and waits for the other side's
+                self._transport.close()  # TLS sends close_notify and waits for the client's
             self._loop.call_later(_LINGER_S, self._transport.abort)

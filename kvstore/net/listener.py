@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, cast
 
-__all__ = ["ConnectionLimits", "Evictable", "Listener", "Spawn", "bind_socket", "connection_limits", "is_wildcard"]
-
 logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 1024

@@ -1,4 +1,4 @@
-"""Which ports a local cluster uses, and whether they are free."""
+"""Allocation of free ports for local clusters."""
 
 import os
 import random
@@ -7,24 +7,22 @@ from typing import Final
 
 from kvstore.net import bind_socket
 
-__all__ = ["HOST", "PORTS_PER_NODE", "BasePort", "free_base_port", "is_free"]
-
 HOST: Final = "127.0.0.1"
 PORTS_PER_NODE: Final = 10
 
 
 class BasePort(int):
-    """A number, claimed as long as this object lives: ``free_base_port`` gives it to nobody else, in any process.
+    """The first port of a block, reserved against other callers of `free_base_port` while this object lives.
 
-    The ports of a node that has not started yet, or is dead for a while, look free. So who asks for some binds the base
-    port for UDP too, which nobody here uses. Raises OSError where somebody else has done that. ``getaddrinfo`` takes no
-    kind of int but int itself: give it ``int(port)``.
+    The TCP ports of a stopped node look free, so the reservation binds the base port for UDP, which works across
+    processes. Pass `int(port)` to `getaddrinfo`, which rejects subclasses of int.
     """
 
     _claim: int
-    """The socket's descriptor: a socket object would complain of not having been closed."""
+    """The UDP socket's descriptor. A socket object would emit a ResourceWarning when collected."""
 
     def __new__(cls, port: int) -> "BasePort":
+        """Reserve `port`, or raise `OSError` if it is already reserved."""
         with socket.socket(type=socket.SOCK_DGRAM) as claim:
             claim.bind((HOST, port))
             claimed = super().__new__(cls, port)
@@ -36,9 +34,9 @@ class BasePort(int):
 
 
 def free_base_port(*, nodes: int = 3) -> BasePort:
-    """A base port with which all ports of a local cluster are free, and stay so as long as the returned object lives.
+    """Reserve a block of ports in which the client and peer ports of `nodes` nodes are free.
 
-    Below the range from which systems pick ports for outgoing connections, so that none of those takes one meanwhile.
+    The block lies below the ephemeral range, so outgoing connections cannot take its ports.
     """
     rng = random.SystemRandom()  # two test runs with the same seed must not try the same ports in the same order
     for base in rng.sample(range(10_000, 32_000, PORTS_PER_NODE * 10), k=200):
@@ -52,7 +50,7 @@ def free_base_port(*, nodes: int = 3) -> BasePort:
 
 
 def is_free(address: str) -> bool:
-    """Whether a server could listen on ``HOST:PORT`` now. False too where this machine does not have the address."""
+    """Return whether a server on this machine could listen on `HOST:PORT` now."""
     try:
         bind_socket(address).close()
     except OSError:

@@ -1,7 +1,7 @@
-"""The state machine: etcd's data model in SQLite, deterministic, driven by decided slots.
+"""The replicated state machine: etcd's MVCC data model, stored in SQLite.
 
-``Store`` is the one object; ``schema.open_state`` opens its file, ``validate`` holds the checks that need no state, and
-``errors`` everything it refuses.
+`Store` applies decided slots and serves reads, and `open_state` opens its database. Other packages also use
+`validation` for stateless request checks and `errors` for the exceptions.
 """
 
 from kvstore.state.history import Change

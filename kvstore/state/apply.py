@@ -1,7 +1,7 @@
-"""One entry of a batch: was it answered before, what does it do, what is its answer.
+"""Execution of log entries: deduplication by session, then dispatch by command type.
 
-A refusal changes nothing but the session that keeps it. An entry of an unknown kind comes from a newer version and
-stops this replica, which could only diverge.
+A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
+newer release and stops the replica, because skipping it would make the replicas diverge.
 """
 
 from google.protobuf.message import DecodeError, Message
@@ -32,8 +32,6 @@ from kvstore.state.sessions import Sessions, logical_size
 from kvstore.state.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
 from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn
 from kvstore.state.work import BYTES_PER_UNIT, Work
-
-__all__ = ["Executor", "decode_batch"]
 
 
 def decode_batch(data: bytes) -> CommandBatch:
@@ -76,7 +74,7 @@ class Executor:
         self._budget = budget
 
     def apply(self, slot: int, entry: Entry) -> Work[Result]:
-        """Applies one decided entry."""
+        """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
         if entry.HasField("put_batch"):
             return self._apply_put_batch(slot, entry)
         return self._apply(slot, entry, entry.session, entry.sequence, entry.unanswered_from)
@@ -87,7 +85,7 @@ class Executor:
         try:
             result = self._sessions.lookup(session, sequence, slot, unanswered_from)
         except RequestRejected as error:
-            return Rejection.from_error(error)  # not kept: it is no answer, it says that there is none
+            return Rejection.from_error(error)  # not cached: the command was never executed
         if result is None:
             result = yield from self._once(slot, entry)
             self._sessions.record(session, sequence, result)
@@ -101,9 +99,9 @@ class Executor:
         return result
 
     def _apply_put_batch(self, slot: int, entry: Entry) -> Work[PutBatchResult]:
-        """All at once where every put is new and certainly succeeds; else one by one, which comes to the same."""
+        """Apply the puts in bulk if all are new and none can fail, otherwise one by one."""
         keys, values = list(entry.put_batch.keys), list(entry.put_batch.values)
-        assert len(keys) == len(values) > 0, f"slot {slot} has a run of {len(keys)} keys and {len(values)} values"
+        assert len(keys) == len(values) > 0, f"slot {slot}: put batch has {len(keys)} keys and {len(values)} values"
         session, sequence, unanswered_from = entry.session, entry.sequence, entry.unanswered_from
         cannot_fail = all(keys) and not self._alarms
         if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, unanswered_from):
@@ -210,7 +208,7 @@ class Executor:
         return LeasesExpired(tuple(ended))
 
     def _revoke(self, lease_id: int) -> Work[bool]:
-        """Deletes the lease and its keys, these in one revision. False where there is none."""
+        """Delete a lease and, in one revision, its keys. Return whether the lease existed."""
         revisions, leases = self._revisions, self._revisions.leases
         if leases.get(lease_id) is None:
             return False

@@ -4,7 +4,7 @@ A command is measured before it writes anything, so a rejection needs no rollbac
 instead of values, stops at the first limit, and gives an upper bound on what the command then costs.
 
 Every replica must reach the same verdict (invariant: Determinism). Only logical quantities are therefore counted: live
-keys, the lengths of keys and values, and history since the compacted revision. Rows that wait for the sweep, caches
+keys, the lengths of keys and values, and history since the compacted revision. Rows awaiting garbage collection, caches
 and encoded sizes never count. Any change to a limit or to the way of counting needs a new `LIMITS_VERSION`, and
 batches that carry an older one must keep their outcome.
 
@@ -33,8 +33,6 @@ from kvstore.state.validation import (
 )
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
-__all__ = ["Budget"]
-
 # Work is counted in steps. One step passes over an index entry, as counting a key or skipping a deleted one does.
 _KEY_STEPS: Final = 20
 _SCAN_STEPS: Final = 4 * _KEY_STEPS
@@ -51,7 +49,7 @@ _SKIPPED_VALUE_DIVISOR: Final = 256
 _PAGE_KEYS: Final = 4096
 
 _GARBAGE_MAX: Final = 500_000
-"""Compacted tombstones that a slot passes over before it starts to sweep them."""
+"""Compacted tombstones that a slot passes over before it starts to garbage-collect them."""
 
 _UNCOMPACTED: Final = "count(*), total(length(key)) FROM head WHERE (row >= :history OR deleted = 0)"
 _GARBAGE: Final = "count(*) FROM head WHERE row < :history AND deleted"
@@ -67,7 +65,7 @@ class Budget:
 
     Args:
         revisions: The key space.
-        sweep: Removes compacted rows. None for a read-only transaction, during which the sweep runs as usual.
+        gc: Removes compacted rows. None for a read-only transaction, which does not block garbage collection.
 
     Attributes:
         enforced: False while a batch that predates the limits is applied.
@@ -246,7 +244,7 @@ class Budget:
         revisions = self._revisions
         if self._history[0] != self._compacted:
             self._history = (self._compacted, revisions.rows_end_at(self._compacted - 1))
-        # Page boundaries depend on the sweep, so only the totals are charged, cut off just beyond the limit.
+        # Page boundaries depend on garbage collection, so only the totals are charged, capped just beyond the limit.
         entries_max = (_SMALL_STEPS if self._slot_is_full else _STEPS_MAX + _SCAN_STEPS) - self._steps + 1
         entries = changed = key_bytes = 0
         start: bytes | None = keys.start
@@ -272,9 +270,9 @@ class Budget:
         return [int(column) for column in self._revisions.connection.execute(sql, parameters).fetchone()]
 
     def _assist_gc(self, gc: GarbageCollector, page: Interval) -> int:
-        """Sweep in proportion to the compacted tombstones in `page`, and return the work units spent.
+        """Collect garbage in proportion to the compacted tombstones in `page`, and return the work units spent.
 
-        Other replicas may have swept them already, so they cannot be charged. Without this, a command could pass over
+        Other replicas may have removed them already, so they cannot be charged. Without this, a command could pass over
         them thousands of times for free.
         """
         (garbage,) = self._select(_GARBAGE, page)

@@ -1,16 +1,8 @@
-"""A checksum for every row of the history, so that no flipped bit is ever served (L11).
+"""Row checksums, and the tables that carry them.
 
-SQLite keeps none: a bit that flips in a value is read as it is, and ``integrity_check`` finds nothing wrong. CRC-32
-over key and value, begun with the row's numbers folded into one: any single bit that differs in any of them shows. It
-guards against disks, not against people.
-
-Where the key's rows before this one are is each replica's own affair, since sweeps differ. So these numbers are added
-to what is stored: ``CHECKSUM`` takes them off again, and what is left is the same on all replicas.
-
-Tables whose rows end with a checksum of their columns, so that no flipped bit in one is ever believed (L11).
-
-Rows are written and read through a ``SealedTable``: there is no way past the checksum. The history has its own, made
-for many rows at once (``checksums``), and ``head`` none: whatever it says, the history says too (``verification``).
+SQLite has no checksums: it returns a flipped bit as data, and `integrity_check` does not notice. Rows therefore end in
+a CRC-32, which detects disk faults but not tampering. `revisions` has its own, faster checksum. `head` has none, as
+`verification` checks it against `revisions`. All other tables are accessed through a `ChecksummedTable`.
 """
 
 import sqlite3
@@ -20,34 +12,18 @@ from zlib import crc32
 
 from kvstore.state.errors import StateCorrupt
 
-__all__ = [
-    "ALARMS",
-    "CHECKSUM",
-    "CHECKSUMMED_TABLES",
-    "CONFIGURATIONS",
-    "LEASES",
-    "LEASE_KEYS",
-    "MEMBERS",
-    "META",
-    "PROGRESS",
-    "RESPONSES",
-    "ROW",
-    "SESSIONS",
-    "ChecksummedTable",
-    "check_row",
-    "check_rows",
-    "record_checksum",
-    "row_checksum",
-]
-
 CHECKSUM: Final = "checksum - previous - milestone - ordinal"
+"""The stored checksum includes the links to a key's older rows, which depend on local garbage collection.
+Subtracting them gives a value that is equal on all replicas.
+"""
 ROW: Final = f"id, revision, key, value, create_revision, version, lease, {CHECKSUM}"
-"""What statements select for ``check_row``."""
+"""The columns that `check_row` takes."""
 
 
 def row_checksum(  # noqa: PLR0917 - called for every row that is written or read
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
 ) -> int:
+    """Compute the checksum of a `revisions` row. The integer columns are folded into the CRC's initial value."""
     wide = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
     return crc32(value, crc32(key, row ^ version ^ wide ^ (wide >> 32)))
 
@@ -55,23 +31,30 @@ def row_checksum(  # noqa: PLR0917 - called for every row that is written or rea
 def check_row(  # noqa: PLR0917 - called for every row that is read
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int, checksum: int
 ) -> None:
-    """Raises StateDamaged."""
+    """Raise `StateCorrupt` if a `revisions` row does not match its checksum."""
     try:
         computed = row_checksum(row, revision, key, value, create_revision, version, lease)
     except TypeError:  # a flipped bit in a row's header changes the types of its columns
         raise StateCorrupt(f"row {row} is unreadable") from None
     if computed != checksum:
-        raise StateCorrupt(f"the checksum of row {row} is {checksum!r}, its content gives {computed}")
+        raise StateCorrupt(f"checksum mismatch in row {row}: stored {checksum!r}, computed {computed}")
 
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-    """Compares rows with their checksums. ``which`` begins with FROM. Raises StateDamaged."""
+    """Run `check_row` on the rows selected by `clause`, which starts with FROM."""
     for row in connection.execute(f"SELECT {ROW} {clause}", parameters):
         check_row(*row)
 
 
 class ChecksummedTable:
-    """The first ``key_length`` columns are its key. ``by_key`` keeps rows in its order, instead of beside an index."""
+    """A table whose last column is a checksum of the others. Reads raise `StateCorrupt` on a mismatch.
+
+    Args:
+        name: Name of the table.
+        columns: Names and types of the columns, excluding the checksum.
+        key_length: Number of leading columns that form the primary key.
+        without_rowid: Whether to create it as a WITHOUT ROWID table.
+    """
 
     def __init__(
         self, name: str, columns: dict[str, type], *, key_length: int = 1, without_rowid: bool = False
@@ -85,30 +68,28 @@ class ChecksummedTable:
         self._select = f"SELECT {names}"
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[tuple[Any, ...]]) -> None:
-        """Adds rows; each takes the place of one with the same key."""
+        """Insert or replace rows."""
         connection.executemany(self._write, [(*row, record_checksum(row)) for row in rows])
 
     def read(self, connection: sqlite3.Connection, clause: str = "", *parameters: object) -> Iterator[tuple[Any, ...]]:
-        """The rows without their checksums. ``which`` is what follows the table's name. Raises StateDamaged."""
+        """Yield verified rows without their checksums. `clause` is the SQL that follows the table name."""
         return self._verify(connection.execute(f"{self._select} FROM {self.name} {clause}", parameters))
 
     def check(self, connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-        """Compares rows with their checksums. ``which`` begins with FROM. Raises StateDamaged."""
+        """Verify the rows selected by `clause`, which starts with FROM."""
         for _ in self._verify(connection.execute(f"{self._select} {clause}", parameters)):
             pass
 
     def _verify(self, rows: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
         for *columns, checksum in rows:
             row = tuple(columns)
-            if record_checksum(row) != checksum:
-                raise StateCorrupt(
-                    f"a row of {self.name} has the checksum {checksum!r}, its content gives {record_checksum(row)}"
-                )
+            if (computed := record_checksum(row)) != checksum:
+                raise StateCorrupt(f"checksum mismatch in table {self.name}: stored {checksum!r}, computed {computed}")
             yield row
 
 
 def record_checksum(row: tuple[Any, ...]) -> int:
-    """CRC-32 of a row's columns and of their types. Fast where only the last one may be long, and is bytes."""
+    """Compute a CRC-32 of a row's values and types. For speed, a long bytes value should be the last column."""
     *others, last = row
     return crc32(last if isinstance(last, bytes) else repr(last).encode(), crc32(repr(others).encode()))
 
@@ -122,12 +103,14 @@ CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "c
 SESSIONS: Final = ChecksummedTable(
     "sessions", {"id": int, "last_slot": int, "highest_sequence": int, "floor": int, "puts": bytes}
 )
+# The sessions' response cache. In the file format, an "answer" is a response and its "weight" is its logical size.
 RESPONSES: Final = ChecksummedTable(
     "answers",
     {"session": int, "sequence": int, "kind": str, "number": int, "weight": int, "body": bytes},
     key_length=2,
     without_rowid=True,
 )
+# See `schema.Progress` for the meaning of the columns.
 PROGRESS: Final = ChecksummedTable(
     "progress",
     {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "swept_revision": int, "rows_end": int}

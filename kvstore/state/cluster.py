@@ -1,10 +1,8 @@
-"""What the nodes of the cluster made known about themselves: names and addresses, by node id.
+"""Replicated cluster metadata: the members' names and URLs, and the active alarms.
 
-Alarms: what members found wrong, and what the whole cluster refuses until they end.
-
-Being replicated, they make every replica refuse the same commands. NOSPACE refuses what makes the state grow; whoever
-wants room deletes and compacts. CORRUPT says that a member's state is wrong: the others go on, as long as they are a
-majority. Where no majority is left whose states are right, every change is refused. Reads are always answered.
+Alarms are replicated so that every replica rejects the same commands. NOSPACE blocks commands that add data, but allows
+deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected members
+are no longer a majority. Neither alarm blocks reads.
 """
 
 import json
@@ -19,17 +17,16 @@ from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
 from kvstore.state.results import MemberPublished
 from kvstore.state.state_hash import StateHash
 
-__all__ = ["Alarms", "Members"]
-
 
 class Members:
-    """A thin face of the members table; publishing is rare."""
+    """The names and URLs that members have published."""
 
     def __init__(self, connection: sqlite3.Connection, state_hash: StateHash) -> None:
         self._connection = connection
         self._hash = state_hash
 
     def all(self) -> list[PublishMember]:
+        """Return the members, sorted by node id."""
         return [
             PublishMember(
                 node_id=node_id, name=name, client_urls=json.loads(client_urls), peer_urls=json.loads(peer_urls)
@@ -38,7 +35,7 @@ class Members:
         ]
 
     def publish(self, member: PublishMember) -> MemberPublished:
-        """The newest word of a node about itself replaces the one before."""
+        """Insert or replace a member's name and URLs."""
         row = (
             member.node_id,
             member.name,
@@ -58,7 +55,7 @@ _BLOCKED_BY_CORRUPT = (*_BLOCKED_BY_NOSPACE, "delete_range", "txn", "lease_revok
 
 
 class Alarms:
-    """Few: one of each kind per member (L13)."""
+    """The active alarms: at most one of each type per member."""
 
     def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, members: Members) -> None:
         self._connection = connection
@@ -66,17 +63,17 @@ class Alarms:
         self._members = members
         self._active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))
         self.corrupt_activations = 0
-        """How often CORRUPT was raised, again or for the first time, since this object was made."""
+        """Number of CORRUPT activations applied by this object, including repeated ones."""
 
     def __bool__(self) -> bool:
         return bool(self._active)
 
     def all(self) -> list[AlarmMember]:
-        """By member, then by kind."""
+        """Return the active alarms, sorted by member and type."""
         return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in self._active]  # type: ignore[arg-type]
 
     def check(self, entry: Entry) -> None:
-        """Raises CorruptCluster or NoSpace where an alarm forbids the command."""
+        """Raise `CorruptCluster` or `NoSpace` if an alarm blocks the command."""
         command = entry.WhichOneof("command")
         kinds = [alarm for _, alarm in self._active]
         corrupt = kinds.count(CORRUPT)
@@ -89,9 +86,13 @@ class Alarms:
             raise NoSpace
 
     def apply(self, request: AlarmRequest) -> list[AlarmMember]:
-        """Those that the request raised, ended or asked for. Neither member 0 nor NONE leaves any out.
+        """Execute etcd's `Maintenance.Alarm`. Member 0 and type NONE are wildcards.
 
-        Only members can raise one, or have any: raises MemberNotFound.
+        Returns:
+            The alarms that were activated, deactivated or listed.
+
+        Raises:
+            MemberNotFound: If the request activates an alarm for an unknown member.
         """
         matching = [
             (member_id, alarm)
@@ -116,7 +117,6 @@ class Alarms:
 
 
 def _contains_put(operations: Iterable[RequestOp]) -> bool:
-    """Whether any branch of a transaction could put something."""
     return any(
         operation.HasField("request_put")
         or (

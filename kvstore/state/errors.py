@@ -1,55 +1,16 @@
-"""What the store refuses, in etcd's words.
+"""Exceptions of the state machine.
 
-etcd's Go client, etcdctl and others compare these texts byte for byte, so they are constants here and nowhere else.
-A ``Refused`` request changed nothing.
-
-``UnknownCommand`` and every ``StateUnusable`` are no answers to a client: they tell the owner of the store that it
-cannot go on.
+A `RequestRejected` is reported to the client. etcd's Go client compares the messages byte for byte, so those taken from
+etcd must not change. `UnknownCommand` and `StateUnusable` mean that the replica cannot continue.
 """
 
 import sqlite3
 
 from kvproto.status import Code
 
-__all__ = [
-    "Code",
-    "Compacted",
-    "CorruptCluster",
-    "DuplicateKey",
-    "FutureRevision",
-    "InvalidCompare",
-    "InvalidSortOption",
-    "KeyNotFound",
-    "KeyNotProvided",
-    "LeaseExists",
-    "LeaseNotFound",
-    "LeaseProvided",
-    "LeaseTtlTooLarge",
-    "LimitExceeded",
-    "MemberNotFound",
-    "NoSpace",
-    "RequestRejected",
-    "RequestTooLarge",
-    "ResponseDropped",
-    "ResponseEvicted",
-    "SequenceInvalid",
-    "SessionExpired",
-    "StateCorrupt",
-    "StateFailed",
-    "StateFormatError",
-    "StateFull",
-    "StateReplaced",
-    "StateUnusable",
-    "TooManyOperations",
-    "UnknownCommand",
-    "ValueProvided",
-    "translate_error",
-    "translate_open_error",
-]
-
 
 class RequestRejected(Exception):
-    """Base of every refusal. ``code`` and ``text`` are what the client sees."""
+    """Base of the errors that a client receives as gRPC status `code` with `message`."""
 
     code: Code = Code.INVALID_ARGUMENT
     message: str
@@ -59,73 +20,89 @@ class RequestRejected(Exception):
 
 
 class KeyNotProvided(RequestRejected):
+    """The key is empty."""
+
     message = "etcdserver: key is not provided"
 
 
 class ValueProvided(RequestRejected):
-    """A put with ``ignore_value`` that carries a value."""
+    """A put with `ignore_value` that carries a value."""
 
     message = "etcdserver: value is provided"
 
 
 class LeaseProvided(RequestRejected):
-    """A put with ``ignore_lease`` that carries a lease."""
+    """A put with `ignore_lease` that carries a lease."""
 
     message = "etcdserver: lease is provided"
 
 
 class StateReplaced(RequestRejected):
-    """A range that was being read when another replica's state took the place of this one."""
+    """A snapshot replaced the database during a read."""
 
     code = Code.UNAVAILABLE
-    message = "etcdserver: this node went on to a snapshot meanwhile"
+    message = "etcdserver: read interrupted by a snapshot install; retry the request"
 
 
 class KeyNotFound(RequestRejected):
-    """``ignore_value`` or ``ignore_lease`` on an absent key; also, as in etcd, an empty operation in a transaction."""
+    """`ignore_value` or `ignore_lease` on an absent key; also, as in etcd, an empty operation in a transaction."""
 
     message = "etcdserver: key not found"
 
 
 class LeaseNotFound(RequestRejected):
+    """The lease was never granted, or has expired or been revoked."""
+
     code = Code.NOT_FOUND
     message = "etcdserver: requested lease not found"
 
 
 class LeaseExists(RequestRejected):
+    """The requested lease id is in use."""
+
     code = Code.FAILED_PRECONDITION
     message = "etcdserver: lease already exists"
 
 
 class LeaseTtlTooLarge(RequestRejected):
+    """The requested TTL exceeds `leases.TTL_MAX_S`."""
+
     code = Code.OUT_OF_RANGE
     message = "etcdserver: too large lease TTL"
 
 
 class DuplicateKey(RequestRejected):
+    """A transaction could write the same key twice."""
+
     message = "etcdserver: duplicate key given in txn request"
 
 
 class TooManyOperations(RequestRejected):
+    """A transaction has too many operations or is nested too deeply."""
+
     message = "etcdserver: too many operations in txn request"
 
 
 class RequestTooLarge(RequestRejected):
+    """The encoded request exceeds `validation.REQUEST_BYTES_MAX`."""
+
     message = "etcdserver: request is too large"
 
 
 class InvalidSortOption(RequestRejected):
+    """A range has an unknown sort order or target."""
+
     message = "etcdserver: invalid sort option"
 
 
 class InvalidCompare(RequestRejected):
-    """A compare with a target or a result that this version does not know. etcd has no text for it: it answers yes."""
+    """A compare has an unknown target or operator. etcd has no such error and treats the compare as true."""
 
     message = "etcdserver: invalid compare option"
 
 
 class NoSpace(RequestRejected):
-    """A member's state has outgrown its quota, and nobody has said yet that there is room again."""
+    """The command would add data while a NOSPACE alarm is active."""
 
     code = Code.RESOURCE_EXHAUSTED
     message = "etcdserver: mvcc: database space exceeded"
@@ -151,16 +128,22 @@ class ResponseDropped(RequestRejected):
 
 
 class CorruptCluster(RequestRejected):
+    """At least half of the members have a CORRUPT alarm."""
+
     code = Code.DATA_LOSS
     message = "etcdserver: corrupt cluster"
 
 
 class MemberNotFound(RequestRejected):
+    """No member has the given id."""
+
     code = Code.NOT_FOUND
     message = "etcdserver: member not found"
 
 
 class FutureRevision(RequestRejected):
+    """The `required` revision is newer than the `current` one."""
+
     code = Code.OUT_OF_RANGE
     message = "etcdserver: mvcc: required revision is a future revision"
 
@@ -171,7 +154,7 @@ class FutureRevision(RequestRejected):
 
 
 class Compacted(RequestRejected):
-    """``first_revision`` is the oldest one that can still be read."""
+    """The `required` revision is older than `first_revision`, the oldest readable one."""
 
     code = Code.OUT_OF_RANGE
     message = "etcdserver: mvcc: required revision has been compacted"
@@ -183,25 +166,25 @@ class Compacted(RequestRejected):
 
 
 class SessionExpired(RequestRejected):
-    """The session is unknown here. What it asked before may have been applied: its fate is unknown (L12)."""
+    """The session does not exist. Its earlier requests may or may not have been applied."""
 
     code = Code.FAILED_PRECONDITION
 
     def __init__(self, session: int) -> None:
-        self.message = f"kvstore: session {session} is unknown or has expired; the fate of its requests is unknown"
+        self.message = f"kvstore: session {session} is unknown or has expired; the outcome of its requests is unknown"
         super().__init__()
         self.session = session
 
 
 class ResponseEvicted(RequestRejected):
-    """The answer, if there was one, is below what the session keeps: the fate of the request is unknown (L12)."""
+    """The session no longer caches the response, so the request may or may not have been applied."""
 
     code = Code.FAILED_PRECONDITION
 
     def __init__(self, *, session: int, sequence: int, floor: int) -> None:
         self.message = (
-            f"kvstore: session {session} keeps no answers up to sequence {floor}; "
-            f"the fate of its request {sequence} is unknown"
+            f"kvstore: session {session} has evicted its responses up to sequence {floor}; "
+            f"the outcome of request {sequence} is unknown"
         )
         super().__init__()
         self.session = session
@@ -210,7 +193,7 @@ class ResponseEvicted(RequestRejected):
 
 
 class SequenceInvalid(RequestRejected):
-    """A session's requests are numbered from 1, within what SQLite can store."""
+    """The sequence number is zero or too large for SQLite."""
 
     def __init__(self, *, session: int, sequence: int) -> None:
         self.message = f"kvstore: session {session} sent sequence {sequence}; sequences go from 1 to 2^63-1"
@@ -218,19 +201,19 @@ class SequenceInvalid(RequestRejected):
 
 
 class UnknownCommand(Exception):
-    """An entry of a kind that this version does not know was decided. To skip it would be to diverge (L5): stop."""
+    """The log contains a command from a newer release. The replica must stop, as skipping it would diverge."""
 
 
 class StateUnusable(Exception):
-    """Base of what is wrong with the database itself."""
+    """Base of the errors that concern the database rather than a request."""
 
 
 class StateFormatError(StateUnusable):
-    """The file is not a state of a format that this version reads, or was made under other limits."""
+    """The database has an unsupported format or was created with different `Limits`."""
 
 
 class StateFull(StateUnusable):
-    """No room on the disk: roll back; the same turn may succeed later."""
+    """The disk is full. The same slots may be applied again once there is space."""
 
 
 class StateFailed(StateUnusable):
@@ -238,28 +221,28 @@ class StateFailed(StateUnusable):
 
 
 class StateCorrupt(StateFailed):
-    """The disk gave back something else than was written. The state can be made anew; this one must not be used."""
+    """The database is corrupt and must be rebuilt before further use."""
 
     def __init__(self, reason: object) -> None:
-        super().__init__(f"the state is damaged: {' '.join(str(reason).split())}")
+        super().__init__(f"state database is corrupt: {' '.join(str(reason).split())}")
 
 
 def translate_error(error: sqlite3.Error) -> StateUnusable:
-    """The database's error in our words; callers raise it ``from error``."""
+    """Convert an SQLite error to the matching `StateUnusable`."""
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code == sqlite3.SQLITE_FULL:
-        return StateFull(f"no space to write the state: {error}")
+        return StateFull(f"no space to write the state database: {error}")
     if code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return StateCorrupt(str(error))
-    if isinstance(error, sqlite3.OperationalError) and not code:  # text that is none, says Python's module
+    if isinstance(error, sqlite3.OperationalError) and not code:  # sqlite3 found invalid UTF-8 in a text column
         return StateCorrupt(str(error))
-    return StateFailed(f"cannot use the state: {error} ({getattr(error, 'sqlite_errorname', 'SQLite')})")
+    return StateFailed(f"cannot use the state database: {error} ({getattr(error, 'sqlite_errorname', 'SQLite')})")
 
 
 def translate_open_error(error: sqlite3.Error | UnicodeDecodeError) -> StateUnusable:
-    """The same while a state is opened: what our own statements find no table or column for was changed.
+    """Convert an error raised while opening the database.
 
-    Python's module cannot decode some of what SQLite says then.
+    A missing table or column means that the schema is corrupt. So does an SQLite message that is not valid UTF-8.
     """
     if isinstance(error, UnicodeDecodeError) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR:
         return StateCorrupt(error)

@@ -1,26 +1,4 @@
-"""The sweep: deletes the rows that a compaction made unreadable, a few at a time, whenever the owner has time.
-
-A compaction itself is one number in the log. What it lets go is physical and each replica's own affair: not hashed, and
-no answer depends on how far it has come.
-
-**What goes.** After a compaction at revision C everything is readable from C on. So of each key the newest row up to C
-stays, and all later ones; an older row goes when the sweep comes upon the next one of its key, which names it as its
-``previous``. A tombstone older than C goes by itself, and the key's head with it if it still is the newest. Those *of*
-C stay until the next compaction: a watcher that begins at C is owed them.
-
-**What it costs.** Only rows that came since the last compaction are looked at, not all that survive. ``swept_revision``
-is the last compaction whose sweep ended; a restart in the middle of one begins it again.
-
-**Who reads meanwhile.** A range that is read a page at a time stays at its revision: no sweep goes beyond it.
-
-The history as watchers read it: every change of every key, in order, from any revision that was not compacted.
-
-A hash of the keys as they could be read up to some revision: the same on all replicas that have it.
-
-It covers the rows that a sweep leaves, in their order, by their checksums, which are compared with what the rows hold.
-So it begins only when the sweep has ended, and while it goes on no other does. Two hashes can be compared if both the
-revision and the compacted one agree.
-"""
+"""Scans of the MVCC history in revision order: garbage collection, the change feed for watches, and HashKV."""
 
 from contextlib import closing
 from dataclasses import dataclass
@@ -34,8 +12,6 @@ from kvstore.state.errors import Compacted
 from kvstore.state.revisions import Revisions
 from kvstore.state.work import Work
 
-__all__ = ["Change", "ChangeReader", "GarbageCollector", "KvHash"]
-
 _GC_BYTES_MAX = 8 << 20
 
 _GC_CANDIDATES = (
@@ -48,7 +24,7 @@ _DELETE_HEAD = "DELETE FROM head WHERE key = ? AND row = ?"
 
 @dataclass(slots=True)
 class _Pass:
-    """Through the rows of [``next_row``, ``rows_end``); those from ``newest_from`` on are of ``revision`` itself."""
+    """A pass over rows [`next_row`, `rows_end`). The rows from `newest_from` on belong to `revision` itself."""
 
     revision: int
     next_row: int
@@ -57,7 +33,17 @@ class _Pass:
 
 
 class GarbageCollector:
-    """``begun_revision``: from here on the history is whole; below it rows may be gone."""
+    """Deletes, in small steps, the rows that compaction made unreadable.
+
+    Collection is local to a replica and is not hashed. After a compaction at revision C, each key keeps its newest row
+    up to C and all later ones. A pass visits only the rows added since the previous compaction, and deletes the
+    predecessor of each. Tombstones older than C are deleted too, with the key's head if it points to them. Tombstones
+    at C survive until the next compaction, because a watch that starts at C must receive them.
+
+    Attributes:
+        gc_revision: Revision of the last completed pass. A restart repeats an interrupted pass.
+        first_intact_revision: Oldest revision from which no row has been deleted.
+    """
 
     def __init__(self, revisions: Revisions, *, gc_revision: int) -> None:
         self.gc_revision = gc_revision
@@ -67,18 +53,18 @@ class GarbageCollector:
 
     @property
     def is_due(self) -> bool:
-        """Whether there is a compaction whose rows are not all gone."""
+        """Whether compacted rows remain to be deleted."""
         return self.gc_revision < self._revisions.compacted_revision
 
     def step(self, rows_max: int) -> None:
-        """Looks at this many rows, or fewer if they are large, within a transaction."""
+        """Examine up to `rows_max` rows, or fewer if they are large. The caller provides the transaction."""
         if self._pass is None:
             self._pass = self._begin()
         if self._pass is not None:
             self._collect(self._pass, rows_max)
 
     def _begin(self) -> _Pass | None:
-        """Goes as far as nobody reads; None where that is nowhere yet."""
+        """Start a pass that stops at the oldest pinned revision, or return None if it could not advance."""
         revisions = self._revisions
         revision = min(revisions.compacted_revision, revisions.oldest_pinned_revision())
         if revision <= self.gc_revision:
@@ -123,10 +109,7 @@ _KEY_VALUE = (
 
 
 class Change(NamedTuple):
-    """A row of the revisions table. ``version`` 0: the key was deleted, and the fields beside it are empty.
-
-    ``previous`` is the row of the key's change before this one, 0: none.
-    """
+    """A put, or a delete if `version` is 0. `previous` is the id of the key's preceding row, or 0."""
 
     row: int
     revision: int
@@ -139,20 +122,17 @@ class Change(NamedTuple):
 
 
 class ChangeReader:
+    """Reads the changes of all keys in revision order, for watches."""
+
     def __init__(self, revisions: Revisions, gc: GarbageCollector) -> None:
         self._revisions = revisions
         self._gc = gc
-        self._next = (0, 0)  # where the last reader left off, and the row there: most go on from it
+        self._next = (0, 0)  # the revision and row after the last read, where the next one usually starts
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
-        """All changes of one revision or more, until one of the limits is reached at the end of a revision.
-
-        A revision that exceeds a limit by itself is split; `next_position` tells where to continue.
-
-        Empty where nothing has happened since ``from_revision``. Raises ``Compacted`` where some of it may be gone:
-        that is after a compaction, but not before the first step of its sweep, so that nobody who keeps up loses any.
-        """
+        """Return a page of changes, as specified by `Store.changes`."""
         revisions = self._revisions
+        # Compacted changes stay readable until they are collected, so an up-to-date watcher never misses any.
         if from_revision < self._gc.first_intact_revision:
             raise Compacted(required=from_revision, first_revision=revisions.compacted_revision)
         if from_revision > revisions.revision:
@@ -189,7 +169,7 @@ class ChangeReader:
         return (last.revision, row) if continues else (last.revision + 1, 0)
 
     def key_value(self, row: int) -> KeyValue | None:
-        """What a put left, by its row; None where that is a deletion, was compacted, or is 0."""
+        """Return the pair stored in a row, or None if the row is a tombstone or does not exist."""
         self._revisions.flush()
         found = self._revisions.connection.execute(_KEY_VALUE, (row,)).fetchone()
         if found is None:
@@ -216,9 +196,18 @@ _HASH_PAGE = (
 
 
 class KvHash:
-    """Hashes a page at a time. ``revision`` ≤ 0 means now. Raises ``Compacted`` or ``FutureRevision``.
+    """A resumable computation of etcd's `Maintenance.HashKV`.
 
-    As in etcd the compacted revision itself cannot be asked for.
+    The hash covers the verified checksums of all rows that survive garbage collection, so collection must be complete
+    when it starts. Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
+
+    Args:
+        revisions: The key space.
+        revision: Last revision to include; zero or less means the current one.
+
+    Raises:
+        Compacted: If `revision` is not newer than the compacted revision, as in etcd.
+        FutureRevision: If `revision` does not exist yet.
     """
 
     def __init__(self, revisions: Revisions, revision: int) -> None:
@@ -227,7 +216,7 @@ class KvHash:
         revisions.check_readable(revision, current=revisions.revision)
         self.hash = 0
         self.hashed_revision = revision if revision > 0 else revisions.revision
-        self.compacted_revision = self.revision = revisions.compacted_revision  # a reader: sweeps go no further
+        self.compacted_revision = self.revision = revisions.compacted_revision  # pinned against garbage collection
         self._revisions = revisions
         self._next_row = 0
         self._rows_end = revisions.rows_end_at(self.hashed_revision)
@@ -242,7 +231,7 @@ class KvHash:
         return self.hash
 
     def _step(self) -> bool:
-        """Hashes a page. Raises ``StateDamaged``. True once ``hash`` is that of the whole."""
+        """Hash one page and return whether it was the last."""
         size = 0
         rows = self._revisions.connection.execute(_HASH_PAGE, (self._next_row, self._rows_end, _HASH_ROWS_MAX))
         for count, columns in enumerate(rows, start=1):

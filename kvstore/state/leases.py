@@ -1,11 +1,7 @@
-"""Leases: which there are, and the keys that go with each.
+"""The replicated part of leases: their TTLs and attached keys.
 
-A key belongs to the lease of its newest put. Most keys have none, so the store only tells of keys that change their
-lease: a put without one costs nothing here. A lease keeps one small row and no memory, its number is bounded by the
-quota (L13).
-
-Nothing here knows the time. When a lease ends is for the leader to say in the log (L8, L14); for its timers the store
-keeps what the last turn granted and ended.
+A key is attached to the lease of its latest put. Leases are stored only on disk, so the quota bounds their number.
+This module reads no clock (the Determinism invariant): the leader runs the timers and proposes expiry through the log.
 """
 
 import sqlite3
@@ -15,10 +11,8 @@ from kvstore.state.checksums import LEASE_KEYS, LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.state_hash import StateHash
 
-__all__ = ["TTL_MAX_S", "TTL_MIN_S", "Lease", "LeaseTable"]
-
 TTL_MIN_S = 2
-"""A shorter one would not outlive a change of leader. It is what a default etcd grants at least."""
+"""etcd's default minimum. A shorter lease would not survive a leader election."""
 TTL_MAX_S = 9_000_000_000
 
 _DELETE = "DELETE FROM leases WHERE id = ?"
@@ -26,45 +20,53 @@ _DETACH = "DELETE FROM lease_keys WHERE lease = ? AND key = ?"
 
 
 class Lease(NamedTuple):
-    """``ttl_s``: how long it lives without a word of its owner. 0: it is gone."""
+    """A lease and its granted TTL. In a list of changes, a TTL of 0 means revoked or expired."""
 
     id: int
     ttl_s: int
 
 
 class LeaseTable:
+    """Access to the `leases` and `lease_keys` tables.
+
+    Attributes:
+        highest_ballot: The highest (round, node id) in which an applied batch was proposed.
+    """
+
     def __init__(
         self, connection: sqlite3.Connection, state_hash: StateHash, *, highest_ballot: tuple[int, int]
     ) -> None:
         self._connection = connection
         self._hash = state_hash
-        self._attachments: dict[
-            tuple[int, bytes], bool
-        ] = {}  # (lease, key): whether they belong together, if that changed
+        self._attachments: dict[tuple[int, bytes], bool] = {}  # unflushed changes: (lease, key) -> is attached
         self._changed: dict[int, Lease] = {}
         self.highest_ballot = highest_ballot
-        """The highest (round, node) in which any batch was proposed that is applied."""
         self._batch_is_stale = False
 
     def all(self) -> list[Lease]:
-        """By id."""
+        """Return the leases, sorted by id."""
         return [Lease(id_, ttl_s) for id_, ttl_s, _ in LEASES.read(self._connection, "ORDER BY id")]
 
     def get(self, lease_id: int) -> Lease | None:
+        """Return the lease, or None if it does not exist."""
         found = self._find(lease_id)
         return None if found is None else Lease(*found[:2])
 
     def begin_batch(self, ballot: tuple[int, int]) -> None:
-        """The next commands were proposed in ``leadership``."""
+        """Record the ballot in which the batch about to be applied was first proposed."""
         self._batch_is_stale = ballot < self.highest_ballot
         if ballot > self.highest_ballot:
             self.highest_ballot = ballot
             self._hash.add_event("leadership", *ballot)
 
     def may_expire(self, lease_id: int, *, applied_end: int) -> bool:
-        """Whether the leader that said so knew this lease, and no later leader may have renewed it.
+        """Return whether an expiry in the current batch is still valid.
 
-        ``applied_end``: what that leader had applied; 0: it does not say.
+        It is not if a later leader may have renewed the lease, or if the id has since been granted again.
+
+        Args:
+            lease_id: The lease to expire.
+            applied_end: The proposing leader's `applied_end`, or 0 if unknown.
         """
         if self._batch_is_stale:
             return False
@@ -72,7 +74,13 @@ class LeaseTable:
         return found is not None and (not applied_end or found[2] < applied_end)
 
     def grant(self, slot: int, lease_id: int, ttl_s: int) -> Lease:
-        """Raises LeaseExists, LeaseTtlTooLarge; LeaseNotFound, as etcd does, for the id 0, which means no lease."""
+        """Create a lease with a TTL of at least `TTL_MIN_S`.
+
+        Raises:
+            LeaseExists: If the id is in use.
+            LeaseTtlTooLarge: If the TTL exceeds `TTL_MAX_S`.
+            LeaseNotFound: If the id is 0, as in etcd.
+        """
         if not lease_id:
             raise LeaseNotFound
         if ttl_s > TTL_MAX_S:
@@ -86,20 +94,20 @@ class LeaseTable:
         return lease
 
     def remove(self, lease_id: int) -> None:
-        """The lease exists, and its keys were deleted."""
+        """Delete an existing lease whose keys have already been deleted."""
         self._connection.execute(_DELETE, (lease_id,))
         self._changed[lease_id] = Lease(lease_id, 0)
         self._hash.add_event("lease ended", lease_id)
 
     def move_key(self, key: bytes, *, old: int, new: int) -> None:
-        """The key belongs to another lease than before; 0: none. Not hashed: the key's row is."""
+        """Move a key between leases, where 0 means none. The state hash covers this through the key's row."""
         if old:
             self._attachments[old, key] = False
         if new:
             self._attachments[new, key] = True
 
     def flush(self) -> None:
-        """Moves what waits into SQLite."""
+        """Write the buffered attachments to SQLite."""
         if not self._attachments:
             return
         moves = sorted(self._attachments.items())
@@ -108,10 +116,10 @@ class LeaseTable:
         self._attachments.clear()
 
     def _find(self, lease_id: int) -> tuple[int, int, int] | None:
-        """Its id, TTL in seconds, and the slot in which it was granted."""
+        """Return the lease's id, its TTL in seconds, and the slot that granted it."""
         return next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)
 
     def take_changes(self) -> list[Lease]:
-        """What the turn granted and ended."""
+        """Return the leases granted or removed since the last call."""
         changed, self._changed = self._changed, {}
         return list(changed.values())

@@ -1,11 +1,10 @@
-"""Range: every option of etcd's one read.
+"""Range reads with all options of etcd's `KV.Range`.
 
-``count`` is the number of keys in the range at the revision, whatever ``limit`` and the revision filters leave out;
-``more`` says that ``limit`` did. Results are ordered by what was asked for and then by key: a total order (L8), where
-etcd leaves ties open. With a limit, etcd cuts before it sorts if a sort target comes without a sort order; here the
-sort comes first in every case.
+`count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
+from etcd. Ties in the sort order are broken by key (the Determinism invariant). And the limit always applies after
+sorting, whereas etcd applies it first if a request has a sort target but no sort order.
 
-The statements are built from a closed set of fragments and cached by shape; values only ever travel as parameters.
+SQL statements are assembled from constant fragments. Request values are only ever passed as parameters.
 """
 
 from collections.abc import Iterator, Sequence
@@ -22,9 +21,7 @@ from kvstore.state.revisions import Revisions
 from kvstore.state.validation import ITEM_BYTES, RANGE_BYTES_MAX, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
-__all__ = ["RangeScan", "execute_range", "page_edge", "select_sizes"]
-
-# SQLite's integers end at 2^63 - 1, and one more row than the limit is asked for.
+# SQLite's integers end at 2^63 - 1, and queries select one row more than the limit.
 _LIMIT_MAX = 2**62
 
 _PAGE_ROWS = 1000
@@ -35,8 +32,8 @@ _STEP_COST = 16
 _INDEX_ENTRIES_PER_UNIT = 16
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 
-# The key's newest row at the bound, found by walking back from its head (see `revisions`). Ids only fall along the
-# walk, and a key without a row at the bound ends at 0, which is no row's id.
+# Finds a key's newest row with id <= :bound by walking back from its head (see `revisions`). Ids decrease along the
+# walk. For a key without such a row it ends at 0, which matches no row.
 _WALK = (
     "(WITH RECURSIVE walk (id) AS (SELECT h.row UNION ALL"
     " SELECT CASE WHEN w.milestone > :bound THEN w.milestone ELSE w.previous END"
@@ -60,11 +57,17 @@ _FILTERS = {
 
 
 class RangeScan:
-    """One request, read a page at a time, all of it at one revision however the state moves on between pages.
+    """A range read that proceeds in short steps and sees one revision, even if writes happen between steps.
 
-    Whoever owns the store may so let others work in between: no page takes long. Raises ``FutureRevision`` or
-    ``Compacted`` at the beginning; the request passed ``validate``. If `limited`, a step raises `LimitExceeded` once
-    the scan holds more than `RANGE_BYTES_MAX`.
+    Args:
+        revisions: The key space.
+        request: A validated request.
+        at: The revision that counts as current. None includes the writes of the command that is being applied.
+        limited: Whether `step` raises `LimitExceeded` once the scan holds more than `RANGE_BYTES_MAX`.
+
+    Raises:
+        FutureRevision: If the requested revision does not exist yet.
+        Compacted: If the requested revision has been compacted.
     """
 
     def __init__(
@@ -91,7 +94,7 @@ class RangeScan:
         self.response_bytes = 0
         self.cost = 0
         """The work units that the last step took."""
-        self._window: tuple[bytes | None] | None = None  # the edge of the keys being examined, once it is known
+        self._window: tuple[bytes | None] | None = None  # caches `page_edge`, whose result can itself be None
         self._rows: list[_Row] = []
         self._rows_bytes = 0
         self._is_sorted = False
@@ -99,7 +102,7 @@ class RangeScan:
         self._count_from: bytes | None = None if self._rows_wanted else self._start
 
     def step(self) -> bool:
-        """Reads a page. True once the response is whole."""
+        """Read one page and return whether `response` is complete."""
         if self._is_point:
             self.response_bytes = _read_key(self._revisions, self._request, self.response)
             self.cost = 1 + self.response_bytes // BYTES_PER_UNIT
@@ -149,7 +152,7 @@ class RangeScan:
             self._start = edge
 
     def _page(self, start: bytes, end: bytes | None) -> tuple[list["_Row"], bool]:
-        """The next rows in the order of their keys, and whether they are the last."""
+        """Return the next rows in key order, and whether they exhaust the interval."""
         parameters = self._parameters(start, end)
         limit = min(_PAGE_ROWS, self._remaining + 1) if self._by_key else _PAGE_ROWS
         parameters["limit"] = limit
@@ -183,7 +186,7 @@ class RangeScan:
         return page, len(page) < limit
 
     def _add(self, rows: Sequence["_Row"]) -> None:
-        """As many as the limit allows; ``more`` says that there were others."""
+        """Append rows to the response, up to the request's limit."""
         if len(rows) > self._remaining:
             self.response.more = True
             rows = rows[: self._remaining]
@@ -243,7 +246,7 @@ class RangeScan:
 
     @property
     def _is_historical(self) -> bool:
-        """Whether the state has moved on since this revision: its rows must be looked for."""
+        """Whether rows were written after the scan's revision, so that a key's head may be too new."""
         return self._revisions.rows_end > self._rows_end
 
     def _parameters(self, start: bytes, end: bytes | None) -> dict[str, int | bytes]:
@@ -257,17 +260,7 @@ class RangeScan:
 
 
 def execute_range(revisions: Revisions, request: RangeRequest, *, at: int | None = None) -> Work[RangeResponse]:
-    """Answer a validated range request.
-
-    Args:
-        revisions: The key space.
-        request: What to read.
-        at: The revision that counts as current. None includes the writes of the command that is being applied.
-
-    Raises:
-        FutureRevision: If the requested revision does not exist yet.
-        Compacted: If the requested revision has been compacted.
-    """
+    """Run a `RangeScan` and return its response."""
     scan = RangeScan(revisions, request, at=at)
     while not scan.step():
         yield scan.cost
@@ -358,7 +351,7 @@ class _Row(NamedTuple):
 
 
 class _QueryOptions(NamedTuple):
-    """All that tells two statements apart."""
+    """The cache key of `_rows_sql`."""
 
     bounded: bool
     historical: bool
@@ -378,7 +371,7 @@ def _source(bounded: bool, historical: bool) -> str:
 def _count_sql(bounded: bool, historical: bool) -> str:
     source = _source(bounded, historical)
     if not historical:
-        source = source.replace("FROM head h JOIN revisions r ON r.id = h.row", "FROM head h")  # knows which keys exist
+        source = source.replace("FROM head h JOIN revisions r ON r.id = h.row", "FROM head h")  # no join needed
     return f"SELECT count(*) {source}"
 
 

@@ -1,13 +1,13 @@
-"""What a state is for a new cluster: all keys and leases, and nothing of the nodes it came from.
+"""Conversion of a backup into the initial state of a new cluster.
 
-Slots go on where the old cluster's ended, so every node of the new one must begin with the same backup: ``origin``
-names it, and nodes compare it before they form.
+Keys and leases are kept; members, sessions and alarms are dropped. Slot numbers continue from the old cluster, so all
+nodes must restore the same backup. They compare its description, the *origin*, during cluster bootstrap.
 
 Clients may have seen revisions that the backup lacks, so by default the new cluster skips ahead and marks its history
 compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead, the first revision is
-the time of the cluster's formation in microseconds since 1970: no cluster makes a million revisions per second, so all
-earlier clusters are behind it. Nodes are restored separately and only agree on that time when they first meet, which is
-why the default bump happens at the first start, in `finish_restore`.
+the time of cluster bootstrap in microseconds since 1970: no cluster makes a million revisions per second, so all
+earlier clusters are behind it. Nodes are restored separately and only agree on that time when they first connect, so
+the default bump happens at the first start, in `finish_restore`.
 """
 
 import sqlite3
@@ -16,8 +16,6 @@ from kvstore.state.checksums import META
 from kvstore.state.schema import clear_installed, read_progress, write_progress
 from kvstore.state.sessions import TOKEN_HASH_PREFIX
 from kvstore.state.store import Store
-
-__all__ = ["finish_restore", "prepare_for_restore", "read_origin"]
 
 _ORIGIN = "restored_from"
 _BUMP_PENDING = "revision_bump_pending"
@@ -44,7 +42,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     write_progress(connection, progress._replace(applied_end=applied_end, leader_round=0, leader_node=0))
     if bump_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
-    clear_installed(connection)  # the new cluster's logs begin behind all of it
+    clear_installed(connection)  # the new cluster's logs start at `applied_end` anyway
     META.write(connection, [(_ORIGIN, origin)])
     connection.execute("COMMIT")
 
@@ -57,7 +55,7 @@ def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_ti
     Args:
         connection: The connection of `store`.
         store: The state, before the node applies or serves anything.
-        formed_at_ms: Unix time at which the cluster was formed, equal on all nodes.
+        bootstrap_time_ms: Unix time of cluster bootstrap, equal on all nodes.
     """
     if not list(META.read(connection, "WHERE name = ? AND value = ?", _BUMP_PENDING, str(store.applied_end))):
         return
@@ -68,5 +66,5 @@ def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_ti
 
 
 def read_origin(connection: sqlite3.Connection) -> str:
-    """The backup that the cluster began with; empty where it began with nothing."""
+    """Return the description of the backup that the cluster was restored from, or "" if there was none."""
     return next((str(value) for _, value in META.read(connection, "WHERE name = ?", _ORIGIN)), "")

@@ -1,8 +1,7 @@
-"""What applying one entry yields: a reply or a refusal.
+"""The results of applying log entries.
 
-Replies to the API's requests are the API's own messages, with ``header.revision`` set and the rest of the header left
-to the API. A refusal is a value, not an exception: it was decided and applied like any other command, and a session
-hands it out again (L12).
+etcd requests produce etcd's response messages, in whose header only `revision` is set. A rejection is a value rather
+than an exception, because sessions cache and replay it like any other result (the Exactly once invariant).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,60 +19,49 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.errors import Code, RequestRejected, ResponseDropped, ResponseEvicted, SessionExpired
 
-__all__ = [
-    "CommandResult",
-    "LeasesExpired",
-    "MemberPublished",
-    "PutBatchResult",
-    "Rejection",
-    "Response",
-    "Result",
-    "SessionOpened",
-    "SessionsExpired",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class SessionOpened:
-    """``session`` is the id with which later entries name the session."""
+    """Result of `OpenSession`: the new session's id."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
 class SessionsExpired:
-    """``count`` sessions were unused for too long."""
+    """Result of `ExpireSessions`: the number of sessions dropped."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeasesExpired:
-    """These leases were there and are no more, nor are their keys."""
+    """Result of `ExpireLeases`: the leases that were deleted, along with their keys."""
 
     lease_ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class MemberPublished:
-    """The member's name and addresses are part of the state now."""
+    """Result of `PublishMember`."""
 
     node_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """The command changed nothing. ``text`` is for the client, byte for byte."""
+    """A failed command, with the gRPC status for the client."""
 
     code: Code
     message: str
     session_expired: bool = False
-    """The session is not known: this copy of the request was not applied, an earlier one may have been."""
+    """The session does not exist. This attempt was not applied, but an earlier one may have been."""
     outcome_unknown: bool = False
-    """Whether an earlier copy of the request was applied cannot be told."""
+    """The request may have been applied, but its response is unavailable."""
 
     @classmethod
     def from_error(cls, error: RequestRejected) -> "Rejection":
+        """Convert an exception to a result."""
         return cls(
             error.code,
             error.message,
@@ -84,13 +72,13 @@ class Rejection:
 
 @dataclass(frozen=True, slots=True)
 class PutBatchResult:
-    """The answers to a run of plain puts, in its order: the revision of each; 0 where ``refusals`` has its place."""
+    """Result of `PutBatch`: the revision of each put, or 0 if its index is in `rejections`."""
 
     revisions: Sequence[int]
     rejections: Mapping[int, Rejection] = field(default_factory=dict)
 
     def results(self) -> Iterator[PutResponse | Rejection]:
-        """As if each put had come alone."""
+        """Yield the result that each put would have had as a separate entry."""
         for index, revision in enumerate(self.revisions):
             if index in self.rejections:
                 yield self.rejections[index]
@@ -114,6 +102,6 @@ Response = (
     | MemberPublished
 )
 CommandResult = Response | Rejection
-"""What one request yields."""
+"""The result of a single request."""
 
 Result = CommandResult | PutBatchResult

@@ -1,19 +1,16 @@
-"""The revisions of all keys: appended in the order of their application, found by key through ``head``.
+"""MVCC storage: the append-only `revisions` table, and `head`, which maps each key to its newest row.
 
-**Why two tables.** An index on (key, revision) would cost a random B-tree write per put. Appending does not, and
-``head`` has one small row per key, overwritten in place. What is gained is measured in ``docs/performance.md``.
+An index on (key, revision) would cost a random B-tree insert per put. Appending does not, and `head` has just one small
+row per key, overwritten in place.
 
-**Old revisions.** A row names the key's row before it, so a key's state at an old revision is found by walking back
-from its head. To keep that walk short, a row also names the key's last *milestone*, a row whose ordinal is a multiple
-of 64: n changes cost n/64 + 64 steps. Row ids ascend with revisions, so "at revision R" becomes "the key's newest row
-with id ≤ bound", and the bound is found by bisection.
+Each row links to the key's previous row, so a historical read walks back from the head. As in a skip list, a row also
+links to the key's last *milestone* (every 64th of its rows), so passing n changes takes at most n/64 + 64 steps. Row
+ids increase with revisions, so a revision is converted to a bound on row ids by bisection.
 
-**Until the next commit** rows wait in memory. They reach SQLite in bulk, sooner where a statement must see them.
-``_heads`` caches the newest row of recently used keys; it always has those of the waiting rows, so a lookup of one key
-never has to flush.
+New rows are buffered and written in bulk at the next commit, or earlier if a query needs them. The head cache always
+covers the buffered rows, so looking up one key never forces a flush.
 
-A write transaction is what happens between two calls of ``end_write``: its rows share the revision after the current
-one, which becomes the current one only if there are any.
+A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision.
 """
 
 import sqlite3
@@ -32,8 +29,6 @@ from kvstore.state.leases import LeaseTable
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
-
-__all__ = ["Head", "Pin", "Reader", "Revisions"]
 
 MILESTONE_EVERY = 64
 
@@ -78,7 +73,7 @@ _REVISION_FROM = "SELECT id, revision FROM revisions WHERE id >= ? ORDER BY id L
 
 
 class Head(NamedTuple):
-    """A key's newest row, without its value. ``version`` 0: the key is deleted."""
+    """A key's newest row, without its value. A `version` of 0 marks a tombstone."""
 
     row: int
     revision: int
@@ -90,14 +85,14 @@ class Head(NamedTuple):
 
 
 _make_head = partial(tuple.__new__, Head)
-"""Of all its fields, in a tuple. Half the price of the class."""
+"""Builds a `Head` from a tuple twice as fast as the constructor."""
 
 
 _ABSENT: Final = (b"", 0, 0, 0, 0)
 
 
 class Reader(Protocol):
-    """Reads at ``revision`` across turns: what can be read there must stay while it does."""
+    """A read in progress. Garbage collection preserves its `revision` while it is in `Revisions.readers`."""
 
     revision: int
 
@@ -111,7 +106,12 @@ class Pin:
 
 
 class Revisions:
-    """``revision`` is that of the last finished write transaction, ``rows_end`` the id that the next row gets."""
+    """The key space and its history.
+
+    Attributes:
+        revision: Revision of the last finished write transaction.
+        rows_end: Id of the next row.
+    """
 
     def __init__(
         self,
@@ -132,30 +132,34 @@ class Revisions:
         self._hash = state_hash
         self._write_start = rows_end  # the first row of the write transaction in progress
         self._stored_end = rows_end  # rows below are in SQLite
-        # Keys and values as SQLite's module likes them: with `bytes` it looks for an adapter each time, in vain, which
-        # takes as long as to insert the row.
+        # Uses bytearray because sqlite3 searches for an adapter for each `bytes`, which takes as long as the insert.
         self._pending: list[tuple[int, int, bytearray, bytearray, int, int, int, int, int, int, int]] = []
         self._pending_bytes = 0
-        self._changed: dict[bytes, tuple[int, bool]] = {}  # the newest row of each key among them, and if it is deleted
+        self._changed: dict[bytes, tuple[int, bool]] = {}  # unflushed heads: key -> (row, is deleted)
         self._heads: dict[bytes, Head] = {}
         self._heads_bytes = 0
-        self._values: dict[int, bytes] = {}  # what was read of late, by row: a row never changes
+        self._values: dict[int, bytes] = {}  # cache by row id; rows are immutable
         self._values_bytes = 0
 
     @property
     def visible_revision(self) -> int:
-        """What a read sees now: the write transaction in progress counts once it has written."""
+        """The current revision, including the write transaction in progress if it has written anything."""
         return self.revision + (self.rows_end > self._write_start)
 
     def check_readable(self, revision: int, *, current: int) -> None:
-        """Refuses a revision beyond ``current`` or before the compacted one; ≤ 0 means now."""
+        """Raise `FutureRevision` or `Compacted` unless `revision` is readable. Zero or less means `current`."""
         if revision > current:
             raise FutureRevision(required=revision, current=current)
         if 0 < revision < self.compacted_revision:
             raise Compacted(required=revision, first_revision=self.compacted_revision)
 
     def compact(self, revision: int) -> None:
-        """From now on nothing older than ``revision`` can be read. Raises ``Compacted``, ``FutureRevision``."""
+        """Make history older than `revision` unreadable. Garbage collection deletes the rows later.
+
+        Raises:
+            Compacted: If `revision` is not newer than the last compaction.
+            FutureRevision: If `revision` is newer than the current revision.
+        """
         if revision <= self.compacted_revision:
             raise Compacted(required=revision, first_revision=self.compacted_revision)
         if revision > self.revision:
@@ -177,13 +181,13 @@ class Revisions:
         self.compacted_revision = revision
 
     def oldest_pinned_revision(self) -> int:
-        """The oldest revision that one of the readers is at; the current one if there is none."""
+        """Return the oldest revision that is being read, or the current one if there are no readers."""
         return min((reader.revision for reader in self.readers), default=self.revision)
 
     # Reading one key
 
     def head(self, key: bytes) -> Head | None:
-        """The key's newest row; None if it never existed (or was deleted and compacted)."""
+        """Return the key's newest row, which may be a tombstone, or None if it has no rows."""
         head = self._heads.get(key)
         if head is None:
             row = self.connection.execute(_HEAD, (key,)).fetchone()
@@ -197,6 +201,7 @@ class Revisions:
         return head
 
     def live_head(self, key: bytes) -> Head | None:
+        """Return the key's newest row, or None if the key is absent or deleted."""
         head = self.head(key)
         return head if head is not None and head.version else None
 
@@ -209,14 +214,14 @@ class Revisions:
         return head
 
     def value(self, row: int) -> bytes:
-        """The value in the row with this id. Raises ``StateDamaged``."""
+        """Return the value stored in a row, or raise `StateCorrupt` if the row is missing or fails its checksum."""
         if row >= self._stored_end:
             return bytes(self._pending[row - self._stored_end][3])
         value = self._values.get(row)
         if value is None:
             found = self.connection.execute(_ROW, (row,)).fetchone()
             if found is None:
-                raise StateCorrupt(f"row {row} is gone")
+                raise StateCorrupt(f"row {row} is missing")
             check_row(*found)
             value = found[3]
             self._values_bytes += len(value) + _CACHE_ENTRY_BYTES
@@ -227,7 +232,7 @@ class Revisions:
         return value
 
     def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
-        """Value, create revision, mod revision, version and lease; version 0: there is no such key."""
+        """Return (value, create revision, mod revision, version, lease). An absent key has version 0."""
         head = self._heads.get(key) or self.head(key)
         if head is not None and head.row >= self._write_start:  # written by a command that is still being applied
             head = self.head_before(head, self._write_start)
@@ -237,6 +242,7 @@ class Revisions:
         return self.value(row), create_revision, revision, version, lease
 
     def key_value(self, key: bytes, head: Head) -> KeyValue:
+        """Load the value of `head` and build the API's message."""
         return KeyValue(
             key=key,
             create_revision=head.create_revision,
@@ -246,7 +252,7 @@ class Revisions:
             lease=head.lease,
         )
 
-    # Reading many
+    # Scanning
 
     def heads(self, keys: Interval) -> Iterator[tuple[bytes, Head, int]]:
         """Yield (key, head, work units) in key order. The caller may pause, or delete keys that it has received.
@@ -257,7 +263,7 @@ class Revisions:
         while more:
             query = (_HEADS_AFTER, start) if keys.end is None else (_HEADS_BETWEEN, start, keys.end)
             page, more = self._page(*query)
-            # The first key bears the cost of reading the page, because the caller may stop after it.
+            # The first key is charged for reading the page, because the caller may stop after it.
             cost = 1 + len(page) // 8 + sum([row[-1] for row in page]) // BYTES_PER_UNIT
             for row in page:
                 yield row[0], _make_head(row[1:-1]), cost
@@ -269,7 +275,7 @@ class Revisions:
         """Yield the keys attached to a lease, in the same form as `heads`.
 
         Raises:
-            StateDamaged: If the lease's key list is corrupt.
+            StateCorrupt: If the lease's key list is corrupt.
         """
         start, more = b"", True
         while more:
@@ -304,7 +310,7 @@ class Revisions:
         """Yield pages of (id, revision, key, value, create revision, version, lease).
 
         Raises:
-            StateDamaged: If a row does not match its checksum.
+            StateCorrupt: If a row does not match its checksum.
         """
         for page in self._pages_by_id(_ROWS, ids):
             for row in page:
@@ -332,13 +338,13 @@ class Revisions:
         return page, False
 
     def rows_end_at(self, revision: int) -> int:
-        """The end of the rows whose revision is ≤ ``revision``."""
+        """Return the exclusive upper bound of the ids of all rows up to and including `revision`."""
         if revision >= self.visible_revision:
             return self.rows_end
         if revision == self.revision:
             return self._write_start
         self.flush()
-        low, high = 1, self.rows_end  # the answer lies in [low, high]
+        low, high = 1, self.rows_end  # the result lies in [low, high]
         while low < high:
             middle = (low + high) // 2
             found = self.connection.execute(_REVISION_FROM, (middle,)).fetchone()
@@ -351,16 +357,16 @@ class Revisions:
     # Writing
 
     def put(self, key: bytes, value: bytes, lease: int, head: Head | None) -> None:
-        """Appends a put. ``head`` is what ``head(key)`` just returned."""
+        """Append a put. `head` must be the key's current head."""
         if head is not None and head.version:
             self._append(key, value, head.create_revision, head.version + 1, lease, head)
         else:
             self._append(key, value, self.revision + 1, 1, lease, head)
 
     def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes]) -> range:
-        """Plain puts, each a write transaction of its own. Returns their revisions.
+        """Append puts without leases, each in its own write transaction, and return their revisions.
 
-        It does what ``put`` and ``end_write`` do for each, in one loop: this is where a busy store spends its time.
+        This inlines `put` and `end_write`, because a busy store spends most of its time here.
         """
         assert self._write_start == self.rows_end, "a write transaction is in progress"
         heads, changed, add_pending = self._heads, self._changed, self._pending.append
@@ -402,17 +408,17 @@ class Revisions:
         return range(first_revision, self.revision + 1)
 
     def delete(self, key: bytes, head: Head) -> None:
-        """Appends a tombstone. The key exists, and ``head`` is its newest row."""
-        assert head.version > 0, f"a deleted key cannot be deleted: {key!r}"
+        """Append a tombstone for a live key, given its current head."""
+        assert head.version > 0, f"key {key!r} is already deleted"
         self._append(key, b"", 0, 0, 0, head)
 
     def end_write(self) -> None:
-        """Ends the write transaction; it takes a revision only if it wrote."""
+        """End the write transaction. The revision advances only if it wrote something."""
         self.revision = self.visible_revision
         self._write_start = self.rows_end
 
     def flush(self) -> None:
-        """Moves waiting rows into SQLite."""
+        """Write the buffered rows to SQLite, without committing."""
         if not self._pending:
             return
         self.connection.executemany(_INSERT, self._pending)
@@ -427,7 +433,7 @@ class Revisions:
             self._heads.clear()
             self._heads_bytes = 0
 
-    def _append(  # noqa: PLR0917 - the hot path: keywords cost
+    def _append(  # noqa: PLR0917 - hot path; keyword arguments are slower
         self, key: bytes, value: bytes, create_revision: int, version: int, lease: int, head: Head | None
     ) -> None:
         row, revision = self.rows_end, self.revision + 1

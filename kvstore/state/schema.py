@@ -1,27 +1,14 @@
-"""How far a state has come: one row of counters, changed in the same transaction as all the rest (L9).
+"""The file format of `state.db`, and the code that creates, opens and validates it.
 
-The tables of ``state.db``: what they hold, how they come to be, and how the file is opened.
+- `revisions`: every change of a key, in the order of application.
+- `head`: the id of each key's newest row in `revisions`, sorted by key.
+- `leases`, `lease_keys`: the leases and their attached keys.
+- `sessions`, `answers`: client sessions and their cached responses.
+- `members`, `configurations`, `alarms`: cluster metadata.
+- `progress`: one row of counters, updated in the same transaction as the data (the Atomic apply invariant).
+- `meta`: the format version, the `Limits`, a schema fingerprint, and hashes of session tokens.
 
-- ``revisions``: every change of a key in the order in which it was applied. The truth; only ever appended to.
-- ``head``: for each key its newest row in ``revisions``. It gives lookups and ranges their order by key.
-- ``leases``, ``lease_keys``: which leases there are, and the keys that go with each.
-- ``alarms``: what members found wrong.
-- ``members``, ``configurations``, ``sessions``, ``answers``: the rest of the replicated state.
-- ``progress``: one row of counters, changed in the same transaction as all the rest (L9).
-- ``meta``: the format version and the limits under which the state was made; hashes of session tokens.
-
-The views ``current_keys`` and ``history`` are for people with ``sqlite-utils`` or Datasette; no code here reads them.
-
-Every table but the first two has a checksum in each row (``seals``), and what the tables are is checked as well.
-
-``sqlite-utils`` creates; everything that runs more than once per start uses plain statements.
-
-The pages of the database: how many there are, how many are free, and how free ones go back to the file system.
-
-Where a state came from another node: its log says nothing of the slots that came with it.
-
-What a node accepted in those slots may never have been chosen; only the log's cut takes it away, and a crash may come
-first. So the state itself tells the next start where the log may begin, from the rename on that put it in place.
+The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
 """
 
 import os
@@ -36,21 +23,6 @@ from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError, tr
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
 from kvstore.state.validation import Limits
 
-__all__ = [
-    "FORMAT_VERSION",
-    "INCREMENTAL_VACUUM",
-    "Pages",
-    "Progress",
-    "check_format",
-    "clear_installed",
-    "installed_end",
-    "mark_installed",
-    "open_state",
-    "prepare",
-    "read_progress",
-    "write_progress",
-]
-
 _PROGRESS_ID = 0
 _STORED_LIMIT_NAMES = {  # fields of `Limits` that have another name in the file format
     "responses_per_session_max": "answers_per_session_max",
@@ -59,7 +31,7 @@ _STORED_LIMIT_NAMES = {  # fields of `Limits` that have another name in the file
 
 
 class Progress(NamedTuple):
-    """The columns of the table, in their order. Ends are half open; revisions are counted from 1, rows too."""
+    """The row of the `progress` table, in column order. Fields ending in `_end` are exclusive bounds."""
 
     applied_end: int = 0
     revision: int = 1  # so that 0 can mean "now" in requests
@@ -75,47 +47,49 @@ class Progress(NamedTuple):
 
 
 def read_progress(connection: sqlite3.Connection) -> Progress:
-    """Raises StateDamaged."""
+    """Read the `progress` row, or raise `StateCorrupt`."""
     rows = list(PROGRESS.read(connection))
     if len(rows) != 1:
-        raise StateCorrupt(f"it has {len(rows)} rows of progress, not one")
+        raise StateCorrupt(f"table progress has {len(rows)} rows, expected 1")
     return Progress._make(rows[0][1:])
 
 
 def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
+    """Replace the `progress` row."""
     PROGRESS.write(connection, [(_PROGRESS_ID, *progress)])
 
 
 FORMAT_VERSION: Final = 8
-"""Goes up whenever a file of before could not be read, or not be written on."""
+"""Incremented by every incompatible change to the file format."""
 
 _CACHE_KIB = 64 * 1024
 _WAL_BYTES = 5 << 20  # SQLite checkpoints after 1,000 frames of 4 KiB
 _NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
-INCREMENTAL_VACUUM = 2  # and `PRAGMA auto_vacuum` where free pages can be given back
+INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 
 
 def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
-    """Opens ``state.db`` for its one owner. WAL with ``synchronous=NORMAL``: the log is the durable copy.
+    """Open the writing connection to `state.db`.
 
-    Free pages can be given back in small steps; a file that was made without that keeps them for what comes, until
-    someone runs ``PRAGMA auto_vacuum = 2; VACUUM`` on it while the node is stopped.
+    It uses WAL mode with `synchronous=NORMAL`, which suffices because the acceptor log is the durable copy. Settings
+    are read back, since SQLite silently ignores those it cannot apply.
 
-    Settings are read back, since SQLite ignores what it cannot do without an error. Raises StateUnusable.
+    Raises:
+        StateUnusable: If the file cannot be opened or is corrupt.
     """
     try:
         connection = sqlite3.connect(path, isolation_level=None, cached_statements=256)
         try:
-            connection.execute(f"PRAGMA auto_vacuum = {INCREMENTAL_VACUUM}")  # takes only before anything was written
+            connection.execute(f"PRAGMA auto_vacuum = {INCREMENTAL_VACUUM}")  # only affects a new file
             (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
             connection.execute("PRAGMA synchronous = NORMAL")
             (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
             connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
-            connection.execute(f"PRAGMA journal_size_limit = {_WAL_BYTES}")  # whatever a reader made it grow to
+            connection.execute(f"PRAGMA journal_size_limit = {_WAL_BYTES}")  # shrink it after a long read
             if (journal_mode, synchronous) != ("wal", _NORMAL):
                 raise StateFormatError(
                     f"{os.fspath(path)}: journal_mode and synchronous read back as {(journal_mode, synchronous)}, "
-                    f"wanted {('wal', _NORMAL)}"
+                    f"expected {('wal', _NORMAL)}"
                 )
             _allocate_wal(connection, f"{os.fspath(path)}-wal")
         except BaseException:
@@ -126,34 +100,33 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
         if isinstance(cause, StateCorrupt):
             raise cause from error
         if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY and _has_invalid_version_bytes(path):
-            raise StateCorrupt(f"its header asks for an SQLite that never was: {error}") from error
-        raise StateFailed(f"cannot use the state {os.fspath(path)}: {error}") from error
+            raise StateCorrupt(f"invalid version in the SQLite header: {error}") from error
+        raise StateFailed(f"cannot use the state database {os.fspath(path)}: {error}") from error
     return connection
 
 
 def _has_invalid_version_bytes(path: str | os.PathLike[str]) -> bool:
-    """Bytes 18 and 19 say which versions may write and read the file; 1 and 2 are all that there are."""
+    """Check the write and read versions in bytes 18 and 19 of the SQLite header, which must be 1 or 2."""
     with open(path, "rb") as file:
         return not {*file.read(20)[18:]} <= {1, 2}
 
 
 def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
-    """Gives the WAL the room that it grows to between two checkpoints: a disk that fills meets no commit at once.
-
-    What lies behind its last frame is zeros, at which a recovery ends.
-    """
-    connection.execute("SELECT count(*) FROM sqlite_master").fetchone()  # creates it
+    """Preallocate the WAL, so that commits do not fail as soon as the disk is full. WAL recovery ignores the zeros."""
+    connection.execute("SELECT count(*) FROM sqlite_master").fetchone()  # creates the WAL file
     try:
         with open(wal, "r+b") as file:
             os.posix_fallocate(file.fileno(), 0, _WAL_BYTES)
     except OSError:
-        return  # no room, or a file system that cannot: then it grows as it is written
+        return  # disk full or fallocate unsupported: the WAL grows on demand instead
 
 
 def prepare(connection: sqlite3.Connection, limits: Limits) -> None:
-    """Makes the tables of an empty database, or checks that they are those of this version, whole.
+    """Create the schema in an empty database, or validate an existing one.
 
-    Raises ``StateFormatError``, ``StateDamaged``.
+    Raises:
+        StateFormatError: If the format is unsupported or the stored limits differ from `limits`.
+        StateCorrupt: If the schema or the `meta` table is corrupt.
     """
     connection.execute("BEGIN IMMEDIATE")
     try:
@@ -173,30 +146,32 @@ def prepare(connection: sqlite3.Connection, limits: Limits) -> None:
 
 
 def check_format(connection: sqlite3.Connection) -> dict[str, str]:
-    """Whether this version reads the state, and its tables are whole. Returns what ``meta`` has, by name.
+    """Validate the format version and the schema, and return the contents of `meta`.
 
-    Raises ``StateFormatError``, ``StateDamaged``.
+    Raises:
+        StateFormatError: If the format is unsupported.
+        StateCorrupt: If the schema or the `meta` table is corrupt.
     """
     tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
     if "meta" not in tables:
         if "revisions" in tables:
-            raise StateCorrupt("it has no table meta")
-        raise StateFormatError(f"not a state: the database has the tables {sorted(tables)} and no meta")
-    # The version first, and as it is written: others may have written all else otherwise.
+            raise StateCorrupt("table meta is missing")
+        raise StateFormatError(f"not a state database: table meta is missing; found {sorted(tables)}")
+    # Read the version first and without `META`, because other formats may lay out the table differently.
     row = connection.execute("SELECT * FROM meta WHERE name = 'format_version'").fetchone()
     if row is not None and row[1] != str(FORMAT_VERSION) and (len(row) == 2 or record_checksum(row[:2]) == row[2]):
         raise StateFormatError(
-            f"the state was written in format {row[1]}, this program reads {FORMAT_VERSION}: start the node with the "
-            "version of kvstore that wrote it, or let it make its state anew (kv-admin rebuild)"
+            f"the state database has format {row[1]}, but this release reads format {FORMAT_VERSION}: start the node "
+            "with the release that wrote it, or run kv-admin rebuild"
         )
     meta = dict(META.read(connection, "ORDER BY name"))
     if meta.get("schema") != _fingerprint(connection):
-        raise StateCorrupt("its tables are not those that it was made with")
+        raise StateCorrupt("the schema does not match its fingerprint")
     return meta
 
 
 def _fingerprint(connection: sqlite3.Connection) -> str:
-    """Of what the tables and views are. Not of where they lie: copies lie elsewhere."""
+    """Checksum the definitions of tables and views. Root page numbers are excluded, as they differ in a copy."""
     return str(
         record_checksum(tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name")))
     )
@@ -208,15 +183,14 @@ def _encode_limits(limits: Limits) -> dict[str, str]:
 
 def _check_limits(meta: dict[str, str], limits: Limits) -> None:
     stored = {name: value for name, value in meta.items() if name.endswith("_max")}
-    wanted = _encode_limits(limits)
-    if stored != wanted:
-        raise StateFormatError(f"the state was made under the limits {stored}, this program was given {wanted}")
+    expected = _encode_limits(limits)
+    if stored != expected:
+        raise StateFormatError(f"the state database was created with the limits {stored}, expected {expected}")
 
 
 def _create(db: sqlite_utils.Database) -> None:
-    # previous: the key's row before this one, 0: none. ordinal: counts the key's rows, across deletions.
-    # milestone: the key's newest row before this one whose ordinal is a multiple of 64, 0: none (see `revisions`).
-    # version 0: a tombstone, the key was deleted.
+    # `previous` and `milestone` link to older rows of the same key, or are 0 (see the `revisions` module).
+    # `ordinal` numbers the key's rows and, unlike `version`, is not reset by a delete.
     _create_table(
         db,
         "revisions",
@@ -244,13 +218,12 @@ def _create(db: sqlite_utils.Database) -> None:
 def _create_table(
     db: sqlite_utils.Database, name: str, columns: dict[str, type], *, pk: tuple[str, ...], without_rowid: bool = False
 ) -> None:
-    """Creates a table; ``by_key`` keeps the rows themselves in the order of their key instead of beside an index."""
     sql = db.create_table_sql(name, columns, pk=pk if len(pk) > 1 else pk[0], not_null=columns)
     db.execute(sql.rstrip().rstrip(";") + (" WITHOUT ROWID" if without_rowid else ""))
 
 
 def _readable(column: str) -> str:
-    """Keys and values are bytes; where they are printable ASCII, people see text."""
+    """Return SQL that shows a BLOB column as text if it is printable ASCII."""
     text = f"CAST({column} AS TEXT)"
     printable = f"{text} NOT GLOB '*[^ -~' || char(9, 10, 13) || ']*' AND instr({column}, x'00') = 0"
     return f"CASE WHEN {printable} THEN {text} ELSE {column} END"
@@ -275,7 +248,7 @@ class Pages:
     def give_back(self, pages_max: int) -> bool:
         """Some of those that new rows will not soon need, within a transaction. True while there are more.
 
-        Never any of a file that was not made for it (``schema``).
+        Never any of a file that was not made for it (`schema`).
         """
         spare = self._spare()
         for _ in range(min(pages_max, spare)):
@@ -297,15 +270,19 @@ _INSTALLED_END = "installed_end"
 
 
 def mark_installed(connection: sqlite3.Connection) -> None:
-    """Makes a state that was opened by a ``Store`` one that came whole from another node."""
+    """Mark a validated database as a snapshot received from a peer.
+
+    Values that this node accepted in the snapshot's slots may never have been chosen. Log truncation removes them, but
+    a crash may come first. The mark is installed atomically with the file, so the next start can finish the truncation.
+    """
     META.write(connection, [(_INSTALLED_END, str(read_progress(connection).applied_end))])
 
 
 def installed_end(connection: sqlite3.Connection) -> int:
-    """Slots below came with another node's state, durably; 0: none did."""
+    """Return the `applied_end` of the last installed snapshot, or 0 if there was none."""
     return next((int(value) for _, value in META.read(connection, "WHERE name = ?", _INSTALLED_END)), 0)
 
 
 def clear_installed(connection: sqlite3.Connection) -> None:
-    """For a state that begins with a log of its own."""
+    """Remove the mark set by `mark_installed`."""
     connection.execute("DELETE FROM meta WHERE name = ?", (_INSTALLED_END,))

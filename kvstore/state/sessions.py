@@ -1,26 +1,16 @@
-"""How an answer is kept in the answers table, and how much it weighs.
+"""Client sessions and their response cache, which make retries safe (the Exactly once invariant).
 
-The answers to a session's plain puts: of each sequence the revision, and nothing else.
+A client opens a session and numbers its requests from 1. A repeated (session, sequence) gets the cached response.
+Requests can travel through different nodes and arrive out of order. See section 6.3 of Ongaro's Raft dissertation.
 
-Puts that were sent together got neighbouring sequences and neighbouring revisions. So what is kept is runs: (first
-sequence, first revision, length). A client that is alone has a single one, however many answers are kept.
+A session caches only the responses above its *floor*. The floor rises when the client acknowledges responses and when
+the cache exceeds its count or size limit. A request at or below the floor is rejected with an unknown outcome; one
+above it without a cached response is new. Sessions are evicted in LRU order at `Limits.sessions_max`, and expired by a
+command from the leader. These decisions are made per entry from logical values, so replicas agree however they group
+slots into transactions. Only the deletion of rows is deferred until `flush`.
 
-Exactly once: sessions, and the answers they keep (L12).
-
-A client opens a session and numbers its requests from 1. A (session, sequence) that was answered gets the same answer
-again. Sequences may come out of order, since a client's requests may travel through several nodes: whatever was not
-answered and is above the session's floor is new.
-
-**Bounds (L13).** A session keeps the answers above its ``floor``, which rises when the client says which answers it
-has, with the highest sequence, and with the weight of large answers. At or below it nobody knows any more whether a
-request was applied, so it is refused, its fate unknown. At ``sessions_max`` opening one drops the one used longest ago;
-those unused for long are dropped when the leader says so in the log (L8: a clock decides only when). All of that is
-decided entry by entry from logical facts, so that replicas agree however they group slots into transactions; only the
-deletion of rows waits for the flush.
-
-A plain put's answer is its revision alone. Those are kept in memory and in one column of the session's row
-(``put_answers``); a row each would cost more than the put. In memory besides: one small record per session, and the
-other answers since the last commit.
+The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
+row, because a row each would cost more than the put itself.
 """
 
 import sqlite3
@@ -64,13 +54,11 @@ from kvstore.state.validation import (
     Limits,
 )
 
-__all__ = ["TOKEN_HASH_PREFIX", "PutRevisions", "Sessions", "decode_result", "encode_result", "logical_size"]
-
 
 def logical_size(result: CommandResult) -> int:
-    """The bytes of keys and values in an answer; 0 for what every put brings.
+    """Return the bytes of keys and values in a result, plus a fixed overhead per item.
 
-    It decides what a session forgets, so it is computed from the logical content, never from a serialized size (L8).
+    This size drives eviction, so it must not depend on the protobuf encoding (the Determinism invariant).
     """
     match result:
         case PutResponse():
@@ -96,7 +84,7 @@ def _operation_size(operation: ResponseOp) -> int:
         case "response_txn":
             return logical_size(operation.response_txn) + ITEM_BYTES
         case other:
-            raise AssertionError(f"a transaction answered an operation with {other}")
+            raise AssertionError(f"unknown response type in a transaction: {other}")
 
 
 def _pair_size(kv: KeyValue) -> int:
@@ -104,7 +92,7 @@ def _pair_size(kv: KeyValue) -> int:
 
 
 def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
-    """(kind, number, body). The number alone is enough for a plain put, the commonest answer by far."""
+    """Encode a result as the (kind, number, body) columns of the response cache."""
     match result:
         case PutResponse():
             body = result.SerializeToString(deterministic=True) if result.HasField("prev_kv") else b""
@@ -134,7 +122,7 @@ def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
 
 
 def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
-    """The result that ``encode_answer`` was given."""
+    """Decode the output of `encode_result`."""
     match kind.split():
         case ["put"]:
             put = PutResponse.FromString(body)
@@ -163,11 +151,11 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
         case ["refused", code]:
             return Rejection(Code[code], body.decode(), outcome_unknown=bool(number))
         case _:
-            raise AssertionError(f"the answers table holds an answer of kind {kind!r}")
+            raise AssertionError(f"cached response has unknown kind {kind!r}")
 
 
 class _Span(NamedTuple):
-    """Put ``sequence + n`` got ``revision + n``, for n below ``length``."""
+    """Put `sequence + n` got `revision + n`, for n below `length`."""
 
     sequence: int
     revision: int
@@ -175,7 +163,10 @@ class _Span(NamedTuple):
 
 
 class PutRevisions:
-    """Runs by sequence, none of which could be one with the run before it."""
+    """A run-length encoded map from the sequence numbers of puts to their revisions.
+
+    Puts that are sent together get consecutive sequence numbers and revisions, so they need only one span.
+    """
 
     __slots__ = ("_spans",)
 
@@ -183,7 +174,7 @@ class PutRevisions:
         self._spans: list[_Span] = []
 
     def add(self, sequence: int, revision: int, length: int = 1) -> None:
-        """None of these was answered before."""
+        """Record `length` consecutive puts, none of which is recorded yet."""
         spans = self._spans
         index = bisect_right(spans, (sequence,))
         if index:
@@ -194,7 +185,7 @@ class PutRevisions:
         spans.insert(index, _Span(sequence, revision, length))
 
     def get(self, sequence: int) -> int | None:
-        """The revision that a put got, if its answer is here."""
+        """Return the revision of a put, or None if it is not recorded."""
         index = bisect_right(self._spans, (sequence + 1,)) - 1
         if index < 0:
             return None
@@ -203,7 +194,7 @@ class PutRevisions:
         return span.revision + offset if offset < span.length else None
 
     def discard_through(self, floor: int) -> None:
-        """Those up to ``floor``."""
+        """Discard the puts with sequence numbers up to and including `floor`."""
         spans = self._spans
         count = 0
         for span in spans:
@@ -217,15 +208,16 @@ class PutRevisions:
         del spans[:count]
 
     def pack(self) -> bytes:
-        """Three numbers a run."""
+        """Encode each span as three little-endian 64-bit integers."""
         return struct.pack(f"<{3 * len(self._spans)}Q", *chain.from_iterable(self._spans))
 
     @classmethod
     def unpack(cls, packed: bytes) -> Self:
+        """Decode the output of `pack`."""
         numbers = iter(struct.unpack(f"<{len(packed) // 8}Q", packed))
-        answers = cls()
-        answers._spans = [_Span(*span) for span in zip(numbers, numbers, numbers, strict=True)]
-        return answers
+        puts = cls()
+        puts._spans = [_Span(*span) for span in zip(numbers, numbers, numbers, strict=True)]
+        return puts
 
 
 TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
@@ -250,12 +242,12 @@ class _Session:
     highest_sequence: int = 0
     floor: int = 0
     puts: PutRevisions = field(default_factory=PutRevisions)
-    sizes: list[tuple[int, int]] = field(default_factory=list)  # (sequence, weight) of large answers, in order
-    cached_bytes: int = 0  # their sum
+    sizes: list[tuple[int, int]] = field(default_factory=list)  # sorted (sequence, logical size), for sizes above 0
+    cached_bytes: int = 0  # sum of the sizes
 
 
 class Sessions:
-    """``opened`` counts all sessions that ever were: the last one's id."""
+    """The session table. `last_id` is the id of the most recently opened session."""
 
     def __init__(
         self, connection: sqlite3.Connection, state_hash: StateHash, limits: Limits, budget: Budget, *, last_id: int
@@ -266,28 +258,27 @@ class Sessions:
         self._limits = limits
         self._budget = budget
         self._unflushed_bytes = 0
-        # In the order of last_slot, so that the one to drop is found at the front.
+        # Ordered by last_slot, so the least recently used session comes first.
         self._sessions: dict[int, _Session] = {
             id_: _Session(id_, last_slot, highest, floor, PutRevisions.unpack(puts))
             for id_, last_slot, highest, floor, puts in SESSIONS.read(connection, "ORDER BY last_slot, id")
         }
-        weighty = RESPONSES.read(connection, "WHERE weight > 0 ORDER BY session, sequence")
-        for id_, sequence, _, _, size, _ in weighty:
+        for id_, sequence, _, _, size, _ in RESPONSES.read(connection, "WHERE weight > 0 ORDER BY session, sequence"):
             session = self._sessions.get(id_)
             if session is None:
-                raise StateCorrupt(f"it has answers of session {id_}, and no such session")
+                raise StateCorrupt(f"cached responses refer to missing session {id_}")
             session.sizes.append((sequence, size))
             session.cached_bytes += size
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
-        # Encoded at once: whoever gets the result may go on to fill in a header that is true on one node only.
+        # Results are encoded immediately, because the API later fills their headers with node-specific values.
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
     def __len__(self) -> int:
         return len(self._sessions)
 
     def open(self, slot: int, token_hash: bytes) -> SessionOpened:
-        """A new session; its id was never used before."""
+        """Open a session with a fresh id, evicting the least recently used one if the table is full."""
         if len(self._sessions) >= self._limits.sessions_max:
             self._drop(self._least_recently_used())
         self.last_id += 1
@@ -305,14 +296,14 @@ class Sessions:
 
     @property
     def oldest_used_slot(self) -> float:
-        """The slot in which the session that was unused for longest was used; infinity where there is none."""
+        """The slot in which the least recently used session was last used, or infinity if there are no sessions."""
         return next((session.last_slot for session in self._sessions.values()), float("inf"))
 
     def __contains__(self, session_id: int) -> bool:
         return session_id in self._sessions
 
     def expire(self, unused_since_slot: int) -> SessionsExpired:
-        """Drops the sessions that were last used in a slot below this one."""
+        """Drop the sessions that were last used before `unused_since_slot`."""
         unused = takewhile(lambda session: session.last_slot < unused_since_slot, self._sessions.values())
         expired = sorted(unused, key=lambda session: session.id)
         for session in expired:
@@ -320,7 +311,17 @@ class Sessions:
         return SessionsExpired(len(expired))
 
     def lookup(self, session_id: int, sequence: int, slot: int, unanswered_from: int) -> CommandResult | None:
-        """The first answer if there was one, None if the request is new. Raises if that cannot be told."""
+        """Mark the session as used, and return the request's cached result, or None if the request is new.
+
+        Args:
+            session_id: The request's session.
+            sequence: The request's number within the session.
+            slot: The slot being applied.
+            unanswered_from: The client acknowledges all responses below this sequence number.
+
+        Raises:
+            RequestRejected: If the session is unknown, the sequence invalid, or the response no longer available.
+        """
         session = self._sessions.get(session_id)
         if session is None:
             raise SessionExpired(session_id)
@@ -347,7 +348,7 @@ class Sessions:
         return None
 
     def admit_put_batch(self, session_id: int, sequence: int, count: int, slot: int, unanswered_from: int) -> bool:
-        """``recall`` for ``count`` requests at once: whether all are new for certain. If not, nothing is done."""
+        """Do `lookup` for `count` consecutive requests if all are certainly new, and return whether they are."""
         session = self._sessions.get(session_id)
         if session is None or sequence <= session.highest_sequence or sequence + count - 1 > _INTEGER_MAX:
             return False
@@ -355,10 +356,10 @@ class Sessions:
         return True
 
     def record(self, session_id: int, sequence: int, result: CommandResult) -> None:
-        """Keeps the answer of a request that ``recall`` found new."""
+        """Cache the result of a request that `lookup` found to be new."""
         session = self._sessions.get(session_id)
         if session is None:
-            return  # the request itself opened a session, and this one had to make room
+            return  # the request opened another session, which evicted this one
         size = 0
         if type(result) is PutResponse and not result.HasField("prev_kv"):
             session.puts.add(sequence, result.header.revision)
@@ -389,7 +390,7 @@ class Sessions:
                 self._changed[session.id] = session
 
     def record_puts(self, session_id: int, sequence: int, revisions: range) -> None:
-        """The same for plain puts that ``are_new``, and for their revisions."""
+        """Cache the revisions of the puts that `admit_put_batch` admitted."""
         session = self._sessions[session_id]
         session.puts.add(sequence, revisions.start, len(revisions))
         self._advance(session, sequence, len(revisions))
@@ -413,22 +414,18 @@ class Sessions:
             self._evict_responses(session)
 
     def _evict_responses(self, session: _Session) -> None:
-        """Raises the floor until what lies above it is light enough, or is the newest answer alone."""
-        weighty = session.sizes
-        while weighty and (
-            weighty[0][0] <= session.floor
-            or (
-                session.cached_bytes > self._limits.response_bytes_per_session_max
-                and weighty[0][0] < session.highest_sequence
-            )
+        """Raise the floor until the cache fits its size limit or holds only the newest response."""
+        sizes, bytes_max = session.sizes, self._limits.response_bytes_per_session_max
+        while sizes and (
+            sizes[0][0] <= session.floor
+            or (session.cached_bytes > bytes_max and sizes[0][0] < session.highest_sequence)
         ):
-            sequence, size = weighty.pop(0)
+            sequence, size = sizes.pop(0)
             session.cached_bytes -= size
             session.floor = max(session.floor, sequence)
 
     def _least_recently_used(self) -> _Session:
-        """By (last_slot, id), which is what a restart knows as well. The sessions of one slot are few: a batch has a
-        limit."""
+        """Choose by (last_slot, id), because the order of use within a slot does not survive a restart."""
         oldest = next(iter(self._sessions.values())).last_slot
         candidates = takewhile(lambda session: session.last_slot == oldest, self._sessions.values())
         return min(candidates, key=lambda session: session.id)
@@ -441,7 +438,7 @@ class Sessions:
         self._hash.add_event("session dropped", session.id)
 
     def flush(self) -> None:
-        """Moves what has changed into SQLite, leaving exactly the answers above the floors."""
+        """Write the changes to SQLite, leaving exactly the responses above each session's floor."""
         if not self._changed and not self._dropped:
             return
         execute, executemany = self._connection.execute, self._connection.executemany
@@ -458,8 +455,8 @@ class Sessions:
         RESPONSES.write(
             self._connection,
             [
-                (session_id, sequence, *answer)
-                for (session_id, sequence), answer in self._unflushed.items()
+                (session_id, sequence, *columns)
+                for (session_id, sequence), columns in self._unflushed.items()
                 if (session := self._sessions.get(session_id)) is not None and sequence > session.floor
             ],
         )

@@ -1,13 +1,12 @@
-"""A running hash by which replicas compare their states.
+"""A running hash that replicas compare to detect divergence.
 
-Each slot's digest covers the digest before it, the slot's number and every logical row that the slot brought forth, in
-order. Replicas that applied the same slots have the same digest however they grouped the slots into transactions, and a
-divergence shows in the first slot that has one. Hashed are integers and byte strings of our own choosing, each with a
-tag and a length, never a serialized message or a file: those may differ between versions that agree (L8).
+Each slot's digest covers the previous digest, the slot number and the slot's effects in order, so it does not depend on
+how slots are grouped into transactions. Effects are hashed in a tagged encoding defined here, never as protobuf or file
+bytes, which may differ between compatible releases (the Determinism invariant).
 
-A release that hashes anything otherwise has another ``HASH_VERSION``. It begins the hash anew where it finds one of
-another version, so in a rolling upgrade each replica has begun at a slot of its own. Two hashes can be compared only if
-they have the same version and began at the same slot; every million slots all begin anew, and can again.
+Any change to the hashed bytes needs a new `HASH_VERSION`. A replica that finds another version on disk restarts the
+hash, so after a rolling upgrade each replica has its own start slot. Hashes are comparable only if version and start
+slot are equal. All replicas restart the hash every `RESTART_INTERVAL_SLOTS`, which makes them comparable again.
 """
 
 import hashlib
@@ -16,36 +15,33 @@ from collections.abc import Callable, Iterable, Sequence
 
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
-__all__ = ["DIGEST_SIZE", "EMPTY_DIGEST", "HASH_VERSION", "RESTART_INTERVAL_SLOTS", "StateHash"]
-
 HASH_VERSION = 1
 RESTART_INTERVAL_SLOTS = 1_000_000
-"""A multiple of how often replicas compare: what differs at the end of one hash is seen before the next begins."""
+"""A multiple of the comparison interval, so that a divergence is detected before the restart erases it."""
 
 DIGEST_SIZE = 32
 EMPTY_DIGEST = bytes(DIGEST_SIZE)
 
 _ROW = struct.Struct("<BQQQQqQQ")  # tag, row, revision, create_revision, version, lease, length of key, of value
-_PUTS = struct.Struct("<BQQQ")  # tag, first row, first revision, how many
+_PUTS = struct.Struct("<BQQQ")  # tag, first row, first revision, count
 _EVENT = struct.Struct("<BB")  # tag, number of fields
 _INTEGER = struct.Struct("<BQ")
 _BYTES = struct.Struct("<BQ")
-_RESPONSES = struct.Struct("<BQQQ")  # tag, session, first sequence, how many
-_SLOT = struct.Struct("<QQ")  # slot, length of what follows
+_RESPONSES = struct.Struct("<BQQQ")  # tag, session, first sequence, count
+_SLOT = struct.Struct("<QQ")  # slot, length of its effects
 
-_INTEGER_MODULUS = 2**64  # a negative one counts down from here
+_INTEGER_MODULUS = 2**64  # negative integers are hashed in two's complement
 
 _ROW_TAG, _EVENT_TAG, _INTEGER_TAG, _BYTES_TAG, _RESPONSES_TAG, _PUTS_TAG = 1, 2, 3, 4, 5, 6
 
 _BUFFER_BYTES_MAX = 4 << 20
 
 _Row = tuple[int, int, bytes, bytes, int, int, int]
-"""The arguments of ``StateHash.row``."""
+"""The arguments of `StateHash.add_row`."""
 
 
 class StateHash:
-    """``digest`` is that of the slots from ``begun_at`` to the last one that ended; what came since waits for
-    ``end_slot``."""
+    """The running hash. `digest` covers the slots from `start_slot` up to the last call of `end_slot`."""
 
     def __init__(self, digest: bytes, *, start_slot: int) -> None:
         assert len(digest) == DIGEST_SIZE, f"a digest has {DIGEST_SIZE} bytes, not {len(digest)}"
@@ -53,15 +49,15 @@ class StateHash:
         self.start_slot = start_slot
         self._parts: list[bytes] = []
         # The digest starts with the length of a slot's effects, so they cannot be hashed as they occur. Once a slot has
-        # filled the buffer, only the ids of its rows are kept, and ``end_slot`` reads those rows back.
+        # filled the buffer, only the ids of its rows are kept, and `end_slot` reads those rows back.
         self._buffered_bytes = 0
         self._deferred: list[tuple[bytes, range]] = []  # row ids, each range with the effects that precede it
         self._deferred_bytes = 0
 
-    def add_row(  # noqa: PLR0917 - the hottest call of all: keywords cost
+    def add_row(  # noqa: PLR0917 - hot path; keyword arguments are slower
         self, row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
     ) -> None:
-        """One row of the revisions table; version 0 is a tombstone."""
+        """Add one row of the `revisions` table."""
         size = _ROW.size + len(key) + len(value)
         if self._buffered_bytes >= _BUFFER_BYTES_MAX:
             self._defer(row, size)
@@ -73,7 +69,7 @@ class StateHash:
             value,
         )
 
-    def add_puts(  # noqa: PLR0917 - called for each run: keywords cost
+    def add_puts(  # noqa: PLR0917 - hot path; keyword arguments are slower
         self,
         row: int,
         revision: int,
@@ -82,7 +78,7 @@ class StateHash:
         create_revisions: Sequence[int],
         versions: Sequence[int],
     ) -> None:
-        """Neighbouring rows of neighbouring revisions, without leases; in columns."""
+        """Add a put batch, whose rows and revisions are consecutive from `row` and `revision`."""
         count = len(keys)
         self._parts += (
             _PUTS.pack(_PUTS_TAG, row, revision, count),
@@ -92,11 +88,11 @@ class StateHash:
         )
 
     def add_responses(self, session: int, sequence: int, count: int) -> None:
-        """So many of a session's requests, from this one on, got their first answers."""
+        """Record that a session cached the responses to `count` requests, starting at `sequence`."""
         self._parts.append(_RESPONSES.pack(_RESPONSES_TAG, session, sequence, count))
 
     def add_event(self, kind: str, *fields: int | bytes | str) -> None:
-        """Anything else: a session opened, a member, a configuration."""
+        """Add any other change, such as a lease grant. `kind` is hashed too, so its wording must never change."""
         self._parts.append(_EVENT.pack(_EVENT_TAG, len(fields) + 1))
         for field in (kind, *fields):
             if isinstance(field, int):

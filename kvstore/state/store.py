@@ -1,18 +1,14 @@
-"""The state machine: an MVCC store with etcd's data model, driven by decided slots.
+"""The state machine's entry point: an MVCC store with etcd's data model, driven by decided slots.
 
-It knows the slots it has applied and everything they brought forth. It does not know how slots are decided, who waits
-for an answer, or what time it is. Given the same batches, two stores hold the same rows and the same state hash (L8).
+The store has no access to consensus, clients or a clock. Given the same batches, two stores hold the same data and the
+same state hash (the Determinism invariant).
 
-A turn is ``begin``, any number of ``apply`` and ``set_configurations``, ``end_turn``. ``commit`` makes all turns since
-the last one a single SQLite transaction, which changes data, sessions, members, configurations, the state hash and
-``applied_end`` together (L9). How often is for the owner to say: the log has everything, and what a crash takes back is
-applied again. After an exception other than a refusal the store must not be used any more: a node ends its process, and
-the next one goes on from the last commit.
+In each iteration of its loop, the replica calls `begin`, applies slots, and calls `end_iteration`. `commit` writes all
+iterations since the previous commit in one SQLite transaction (the Atomic apply invariant). Commits can be infrequent,
+because slots lost in a crash are replayed from the log.
 
-Every read here sees all that has been applied so far, committed or not. Other connections see what was committed.
-
-A slot can be applied in steps (``apply_in_steps``). Between steps, reads see the revision of the last finished command
-and nothing is committed, so a half-applied command is visible neither here nor in the database file.
+Reads through the store see everything applied so far; other connections see only committed data. Between the steps of
+`apply_in_steps`, reads see the last finished command and nothing is committed, so a partial command is never visible.
 """
 
 import sqlite3
@@ -40,17 +36,23 @@ from kvstore.state.txn import execute_txn, txn_is_readonly
 from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn
 from kvstore.state.work import Work, finish
 
-__all__ = ["Store"]
-
 _BUSY_TIMEOUT_MS = 5000  # what Python gives a connection
 
 T = TypeVar("T")
 
 
 class Store:
-    """Owns ``connection``, which only one thread may use. Raises ``StateUnusable`` where the database cannot go on."""
+    """Applies decided slots to the state database and serves reads from it.
 
-    # What ``_load`` makes of a database, at the start and when another state has arrived.
+    Any method may raise `StateUnusable`. After an exception other than `RequestRejected`, the store must not be used
+    again: the node exits and recovers from the last commit.
+
+    Args:
+        connection: The database. The store takes ownership, and must be used from one thread only.
+        limits: Must equal the limits that the database was created with.
+    """
+
+    # What `_load` makes of a database, at the start and when another state has arrived.
     _applied_end: int
     _committed_end: int
     _committed_rows_end: int
@@ -73,7 +75,7 @@ class Store:
         """Whether a slot is partly applied."""
         self.attach(connection)
 
-    # What it knows
+    # Status
 
     @property
     def applied_end(self) -> int:
@@ -82,17 +84,17 @@ class Store:
 
     @property
     def committed_end(self) -> int:
-        """What ``applied_end`` was at the last commit: a crash of the process takes nothing back below."""
+        """The value of `applied_end` at the last commit. Earlier slots survive a process crash."""
         return self._committed_end
 
     @property
     def uncommitted_rows(self) -> int:
-        """How many changes of keys wait for the next commit."""
+        """The number of key changes since the last commit."""
         return self._revisions.rows_end - self._committed_rows_end
 
     @property
     def durable_end(self) -> int:
-        """No loss of power takes back a slot below: its effects are in the database, not in the WAL alone."""
+        """The value of `committed_end` at the last full checkpoint. Earlier slots survive a power loss."""
         return self._durable_end
 
     @property
@@ -108,40 +110,40 @@ class Store:
 
     @property
     def rows_end(self) -> int:
-        """The number of changes of keys that there ever were, and one."""
+        """The id of the next history row: one more than the total number of key changes."""
         return self._revisions.rows_end
 
     @property
     def compacted_revision(self) -> int:
-        """Revisions below cannot be read; 0: all can."""
+        """The oldest readable revision, or 0 before the first compaction."""
         return self._revisions.compacted_revision
 
     @property
     def state_hash(self) -> bytes:
-        """32 bytes that cover everything applied from ``hash_begun_at`` to ``applied_end``."""
+        """The digest of the slots from `hash_start_slot` to `applied_end`."""
         return self._hash.digest
 
     @property
     def hash_start_slot(self) -> int:
-        """The first slot that the state hash covers. Others can be compared with it only if they began there too."""
+        """The first slot that `state_hash` covers. Only hashes with the same start slot are comparable."""
         return self._hash.start_slot
 
     @property
     def corrupt_activations(self) -> int:
-        """How often the alarm CORRUPT was raised, again or for the first time, since this state was opened."""
+        """The number of CORRUPT alarm activations since the database was opened, including repeated ones."""
         return self._alarms.corrupt_activations
 
-    # A turn
+    # Applying slots
 
     def begin(self) -> None:
-        """Begins a turn."""
-        assert not self._in_iteration, "begin within a turn"
+        """Start an iteration, opening a transaction if none is open."""
+        assert not self._in_iteration, "the previous iteration has not ended"
         if not self._connection.in_transaction:
             try:
                 self._connection.execute("BEGIN IMMEDIATE")
             except sqlite3.Error as error:
                 raise translate_error(error) from error
-        self._leases.take_changes()  # whoever wanted them took them
+        self._leases.take_changes()  # discard those of the previous iteration
         self._in_iteration = True
 
     def apply(self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None) -> list[Result]:
@@ -151,12 +153,18 @@ class Store:
     def apply_in_steps(
         self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None
     ) -> Work[list[Result]]:
-        """Applies what was decided in ``slot``: a batch, a configuration, or neither (a no-op).
+        """Apply the value decided in a slot: a batch, a configuration, or neither for a no-op.
 
-        Returns a result per entry. ``configuration`` must be in a canonical encoding: it is hashed.
+        Args:
+            slot: Must equal `applied_end`.
+            batch: The decided commands.
+            configuration: The decided configuration. It is hashed, so its encoding must be canonical.
+
+        Returns:
+            One result per entry of the batch.
         """
-        assert self._in_iteration, "apply outside of a turn"
-        assert slot == self._applied_end, f"L6: slot {slot} is not the next one, {self._applied_end}"
+        assert self._in_iteration, "apply outside an iteration"
+        assert slot == self._applied_end, f"slot {slot} applied out of order, expected {self._applied_end}"
         assert batch is None or configuration is None, f"slot {slot} decided two values"
         self.is_applying = True
         results = []
@@ -184,8 +192,8 @@ class Store:
         self._budget.begin_slot(enforced=version > 0)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
-        """Replaces the live configurations, as (from_slot, encoded). Not hashed: which ones live differs by node."""
-        assert self._in_iteration, "set_configurations outside of a turn"
+        """Replace the stored (from_slot, encoded configuration) pairs. They vary by node, so they are not hashed."""
+        assert self._in_iteration, "set_configurations outside an iteration"
         try:
             self._connection.execute("DELETE FROM configurations")
             CONFIGURATIONS.write(self._connection, configurations)
@@ -193,14 +201,14 @@ class Store:
             raise translate_error(error) from error
 
     def end_iteration(self) -> None:
-        """What it did waits for the next commit."""
-        assert self._in_iteration, "a turn ends that never began"
+        """End the iteration without committing."""
+        assert self._in_iteration, "end_iteration without begin"
         self._in_iteration = False
 
     def commit(self) -> None:
-        """All that was applied is in the database. Ends the turn, if there is one.
+        """Commit all applied slots and end the current iteration, if any.
 
-        Does nothing while a slot is partly applied (Atomic apply); ``committed_end`` tells what the database holds.
+        Does nothing while a slot is partly applied (the Atomic apply invariant); check `committed_end` for the effect.
         """
         if self.is_applying:
             return
@@ -232,8 +240,8 @@ class Store:
         )
 
     def checkpoint(self) -> None:
-        """Moves what was committed from the WAL into the database; ``durable_end`` rises, unless a reader delays it."""
-        assert not self._in_iteration, "checkpoint within a turn"
+        """Commit and checkpoint the WAL. This advances `durable_end`, unless a reader blocks the checkpoint."""
+        assert not self._in_iteration, "checkpoint during an iteration"
         self.commit()
         try:
             _, frames, moved = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
@@ -243,8 +251,8 @@ class Store:
             self._durable_end = self._committed_end
 
     def detach(self) -> bool:
-        """Closes the database, whole without its WAL. False, and nothing is closed, while somebody else reads it."""
-        assert not self._in_iteration, "detach within a turn"
+        """Commit, empty the WAL and close the database. Return False, leaving it open, if a reader prevents that."""
+        assert not self._in_iteration, "detach during an iteration"
         self.commit()
         try:
             self._connection.execute("PRAGMA busy_timeout = 0")
@@ -258,8 +266,8 @@ class Store:
         return not busy
 
     def attach(self, connection: sqlite3.Connection) -> None:
-        """Goes on with another state, that of a snapshot, after ``detach``. Raises ``StateUnusable``."""
-        connection.isolation_level = None  # transactions are ours to begin and end
+        """Validate and load a database. Called after `detach` to switch to an installed snapshot."""
+        connection.isolation_level = None  # disable implicit transactions
         self._connection = connection
         self._durable_end = 0
         try:
@@ -283,7 +291,7 @@ class Store:
         self._load()  # discards the input to the state hash, which belongs to no slot
 
     def close(self) -> None:
-        """Again: nothing."""
+        """Close the database without committing. Safe to call twice."""
         self._connection.close()
 
     def _load(self) -> None:
@@ -323,7 +331,7 @@ class Store:
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """Joins the one that is open, or makes one of its own."""
+        """Join the open transaction, or run in a new one."""
         joins = self._connection.in_transaction
         try:
             if not joins:
@@ -335,46 +343,49 @@ class Store:
         except sqlite3.Error as error:
             raise translate_error(error) from error
 
-    # Room
+    # Disk space
 
     def collect_garbage(self, *, rows_max: int) -> bool:
-        """Looks at this many rows that a compaction may have made unreadable, and deletes those that it did.
+        """Examine up to `rows_max` rows and delete those that compaction made unreadable. Call between iterations.
 
-        Between turns. True while there is more to do, be it that a range which is being read must end first.
+        Returns:
+            Whether garbage remains, including rows that a reader has pinned.
         """
         if self.is_applying or not self._gc.is_due:
             return self._gc.is_due
-        assert not self._in_iteration, "sweep within a turn"
+        assert not self._in_iteration, "garbage collection during an iteration"
         with self._transaction():
             self._revisions.flush()
             self._gc.step(rows_max)
         return self._gc.is_due
 
     def vacuum(self, *, pages_max: int) -> bool:
-        """Gives so many free pages back to the file system, beyond those that new rows will soon need.
+        """Release up to `pages_max` free pages to the file system, and return whether more can be released.
 
-        Between turns. True while there is more to give back.
+        Call between iterations. A file created without incremental vacuum never shrinks; to convert it, stop the node
+        and run `PRAGMA auto_vacuum = 2; VACUUM`.
         """
-        assert not self._in_iteration, "vacuum within a turn"
+        assert not self._in_iteration, "vacuum during an iteration"
         with self._transaction():
             return self._pages.give_back(pages_max)
 
     def size_bytes(self) -> int:
-        """The database's pages, free ones included; without its WAL."""
+        """Return the size of the database, including free pages but not the WAL."""
         with _translated_errors():
             return self._pages.size_bytes()
 
     def size_in_use_bytes(self) -> int:
-        """The database's pages without free ones."""
+        """Return the size of the database without free pages."""
         with _translated_errors():
             return self._pages.size_in_use_bytes()
 
-    # Reads
+    # Reads. These are local: for a linearizable read, the caller first waits for the read index to be applied.
 
     def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
-        """One key now, the commonest read: its value, create revision, mod revision, version and lease.
+        """Return a key's current (value, create revision, mod revision, version, lease). An absent key has version 0.
 
-        Version 0: there is no such key. Raises ``Refused``.
+        Raises:
+            KeyNotProvided: If `key` is empty.
         """
         if not key:
             raise KeyNotProvided
@@ -384,24 +395,21 @@ class Store:
             raise translate_error(error) from error
 
     def range(self, request: RangeRequest) -> RangeResponse:
-        """Raises ``Refused``. The caller saw to it that this state may answer (L7)."""
+        """Run `range_in_steps` to its end without pausing."""
         return finish(self.range_in_steps(request))
 
     def range_in_steps(self, request: RangeRequest) -> Work[RangeResponse]:
         """Read a range as of the revision at which the work starts.
 
         Raises:
-            Refused: If the request is invalid, its revision is unavailable, or a snapshot replaces the database.
+            RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot replaces the database.
         """
         check_range(request)
         return (yield from _reading(execute_range(self._revisions, request, at=self.revision)))
 
     def begin_hash(self, revision: int) -> KvHash:
-        """Of the keys as they were then, ≤ 0: are now; continue with ``hash_in_steps``. Raises ``Refused``.
-
-        First ``sweep`` to the end, so that all replicas hash the same rows.
-        """
-        assert not self._gc.is_due, "a hash before the end of a sweep"
+        """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
+        assert not self._gc.is_due, "garbage collection must finish before hashing"
         try:
             return KvHash(self._revisions, revision)
         except sqlite3.Error as error:
@@ -416,14 +424,14 @@ class Store:
         return _reading(scan.run())
 
     def read_txn(self, request: TxnRequest) -> TxnResponse:
-        """A transaction that cannot write in either branch: it needs no slot. Raises ``Refused``."""
+        """Run `read_txn_in_steps` to its end without pausing."""
         return finish(self.read_txn_in_steps(request))
 
     def read_txn_in_steps(self, request: TxnRequest) -> Work[TxnResponse]:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
 
         Raises:
-            Refused: In the same cases as `range_in_steps`.
+            RequestRejected: In the same cases as `range_in_steps`.
         """
         check_txn(request, self.limits)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
@@ -431,14 +439,17 @@ class Store:
         return (yield from _reading(execute_txn(self._revisions, request, Budget(self._revisions), at=pin.revision)))
 
     def pin(self, revision: int) -> Pin:
-        """Keep the rows of `revision` and later ones from being swept while the result is referenced."""
+        """Protect `revision` and later ones from garbage collection while the result is referenced."""
         return Pin(self._revisions, revision)
 
     def changes(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
-        """What happened from this revision on, in order.
+        """Return a page of the changes since `from_revision`, inclusive, in order.
 
-        It ends with the revision in which a limit is reached, or inside one that exceeds a limit by itself.
-        `position_after` tells where to continue. Raises ``Compacted``.
+        The page ends with the revision in which a limit is reached, or inside one that exceeds a limit by itself.
+        Use `position_after` to continue.
+
+        Raises:
+            Compacted: If garbage collection may have deleted some of the changes.
         """
         try:
             return self._changes.read(
@@ -455,23 +466,24 @@ class Store:
             raise translate_error(error) from error
 
     def key_value(self, row: int) -> KeyValue | None:
-        """What ``Change.previous`` refers to; None where there was nothing or it was compacted."""
+        """Return the pair that `Change.previous` refers to, or None if the key was absent or the row is compacted."""
         try:
             return self._changes.key_value(row)
         except sqlite3.Error as error:
             raise translate_error(error) from error
 
     def leases(self) -> list[Lease]:
-        """By id."""
+        """Return the leases, sorted by id."""
         with _translated_errors():
             return self._leases.all()
 
     def lease(self, lease_id: int) -> Lease | None:
+        """Return the lease, or None if it does not exist."""
         with _translated_errors():
             return self._leases.get(lease_id)
 
     def lease_keys(self, lease_id: int) -> list[bytes]:
-        """The keys that go with the lease, in order."""
+        """Run `lease_keys_in_steps` to its end without pausing."""
         return finish(self.lease_keys_in_steps(lease_id))
 
     def lease_keys_in_steps(self, lease_id: int) -> Work[list[bytes]]:
@@ -484,11 +496,11 @@ class Store:
 
     @property
     def highest_ballot(self) -> tuple[int, int]:
-        """The highest (round, node) in which any batch was proposed that is applied; (0, 0): there is none yet."""
+        """The highest (round, node id) in which an applied batch was proposed; initially (0, 0)."""
         return self._leases.highest_ballot
 
     def take_lease_changes(self) -> list[Lease]:
-        """The leases that the last turn granted, and with ``ttl_s`` 0 those that it ended: for the leader's timers."""
+        """Return the leases that the last iteration granted or, with `ttl_s` 0, removed. The leader tracks these."""
         return self._leases.take_changes()
 
     def session_token_hash(self, session: int) -> bytes:
@@ -496,20 +508,20 @@ class Store:
         return self._sessions.token_hash(session)
 
     def has_session_unused_since(self, slot: int) -> bool:
-        """Whether there is a session that was last used in a slot below this one."""
+        """Return whether any session was last used before `slot`."""
         return self._sessions.oldest_used_slot < slot
 
     def alarms(self) -> list[AlarmMember]:
-        """By member, then by kind."""
+        """Return the active alarms, sorted by member and type."""
         return self._alarms.all()
 
     def members(self) -> list[PublishMember]:
-        """By node id."""
+        """Return the published members, sorted by node id."""
         with _translated_errors():
             return self._members.all()
 
     def configurations(self) -> list[tuple[int, bytes]]:
-        """(from_slot, encoded), by from_slot."""
+        """Return the stored (from_slot, encoded configuration) pairs, sorted by slot."""
         with _translated_errors():
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
 

@@ -1,9 +1,8 @@
-"""Transactions: compare, then one of two lists of operations, which may be transactions again.
+"""Puts, deletes and transactions, with the semantics of etcd's KV service.
 
-As in etcd, everything that can be refused is found before anything is written: first all compares on the chosen path,
-those of nested transactions included, are evaluated against the state before the transaction, then the operations on
-that path are checked. So a refused transaction leaves nothing behind, without savepoints. Reads among the operations do
-see the writes before them; all writes share one revision.
+As in etcd, a transaction is fully checked before it writes. First its compares, nested ones included, are evaluated
+against the state before the transaction. Then the operations of the chosen branches are checked. A rejection therefore
+needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -33,8 +32,6 @@ from kvstore.state.revisions import Head, Revisions
 from kvstore.state.validation import ITEM_BYTES, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
-__all__ = ["check_put_key", "check_put_lease", "execute_delete_range", "execute_put", "execute_txn", "txn_is_readonly"]
-
 _OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
     Compare.EQUAL: eq,
     Compare.GREATER: gt,
@@ -44,7 +41,7 @@ _OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
 
 
 def txn_is_readonly(request: TxnRequest) -> bool:
-    """Whether no branch, taken or not, could write: such a transaction needs no slot."""
+    """Return whether no branch contains a write, in which case the transaction can bypass the log."""
     return all(_operation_is_readonly(op) for branch in (request.success, request.failure) for op in branch)
 
 
@@ -82,16 +79,16 @@ def execute_txn(
 
 
 def check_put_lease(revisions: Revisions, request: PutRequest) -> None:
-    """A put needs the lease that it names ...
+    """Raise `LeaseNotFound` if the put refers to an unknown lease.
 
-    With both at fault etcd names the lease for a put, the key for one in a transaction.
+    etcd checks this before `check_put_key` for a single put, but after it within a transaction.
     """
     if request.lease and revisions.leases.get(request.lease) is None:
         raise LeaseNotFound
 
 
 def check_put_key(revisions: Revisions, request: PutRequest) -> None:
-    """... and the key, where it keeps something of it."""
+    """Raise `KeyNotFound` if the put reuses the value or lease of an absent key."""
     if (request.ignore_value or request.ignore_lease) and revisions.live_head(request.key) is None:
         raise KeyNotFound
 
@@ -212,14 +209,14 @@ def _check_ranges(revisions: Revisions, plan: _Plan) -> None:
 
 
 def _check_revision(revisions: Revisions, revision: int) -> None:
-    """A negative one means now, but in a transaction etcd takes it for compacted: -1 as soon as anything was."""
+    """Match etcd, where a transaction treats revisions below -1 as compacted, and -1 too after any compaction."""
     if revision < -1 or (revision == -1 and revisions.compacted_revision):
         raise Compacted(required=revision, first_revision=revisions.compacted_revision)
     revisions.check_readable(revision, current=revisions.revision)
 
 
 def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: Budget, at: int | None) -> Work[None]:
-    response.header.SetInParent()  # that of a nested transaction stays empty, as in etcd
+    response.header.SetInParent()  # a nested transaction's header stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
     for operation in plan.operations:
@@ -237,11 +234,14 @@ def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: B
             case "request_txn":
                 yield from _execute(revisions, next(nested), result.response_txn, budget, at)
             case other:
-                raise AssertionError(f"validate let a transaction's operation {other} pass")
+                raise AssertionError(f"unknown operation {other} passed validation")
 
 
 def _evaluate(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
-    """Whether every key in range compares; an absent one, or an empty range, counts as zeros and equals no value."""
+    """Return whether the compare holds for every key in its range.
+
+    If there is no such key, a value compare fails and all other targets count as zero.
+    """
     holds = _OPERATORS[compare.result]
     expected = _expected(compare)
     found = False
@@ -290,4 +290,4 @@ def _actual(revisions: Revisions, compare: Compare, head: Head) -> int | bytes:
         case Compare.LEASE:
             return head.lease
         case other:
-            raise AssertionError(f"validate let the compare target {other} pass")
+            raise AssertionError(f"unknown compare target {other} passed validation")

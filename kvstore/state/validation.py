@@ -1,18 +1,8 @@
-"""Half-open intervals of keys, and how a request's ``key`` and ``range_end`` name one.
+"""Request limits, key intervals, and the request checks that need no state.
 
-etcd's cases: no ``range_end``: the one key. ``range_end`` = ``\\0``: every key ≥ ``key``, so all keys if both are
-``\\0``. Otherwise [``key``, ``range_end``), which is empty, not wrong, where ``range_end`` ≤ ``key``.
-
-The bounds that the state machine enforces (L13).
-
-They decide what a command does, so every replica must have the same ones: a state remembers those under which it was
-made, and refuses to be opened under others (``schema``).
-
-Checks of a request that need no state.
-
-The API runs them before it proposes, so that nonsense costs no slot; ``apply`` runs them again, because what was
-decided may come from another version's API. They follow etcd's order, so that a request with two faults gets
-etcd's answer.
+The API runs the checks before proposing, so an invalid request never takes a slot. They run again on apply, because
+another release may have proposed the entry. Their order follows etcd, so a request with several faults gets the same
+error as there. Every `check_` function raises a subclass of `RequestRejected`.
 """
 
 from collections.abc import Iterable
@@ -36,32 +26,9 @@ from kvstore.state.errors import (
     ValueProvided,
 )
 
-__all__ = [
-    "BUFFER_BYTES_MAX",
-    "CACHED_BYTES_MAX",
-    "ITEM_BYTES",
-    "LIMITS_VERSION",
-    "RANGE_BYTES_MAX",
-    "READ_BYTES_MAX",
-    "READ_KEYS_MAX",
-    "REQUEST_BYTES_MAX",
-    "RESPONSE_BYTES_MAX",
-    "SMALL_BYTES",
-    "TXN_TOTAL_MAX",
-    "Interval",
-    "Limits",
-    "check_delete_range",
-    "check_put",
-    "check_range",
-    "check_size",
-    "check_txn",
-    "interval",
-    "is_plain_put",
-]
-
 
 class Interval(NamedTuple):
-    """The keys k with ``start`` ≤ k, and k < ``end`` unless that is None."""
+    """The half-open key interval [`start`, `end`). An `end` of None means unbounded."""
 
     start: bytes
     end: bytes | None
@@ -72,7 +39,11 @@ class Interval(NamedTuple):
 
 
 def interval(key: bytes, range_end: bytes) -> Interval:
-    """The interval that a request means."""
+    r"""Convert a request's `key` and `range_end` to an interval.
+
+    As in etcd, an empty `range_end` means just `key`, and `\0` means all keys from `key` on. Any other `range_end` that
+    is not above `key` gives an empty interval rather than an error.
+    """
     if not range_end:
         return Interval(key, key + b"\0")  # no key lies between k and k\0
     return Interval(key, None if range_end == b"\0" else range_end)
@@ -110,23 +81,24 @@ RANGE_BYTES_MAX: Final = 256 << 20
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Part of the replicated behaviour: never a per-node setting."""
+    """Limits that affect the results of commands, and so must be equal on all replicas. The database records them."""
 
     txn_operations_max: int = 128
-    """Per branch; nested transactions share what their parent leaves over, as in etcd."""
+    """Operations per branch. A nested transaction gets what its parent leaves unused, as in etcd."""
 
     txn_depth_max: int = 16
-    """Protobuf refuses to parse beyond 100 levels. A request that parses at the API, but no longer inside a
-    CommandBatch, would stop every replica for ever: so nesting ends far below."""
+    """Nesting depth, kept far below protobuf's limit of 100 levels. A request that parsed at the API but not inside a
+    `CommandBatch` would stop every replica permanently.
+    """
 
     sessions_max: int = 10_000
-    """At it, opening a session drops the one that was unused for the longest time."""
+    """Open sessions. Opening another evicts the least recently used one."""
 
     responses_per_session_max: int = 4096
-    """A client may have this many requests in flight in one session."""
+    """Cached responses per session, and thus the number of requests that a client may have in flight."""
 
     response_bytes_per_session_max: int = 4 * 1024 * 1024
-    """Keys and values in the kept answers; the answer to the highest sequence is kept whatever its size."""
+    """Logical size of a session's cached responses. The newest response is cached regardless of its size."""
 
     def __post_init__(self) -> None:
         assert self.txn_operations_max >= 1, f"at least one operation per branch: {self.txn_operations_max}"
@@ -145,12 +117,13 @@ _COMPARE_TARGETS = tuple(Compare.CompareTarget.values())
 
 
 def check_size(request: Message) -> None:
-    """For the API alone: what is decided is applied whatever its size."""
+    """Check the encoded size. Only the API does this: a decided entry is applied regardless of its size."""
     if request.ByteSize() > REQUEST_BYTES_MAX:
         raise RequestTooLarge
 
 
 def check_range(request: RangeRequest) -> None:
+    """Check that the key is set and the sort options are known."""
     if not request.key:
         raise KeyNotProvided
     if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
@@ -158,6 +131,7 @@ def check_range(request: RangeRequest) -> None:
 
 
 def check_put(request: PutRequest) -> None:
+    """Check that the key is set and the `ignore_` options do not contradict other fields."""
     if not request.key:
         raise KeyNotProvided
     if request.ignore_value and request.value:
@@ -167,27 +141,31 @@ def check_put(request: PutRequest) -> None:
 
 
 def is_plain_put(request: PutRequest) -> bool:
-    """Whether it asks for nothing but to be done: only such puts can be one run."""
+    """Return whether the put has a key and no options, so that it is valid and can join a `PutBatch`."""
     return bool(request.key) and not (request.lease or request.prev_kv or request.ignore_value or request.ignore_lease)
 
 
 def check_delete_range(request: DeleteRangeRequest) -> None:
+    """Check that the key is set."""
     if not request.key:
         raise KeyNotProvided
 
 
 def check_txn(request: TxnRequest, limits: Limits, *, limit_total: bool = True) -> None:
-    """Shapes and counts first, all the way down; then keys written twice, which is then cheap to find."""
+    """Check a transaction recursively. `limit_total` enables `TXN_TOTAL_MAX`.
+
+    Sizes are checked first, which bounds the cost of the search for duplicate keys.
+    """
     _check_shape(request, limits.txn_operations_max, limits.txn_depth_max, TXN_TOTAL_MAX if limit_total else inf)
     _check_writes(request.success)
     _check_writes(request.failure)
 
 
 def _check_shape(request: TxnRequest, operations_max: int, depth_max: int, remaining: float) -> float:
-    """Return what is left of `room`, the number of compares and operations that the request may still hold."""
+    """Check sizes and operations, and return `remaining` minus the number of compares and operations found."""
     lengths = len(request.compare), len(request.success), len(request.failure)
     operations = max(lengths)
-    # depth_max has no counterpart in etcd, so no text of its own.
+    # etcd has no depth limit, and hence no separate error for it.
     if operations > operations_max or depth_max == 0:
         raise TooManyOperations
     remaining -= sum(lengths)
@@ -218,16 +196,15 @@ def _check_operation(operation: RequestOp, operations_max: int, depth_max: int, 
         case "request_txn":
             return _check_shape(operation.request_txn, operations_max, depth_max, remaining)
         case _:
-            raise KeyNotFound  # etcd's answer to an operation without a request
+            raise KeyNotFound  # etcd's error for an empty operation
     return remaining
 
 
 def _check_writes(branch: Iterable[RequestOp]) -> tuple[list[bytes], list[Interval]]:
-    """Refuses a branch that could write a key twice; returns its puts and deletes, nested ones included.
+    """Reject a branch that could write a key twice, and return its puts and deletes, nested ones included.
 
-    One step of a branch may clash with any other step; within a nested transaction success and failure may not, since
-    only one of them runs. Overlapping deletes are fine. etcd misses one case: a put in a nested transaction that a
-    later nested sibling deletes. Here that is a duplicate as well, as in the other order.
+    The two branches of a nested transaction do not conflict, since only one runs. Deletes may overlap. etcd misses one
+    case that is rejected here: a put in a nested transaction whose key a later nested transaction deletes.
     """
     puts: dict[bytes, int] = {}
     deletes: list[tuple[Interval, int]] = []
@@ -243,7 +220,7 @@ def _check_writes(branch: Iterable[RequestOp]) -> tuple[list[bytes], list[Interv
 
 
 def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]]) -> None:
-    """Refuses a put that a delete of another step covers, in one sweep over the sorted keys.
+    """Reject a put whose key is deleted by another step of the branch, in one pass over the sorted keys.
 
     A small request can hold some 100,000 operations in nested transactions: comparing all pairs would stall a replica.
     """
@@ -264,7 +241,7 @@ def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]])
 
 
 def _reach(end: bytes | None) -> tuple[bool, bytes]:
-    """Orders the ends of intervals: no end is beyond every key."""
+    """Return a sort key for interval ends, in which an unbounded end comes last."""
     return (end is None, end or b"")
 
 

@@ -1,15 +1,14 @@
-"""Everything that can be known of a state without asking another node, in steps (L11).
+"""Incremental integrity check of the state database, without help from other nodes.
 
-Rows are compared with their checksums, and tables with each other. For a damaged page of SQLite's can hide rows, and
-reading goes on as if they had never been: what is left of them is whoever speaks of them.
+Rows are checked against their checksums. A corrupt SQLite page can also hide rows silently, which only shows as a
+dangling reference, so the tables are checked against each other too:
 
-- Every row of the history has its key's head at it or behind it, and every head has its row. So each head is at its
-  key's newest row, and no key that has rows is without one.
-- Behind the last compaction no row is missing, and each has the one of its key before it.
-- A key that goes with a lease lives and says so, and the lease is there; and the other way round.
-- The counters of ``progress`` are those of the tables.
+- Every key with rows in `revisions` has a head, which points to its newest row.
+- After the compacted revision, row ids have no gaps and each row's predecessor exists.
+- `lease_keys` lists exactly the live keys that have a lease, and those leases exist.
+- The counters in `progress` match the tables.
 
-Each step sees one commit, whoever writes meanwhile.
+Each step runs in its own read transaction, so the replica can keep writing.
 """
 
 import sqlite3
@@ -17,16 +16,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.state.checksums import CHECKSUMMED_TABLES, check_rows
+from kvstore.state.checksums import CHECKSUMMED_TABLES, RESPONSES, check_rows
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.schema import read_progress
-
-__all__ = ["Verification"]
 
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """``broken`` is true of a row ``t`` that breaks it; it may ask for the columns of ``progress`` by their names."""
+    """A consistency rule. `violation` is an SQL condition on row `t`, with the fields of `Progress` as parameters."""
 
     message: str
     violation: str
@@ -34,15 +31,15 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _TableScan:
-    """Through one table in the order of its key. ``check`` is given what follows FROM, and its parameters."""
+    """A scan of one table in primary key order. `check` verifies the checksums of the rows in a FROM clause."""
 
     table: str
     key: tuple[str, ...]
     rules: tuple[_Rule, ...] = ()
-    check: Callable[[sqlite3.Connection, str, dict[str, Any]], None] = lambda _connection, _which, _parameters: None
+    check: Callable[[sqlite3.Connection, str, dict[str, Any]], None] = lambda *_: None
 
     def step(self, connection: sqlite3.Connection, after: tuple[Any, ...] | None, rows_max: int) -> Any:
-        """Verifies so many rows behind a key. Returns the last one's; None where there is no other behind it."""
+        """Verify up to `rows_max` rows after the key `after`. Return the last key, or None at the end of the table."""
         key = ", ".join(self.key)
         clause, parameters = f"FROM {self.table} t WHERE 1", dict(read_progress(connection)._asdict())
         if after is not None:
@@ -64,14 +61,18 @@ class _TableScan:
 
 
 class Verification:
-    """One pass. ``step`` until it is True."""
+    """One pass over all tables."""
 
     def __init__(self) -> None:
         self._scans = list(_SCANS)
         self._after: tuple[Any, ...] | None = None
 
     def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
-        """Verifies the next rows. ``connection`` is in no transaction. Raises StateDamaged."""
+        """Verify up to `rows_max` rows, and return whether the pass is complete. No transaction may be open.
+
+        Raises:
+            StateCorrupt: If a check fails.
+        """
         try:
             connection.execute("BEGIN")
             try:
@@ -88,18 +89,18 @@ class Verification:
 _RULES: Final = {
     "progress": (
         _Rule(
-            "the newest row is not the one that was counted last",
+            "counters do not match the newest row",
             "t.rows_end - 1 != (SELECT ifnull(max(id), 0) FROM revisions)"
             " OR t.revision != (SELECT ifnull(max(revision), t.revision) FROM revisions WHERE id = t.rows_end - 1)",
         ),
     ),
-    "sessions": (_Rule("a session is of a time to come", "t.id > :sessions_opened OR t.last_slot >= :applied_end"),),
-    "answers": (_Rule("an answer has no session", "t.session NOT IN (SELECT id FROM sessions)"),),
-    "leases": (_Rule("a lease is of a time to come", "t.granted_in >= :applied_end"),),
+    "sessions": (_Rule("session is ahead of progress", "t.id > :sessions_opened OR t.last_slot >= :applied_end"),),
+    RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM sessions)"),),
+    "leases": (_Rule("lease was granted in an unapplied slot", "t.granted_in >= :applied_end"),),
     "lease_keys": (
-        _Rule("a key goes with a lease that is not there", "t.lease NOT IN (SELECT id FROM leases)"),
+        _Rule("key is attached to a missing lease", "t.lease NOT IN (SELECT id FROM leases)"),
         _Rule(
-            "a key goes with a lease, and does not say so",
+            "attached key is deleted or has another lease",
             "NOT EXISTS (SELECT 1 FROM head h JOIN revisions r ON r.id = h.row"
             " WHERE h.key = t.key AND r.version > 0 AND r.lease = t.lease)",
         ),
@@ -110,21 +111,21 @@ _HISTORY: Final = _TableScan(
     ("id",),
     (
         _Rule(
-            "a key's head is not at its newest row",
+            "head is missing or stale",
             "NOT EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row >= t.id)",
         ),
         _Rule(
-            "the row before this one is gone",
+            "gap in row ids",
             "t.id > 1 AND t.revision > :compacted_revision"
             " AND NOT EXISTS (SELECT 1 FROM revisions WHERE id = t.id - 1)",
         ),
-        _Rule(  # before a key that is new there may be a tombstone, which a compaction lets go
-            "the key's row before this one is gone",
+        _Rule(  # version 1 is exempt: its predecessor is a tombstone, which may have been collected
+            "previous row of the key is missing",
             "t.version != 1 AND t.revision > :compacted_revision"
             " AND NOT EXISTS (SELECT 1 FROM revisions p WHERE p.id = t.previous AND p.key = t.key)",
         ),
         _Rule(
-            "a key says that it goes with a lease, and does not",
+            "leased key is missing from lease_keys",
             "t.lease != 0 AND EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row = t.id)"
             " AND NOT EXISTS (SELECT 1 FROM lease_keys l WHERE l.lease = t.lease AND l.key = t.key)",
         ),
@@ -136,7 +137,7 @@ _HEADS: Final = _TableScan(
     ("key",),
     (
         _Rule(
-            "a key's head is at no row of that key",
+            "head does not match its row",
             "NOT EXISTS (SELECT 1 FROM revisions r WHERE r.id = t.row AND r.key = t.key"
             " AND t.deleted = (r.version = 0))",
         ),

@@ -5,13 +5,11 @@ returns its result. The caller adds up the costs and suspends the generator when
 is spent. Where an operation is suspended never affects its result, so replicas may use different budgets.
 
 One unit is about the cost of writing one small row, roughly 10 microseconds. A generator must not keep an SQLite cursor
-open across a ``yield``, because other code uses the connection in between.
+open across a `yield`, because other code uses the connection in between.
 """
 
 from collections.abc import Generator
 from typing import Final, TypeAlias, TypeVar
-
-__all__ = ["BYTES_PER_UNIT", "WORK_PER_ITERATION", "Work", "finish"]
 
 T = TypeVar("T")
 

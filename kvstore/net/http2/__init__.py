@@ -1,4 +1,4 @@
-"""gRPC over HTTP/2 as a server speaks it, without a socket: bytes in, events out; answers in, bytes out."""
+"""A sans-I/O implementation of the server side of gRPC over HTTP/2. The entry point is `Connection`."""
 
 from kvstore.net.http2.calls import Calls
 from kvstore.net.http2.connection import Connection

@@ -1,6 +1,7 @@
-"""The calls of a connection: how each begins, what comes in it, how it is answered and how it ends.
+"""The life cycle of the gRPC calls on one connection, each of which is an HTTP/2 stream.
 
-A call that nobody waits for any more says so once (``Cancelled``); whatever is answered to it later goes nowhere.
+The application responds through `Calls`. A call that is aborted produces one `Cancelled` event, and later responses to
+it are discarded.
 """
 
 from typing import Final
@@ -33,41 +34,45 @@ from kvstore.net.http2.stream import (
     Stream,
 )
 
-__all__ = ["STREAMS_MAX", "Calls"]
-
 STREAMS_MAX: Final = 2048
-"""At once on a connection; clients wait with further calls."""
+"""SETTINGS_MAX_CONCURRENT_STREAMS. Clients queue any further calls."""
 
 _SPARE_WINDOW: Final = 64 << 10
 _CLOSED_LOCALLY_MAX: Final = 1024
 _SMALL_BYTES: Final = 1024
 _RESET_COST: Final = 10
 _QUOTA_GRANULARITY_BYTES: Final = 1024
-"""Of what a call holds: about as much as the call itself takes."""
+"""Smaller changes in a call's buffers are not charged to the quota. This is about the overhead of a call."""
 
 
 class Calls:
+    """The open calls of one connection.
+
+    Attributes:
+        open: The streams, by id.
+        last_id: The highest stream id that the client has used.
+        events: Events that `Connection.receive` has yet to return.
+        window: Initial receive window of a stream, large enough for any permitted message.
+    """
+
     def __init__(
         self, sender: Sender, flood_limiter: FloodLimiter, quota: BufferQuota, *, message_bytes_max: int
     ) -> None:
         self.open: dict[int, Stream] = {}
         self.last_id = 0
-        """Of the newest call: clients count upwards."""
         self.events: list[Event] = []
-        """Whoever reads them takes the list away."""
         self.window = message_bytes_max + _SPARE_WINDOW
-        """Of a new call: any message fits."""
         self._sender = sender
         self._flood_limiter = flood_limiter
         self._quota = quota
         self._message_bytes_max = message_bytes_max
         self._closed_locally: dict[int, None] = {}
-        """Calls that ended here first: what their clients had sent by then is no mistake."""
+        """Streams that the server closed first. Frames still in flight for them are ignored."""
 
-    # Answers
+    # Called by the application
 
     def respond(self, stream_id: int, message: bytes) -> None:
-        """The only message, and that all is well."""
+        """Send a unary response with status OK."""
         stream = self.open.get(stream_id)
         if stream is None:
             return
@@ -78,12 +83,12 @@ class Calls:
             self.end(stream_id)
 
     def send(self, stream_id: int, message: bytes) -> bool:
-        """One message of several. False where it waits for room: then send on after ``Drained``."""
+        """Send one message of a stream. Return False if flow control blocks it; then wait for `Drained`."""
         stream = self.open.get(stream_id)
         return stream is None or self._sender.send(stream_id, stream, message)
 
     def end(self, stream_id: int, status: Code = Code.OK, text: str = "") -> None:
-        """After everything that was sent."""
+        """End the call with a status, once its queued messages have been sent."""
         stream = self.open.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
@@ -91,7 +96,7 @@ class Calls:
             self._remove(stream_id, stream)
 
     def consume(self, stream_id: int, size: int) -> None:
-        """So many bytes of messages have been worked off: the client may send as much again."""
+        """Acknowledge `size` bytes of messages as processed, which lets the client send more."""
         stream = self.open.get(stream_id)
         if stream is not None:
             stream.unconsumed_bytes -= size
@@ -99,15 +104,15 @@ class Calls:
             self._replenish_window(stream_id, stream)
 
     def unstarted(self) -> list[int]:
-        """Open calls in which their clients have not said anything yet."""
+        """Return the ids of the open calls that have not received a message yet."""
         return [stream_id for stream_id, stream in self.open.items() if stream.is_new]
 
-    # What comes
+    # Called by `Connection`, which handles `Http2StreamError`, `Http2ConnectionError` and `CallRejected`
 
     def on_headers(self, flags: int, stream_id: int, head: RequestHead) -> None:
-        """Raises StreamBroken, CallRefused."""
+        """Open a stream."""
         if len(self.open) >= STREAMS_MAX:
-            raise Http2StreamError(ErrorCode.REFUSED_STREAM, f"{STREAMS_MAX} calls already")
+            raise Http2StreamError(ErrorCode.REFUSED_STREAM, f"more than {STREAMS_MAX} concurrent streams")
         stream = self.open[stream_id] = Stream(head, self._sender.peer.stream_window)
         stream.half_closed = bool(flags & END_STREAM)
         if head.http_status != 200:
@@ -120,16 +125,16 @@ class Calls:
             self._half_close(stream_id, stream)
 
     def on_trailers(self, flags: int, stream_id: int) -> None:
-        """A second header block, whatever it says. Raises StreamBroken, CallRefused, ConnectionBroken."""
+        """Handle a stream's second header block, whose content is ignored."""
         stream = self._receiving_stream(stream_id)
         if stream is None:
             return
         if not flags & END_STREAM:
-            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "trailers that do not end the call")
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
         self._half_close(stream_id, stream)
 
     def on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Raises StreamBroken, CallRefused, ConnectionBroken."""
+        """Handle a DATA frame and emit events for the messages that it completes."""
         stream = self._receiving_stream(stream_id)
         if stream is None:
             return
@@ -138,7 +143,7 @@ class Calls:
             stream.receive_window = self.window
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
-            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the window")
+            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         if not flags & END_STREAM and len(payload) < _SMALL_BYTES:
             self._flood_limiter.spend(1)
         messages = stream.reader.feed(strip_padding(flags, payload))
@@ -158,8 +163,11 @@ class Calls:
             self._replenish_window(stream_id, stream)
 
     def on_reset(self, stream_id: int) -> None:
-        """Also of a call that has not begun: RFC 9113 forbids that (§6.4), but grpcio does it where one is cancelled at
-        once. Raises ConnectionBroken."""
+        """Handle RST_STREAM.
+
+        RFC 9113, section 6.4, forbids resetting an idle stream. It is tolerated because grpcio does so for a call that
+        is cancelled immediately.
+        """
         if not stream_id & 1:
             self._check_not_idle(stream_id)
         self._flood_limiter.spend(_RESET_COST)
@@ -167,14 +175,14 @@ class Calls:
             self.cancel(stream_id)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
-        """Raises StreamBroken, ConnectionBroken."""
+        """Handle a stream's WINDOW_UPDATE."""
         self._check_not_idle(stream_id)
         stream = self.open.get(stream_id)
         if stream is not None and self._sender.update_stream_window(stream_id, stream, increment):
             self.on_drained(stream_id)
 
     def change_windows(self, change: int) -> None:
-        """The client's settings give all open calls more room, or less. Raises ConnectionBroken."""
+        """Adjust all send windows after a change of SETTINGS_INITIAL_WINDOW_SIZE (RFC 9113, section 6.9.2)."""
         for stream_id, stream in list(self.open.items()):
             try:
                 drained = self._sender.update_stream_window(stream_id, stream, change)
@@ -184,24 +192,21 @@ class Calls:
                 self.on_drained(stream_id)
 
     def reject(self, stream_id: int, status: Code, text: str) -> None:
-        """It ends with this status; its handler shall know that nobody waits for anything else.
-
-        Raises ConnectionBroken.
-        """
+        """End a call with an error status, and emit `Cancelled` if the application has seen the call."""
         if not self.open[stream_id].is_new:
             self._flood_limiter.spend(_RESET_COST)
             self.events.append(Cancelled(stream_id))
         self.end(stream_id, status, text)
 
     def cancel(self, stream_id: int) -> None:
-        """It is over, and its handler shall know if there is one."""
+        """Drop a call, and emit `Cancelled` if the application has seen it."""
         stream = self.open[stream_id]
         self._remove(stream_id, stream)
         if not stream.is_new:
             self.events.append(Cancelled(stream_id))
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
-        """The client broke it, which costs as much as if it had reset it. Raises ConnectionBroken."""
+        """Send RST_STREAM for a stream error. It counts toward the flood limit like a reset by the client."""
         self._sender.put(frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big")))
         if stream_id in self.open:
             self.cancel(stream_id)
@@ -209,17 +214,15 @@ class Calls:
         self._flood_limiter.spend(_RESET_COST)
 
     def on_drained(self, stream_id: int) -> None:
-        """Nothing of it waits for a window any more."""
+        """Emit `Drained` for a stream whose send queue is now empty, or remove the stream if it has ended."""
         stream = self.open[stream_id]
         if stream.trailers is None:
             self.events.append(Drained(stream_id))
         else:
             self._remove(stream_id, stream)
 
-    # Parts
-
     def _receiving_stream(self, stream_id: int) -> Stream | None:
-        """The call whose client goes on; None for one that ended here before the client could know."""
+        """Return the stream for an incoming frame, or None if the server closed it and the frame is to be ignored."""
         stream = self.open.get(stream_id)
         if stream is not None and not stream.half_closed:
             return stream
@@ -227,16 +230,16 @@ class Calls:
         self._flood_limiter.spend(1)
         if stream_id in self._closed_locally:
             return None
-        raise Http2StreamError(ErrorCode.STREAM_CLOSED, "the client had ended its side")
+        raise Http2StreamError(ErrorCode.STREAM_CLOSED, "frame received after END_STREAM")
 
     def _check_not_idle(self, stream_id: int) -> None:
         if stream_id > self.last_id or not stream_id & 1:
-            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} has not begun")
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} is idle")
 
     def _half_close(self, stream_id: int, stream: Stream) -> None:
         stream.half_closed = True
         if stream.reader is not None and stream.reader.incomplete_bytes:
-            raise CallRejected(Code.INTERNAL, "grpc: the client ended its side within a message")
+            raise CallRejected(Code.INTERNAL, "grpc: request stream ended in the middle of a message")
         self._emit_started(stream_id, stream)
         self.events.append(HalfClosed(stream_id))
 
@@ -246,7 +249,7 @@ class Calls:
             self.events.append(CallStarted(stream_id, stream.head))
 
     def _replenish_window(self, stream_id: int, stream: Stream) -> None:
-        """Gives window back, in large pieces, and always before the rest of a message could lack it."""
+        """Send WINDOW_UPDATE in large increments, but early enough that a partial message can always complete."""
         if stream.half_closed or stream.reader is None:
             return
         used = self.window - stream.receive_window
@@ -258,12 +261,11 @@ class Calls:
             self._sender.put(window_update(stream_id, consumed))
 
     def _check_quota(self, stream: Stream) -> None:
-        """Raises CallRefused."""
         if not self._update_quota(stream):
-            raise CallRejected(Code.RESOURCE_EXHAUSTED, "grpc: too much of what clients sent waits to be worked off")
+            raise CallRejected(Code.RESOURCE_EXHAUSTED, "grpc: the server's receive buffers are full; retry later")
 
     def _update_quota(self, stream: Stream) -> bool:
-        """Whether there is room for what the call holds."""
+        """Charge the stream's buffers to the quota, and return whether they fit."""
         size = stream.head_bytes + stream.unconsumed_bytes + (stream.reader.incomplete_bytes if stream.reader else 0)
         delta = size - stream.buffered_bytes
         if -_QUOTA_GRANULARITY_BYTES <= delta <= _QUOTA_GRANULARITY_BYTES:

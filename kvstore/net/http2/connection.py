@@ -1,18 +1,14 @@
-"""A client's connection: bytes in, events out; answers in, bytes out. No socket, no clock, no waiting.
+"""The server side of one connection: the subset of HTTP/2 (RFC 9113) that gRPC needs, without I/O or a clock.
 
-It is HTTP/2 (RFC 9113) as far as a server of gRPC needs it, and gRPC's protocol over it. Its owner feeds it what came
-(``receive``), acts on the events, answers in any order (``calls``), and writes what ``take_output`` gives, once for all
-that happened meanwhile.
+The driver passes incoming bytes to `receive`, handles the returned events, responds through `calls` in any order, and
+writes the result of `take_output` to the socket.
 
-**Speed.** Most calls are a header block as before and one DATA frame that holds the only message and ends the client's
-side, each among those of other calls. The loop sees either in place; one event tells of the whole call, and one
-``answer`` makes the whole answer. Everything else takes the general way, with the same results.
+Most calls consist of a cached header block and one DATA frame with a single message. The frame loop has a fast path for
+each, and emits one `CallReceived` for the whole call. All other frames take the general path.
 
-**Windows.** A call's window has room for the largest message and opens again as messages are worked off. The
-connection's opens again at once: what a client may leave here is bounded by ``Held``, which refuses a call, and not by
-a window, at which all calls could wait for the rest of one another's messages.
-
-**Errors.** What breaks a call resets that call. What breaks the connection says GOAWAY, and nothing is read any more.
+A stream's receive window fits the largest message and is replenished as messages are consumed. The connection's window
+is replenished unconditionally, because partial messages that exhausted it would deadlock. Memory is bounded by
+`BufferQuota` instead, which rejects calls.
 """
 
 from collections.abc import Callable, Hashable
@@ -49,18 +45,21 @@ from kvstore.net.http2.limits import BufferQuota, FloodLimiter
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import PREFIX_BYTES, CallReceived, CallRejected, Event, Stream
 
-__all__ = ["Connection"]
-
 _WINDOW: Final = 16 << 20
 _SETTINGS_COST: Final = 10
 
 
 class Connection:
-    """``held`` counts what all connections hold, ``message_bytes_max`` bounds a message that comes in."""
+    """The protocol state of one client connection.
+
+    Args:
+        message_bytes_max: Size limit of an incoming message.
+        quota: The receive buffer quota shared by all connections.
+    """
 
     def __init__(self, *, message_bytes_max: int, quota: BufferQuota) -> None:
         self.closed = False
-        """GOAWAY is in the output: once that is written, the connection can end."""
+        """Whether GOAWAY has been queued. The socket can be closed once the output is written."""
         self._sender = Sender()
         self._flood_limiter = FloodLimiter()
         self._headers = HeaderReader(self._flood_limiter)
@@ -72,14 +71,21 @@ class Connection:
         self._has_preface = False
         self._has_settings = False
         self._block: tuple[int, int, bytearray] | None = None
-        """Stream, flags and beginning of a header block that goes on: nothing else may come before its end."""
+        """Stream id, flags and bytes of a header block that awaits CONTINUATION frames."""
         settings = encode_settings(
             streams_max=STREAMS_MAX, stream_window=self.calls.window, header_list_bytes_max=HEADER_LIST_BYTES_MAX
         )
         self._sender.put(frame(SETTINGS, 0, 0, settings) + window_update(0, _WINDOW - WINDOW_DEFAULT))
 
     def receive(self, data: bytes, now: float) -> list[Event]:
-        """What the client did with these bytes, which may begin and end anywhere. ``now``: seconds, never falling."""
+        """Process incoming bytes and return the resulting events.
+
+        Protocol violations do not raise: they reset the stream or close the connection.
+
+        Args:
+            data: The next bytes from the socket, split at any point.
+            now: Monotonic time in seconds.
+        """
         if self.closed:
             return []
         self._flood_limiter.now, self._flood_limiter.data_frames_sent = now, self._sender.data_frames_sent
@@ -98,11 +104,11 @@ class Connection:
         return events
 
     def take_output(self) -> bytes:
-        """What is to be written."""
+        """Return and clear the bytes to be written to the socket."""
         return self._sender.take()
 
     def close(self, code: ErrorCode = ErrorCode.NO_ERROR, text: str = "") -> None:
-        """Says that no further call will be seen, and cancels those that are open."""
+        """Cancel the open calls, queue GOAWAY, and ignore all further input."""
         if self.closed:
             return
         self.closed = True
@@ -132,34 +138,34 @@ class Connection:
         return parts
 
     def disable_flood_limit(self) -> None:
-        """The client is known to mean well: frames that cost it little are no flood."""
+        """Exempt a trusted client, such as a cluster peer, from flood protection."""
         self._flood_limiter.disable()
 
     @property
     def has_output(self) -> bool:
-        """Whether ``take_output`` would give anything now."""
+        """Whether `take_output` would return any bytes."""
         return self._sender.has_output
 
     @property
     def queued_bytes(self) -> int:
-        """Of answers that the client gives no window for."""
+        """The size of the responses that are blocked by flow control."""
         return self._sender.queued_bytes
 
     @property
     def buffered_bytes(self) -> int:
-        """Of what the client sent and nobody has worked off, or could."""
+        """The size of the received data that is incomplete or not yet consumed."""
         return self._quota.bytes
 
     # Frames
 
     def _read_preface(self, data: bytes) -> int:
         if not PREFACE.startswith(data[: len(PREFACE)]):
-            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "this is not HTTP/2")
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
         self._has_preface = len(data) >= len(PREFACE)
         return len(PREFACE) if self._has_preface else 0
 
     def _read_frames(self, data: bytes, offset: int) -> int:
-        """Reads the frames that are complete; returns where the next one begins. Raises ConnectionBroken."""
+        """Process all complete frames, and return the offset of the remaining bytes."""
         calls, heads, end = self.calls, self._headers.cache, len(data)
         while end - offset >= FRAME_HEADER_BYTES:
             high, low, kind, flags, stream_id = unpack_frame_header(data, offset)
@@ -167,7 +173,7 @@ class Connection:
             size = high << 8 | low
             offset = begin + size
             if size > FRAME_BYTES_MAX:
-                raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"a frame of {size} bytes")
+                raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {size} bytes")
             if offset > end:
                 return begin - FRAME_HEADER_BYTES
             if self._block is not None:
@@ -200,34 +206,31 @@ class Connection:
         return offset
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        """Any frame."""
         if not self._has_settings and (kind != SETTINGS or flags & ACK):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
         if (self._block is None) == (kind == CONTINUATION):
-            raise Http2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "CONTINUATION follows unfinished headers, nothing else"
-            )
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "missing or unexpected CONTINUATION")
         if kind >= len(_HANDLERS):
-            self._flood_limiter.spend(1)  # kinds that nobody knows are ignored
+            self._flood_limiter.spend(1)  # unknown frame types are ignored (RFC 9113, section 4.1)
             return
         try:
             _HANDLERS[kind](self, flags, stream_id, payload)
         except Http2StreamError as error:
             self.calls.reset(stream_id, error.code)
-        except CallRejected as refused:
-            self.calls.reject(stream_id, refused.status, refused.text)
+        except CallRejected as error:
+            self.calls.reject(stream_id, error.status, error.text)
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         self._window -= len(payload)
         if self._window < 0:
-            raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the connection's window")
+            raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection window")
         self.calls.on_data(flags, stream_id, payload)
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         block = strip_padding(flags, payload)
         if flags & PRIORITY_FLAG:
             if len(block) < PRIORITY_BYTES:
-                raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS without the priority that they promise")
+                raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS too short for its priority fields")
             block = block[PRIORITY_BYTES:]
         if flags & END_HEADERS:
             self._on_header_block(flags, stream_id, block)
@@ -236,31 +239,27 @@ class Connection:
             self._add_to_block(block)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
-        assert self._block is not None, "a CONTINUATION without a beginning was refused"
+        assert self._block is not None
         block_id, block_flags, _ = self._block
         if stream_id != block_id:
-            raise Http2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, f"CONTINUATION of {stream_id} within that of {block_id}"
-            )
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"CONTINUATION on stream {stream_id}, not {block_id}")
         self._flood_limiter.spend(1)
         self._add_to_block(payload)
         if flags & END_HEADERS:
             self._on_header_block(block_flags, stream_id, self._end_block())
 
     def _add_to_block(self, part: bytes) -> None:
-        assert self._block is not None, "it has begun"
+        assert self._block is not None
         block = self._block[2]
         block += part
         within_quota = self._quota.add(len(part))
         if len(block) > HEADER_LIST_BYTES_MAX:
-            raise Http2ConnectionError(
-                ErrorCode.ENHANCE_YOUR_CALM, f"headers of more than {HEADER_LIST_BYTES_MAX} bytes"
-            )
+            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {HEADER_LIST_BYTES_MAX} bytes")
         if not within_quota:
-            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too much of what clients sent waits for its end")
+            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "the server's receive buffers are full")
 
     def _end_block(self) -> bytes:
-        """All of it, if one has begun."""
+        """Return the buffered header block, if any, and release its quota."""
         if self._block is None:
             return b""
         block, self._block = bytes(self._block[2]), None
@@ -268,22 +267,22 @@ class Connection:
         return block
 
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
-        """Headers begin a call or end the client's side of one. Each block is read: the next may refer to it."""
+        """Handle headers or trailers. Every block must be decoded to keep the HPACK table in sync."""
         if stream_id <= self.calls.last_id:
             self._headers.decode(block)
             self.calls.on_trailers(flags, stream_id)
             return
         if not stream_id & 1:
-            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"a client cannot begin stream {stream_id}")
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"client used even stream id {stream_id}")
         self.calls.last_id = stream_id
         self.calls.on_headers(flags, stream_id, self._headers.read(block))
 
     def _on_priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id:
-            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "PRIORITY of the connection")
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "PRIORITY on stream 0")
         self._flood_limiter.spend(1)
         if len(payload) != PRIORITY_BYTES:
-            raise Http2StreamError(ErrorCode.FRAME_SIZE_ERROR, f"PRIORITY of {len(payload)} bytes")
+            raise Http2StreamError(ErrorCode.FRAME_SIZE_ERROR, f"PRIORITY has invalid length {len(payload)}")
 
     def _on_reset(self, _flags: int, stream_id: int, payload: bytes) -> None:
         _check_size(payload, 4, "RST_STREAM")
@@ -292,7 +291,7 @@ class Connection:
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         _check_stream_zero(stream_id, "SETTINGS")
         if flags & ACK:
-            _check_size(payload, 0, "an acknowledgement of SETTINGS")
+            _check_size(payload, 0, "SETTINGS ACK")
             return
         self._has_settings = True
         self._flood_limiter.spend(_SETTINGS_COST + len(self.calls.open))
@@ -313,7 +312,7 @@ class Connection:
             self._sender.put(frame(PING, ACK, 0, payload))
 
     def _on_goaway(self, _flags: int, stream_id: int, _payload: bytes) -> None:
-        """The client will begin no more calls; those that it has go on."""
+        """Let the open calls continue. The client will not start new ones."""
         _check_stream_zero(stream_id, "GOAWAY")
         self._flood_limiter.spend(1)
 
@@ -330,16 +329,17 @@ class Connection:
 
 def _check_size(payload: bytes, size: int, frame_name: str) -> None:
     if len(payload) != size:
-        raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"{frame_name} of {len(payload)} bytes")
+        raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"{frame_name} has invalid length {len(payload)}")
 
 
 def _check_stream_zero(stream_id: int, frame_name: str) -> None:
     if stream_id:
-        raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"{frame_name} of stream {stream_id}")
+        raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"{frame_name} on stream {stream_id}, expected stream 0")
 
 
+# Indexed by frame type.
 _HANDLERS: Final[tuple[Callable[[Connection, int, int, bytes], None], ...]] = (
-    Connection._on_data,  # noqa: SLF001  a table of its own methods, by kind of frame
+    Connection._on_data,  # noqa: SLF001
     Connection._on_headers,  # noqa: SLF001
     Connection._on_priority,  # noqa: SLF001
     Connection._on_reset,  # noqa: SLF001

@@ -1,50 +1,12 @@
-"""How a peer breaks HTTP/2, and how it is told (RFC 9113, section 7).
-
-Only a peer's mistakes are exceptions here. Mistakes of the owner of a connection are assertions.
-
-Frames on the wire (RFC 9113, sections 4 and 6): kinds, flags, and the nine bytes before each payload.
-
-SETTINGS (RFC 9113, section 6.5): what we announce, and what a client's settings mean for a server.
-"""
+"""The HTTP/2 wire format: frames, settings and error codes (RFC 9113, sections 4, 6 and 7)."""
 
 import enum
 from struct import Struct
 from typing import Final
 
-__all__ = [
-    "ACK",
-    "CONTINUATION",
-    "DATA",
-    "END_HEADERS",
-    "END_STREAM",
-    "FRAME_BYTES_MAX",
-    "FRAME_HEADER_BYTES",
-    "GOAWAY",
-    "HEADERS",
-    "PADDED",
-    "PING",
-    "PREFACE",
-    "PRIORITY_BYTES",
-    "PRIORITY_FLAG",
-    "RST_STREAM",
-    "SETTINGS",
-    "WINDOW_DEFAULT",
-    "WINDOW_MAX",
-    "WINDOW_UPDATE",
-    "ErrorCode",
-    "Http2ConnectionError",
-    "Http2StreamError",
-    "PeerSettings",
-    "encode_settings",
-    "frame",
-    "strip_padding",
-    "unpack_frame_header",
-    "window_update",
-]
-
 
 class ErrorCode(enum.IntEnum):
-    """The numbers of RST_STREAM and GOAWAY."""
+    """The error codes of RST_STREAM and GOAWAY."""
 
     NO_ERROR = 0x0
     PROTOCOL_ERROR = 0x1
@@ -63,7 +25,7 @@ class ErrorCode(enum.IntEnum):
 
 
 class Http2ConnectionError(Exception):
-    """What both sides know of the connection can no longer be trusted, or the peer abuses it: it ends with a GOAWAY."""
+    """A protocol violation or abuse that closes the connection with GOAWAY (RFC 9113, section 5.4.1)."""
 
     def __init__(self, code: ErrorCode, text: str) -> None:
         super().__init__(text)
@@ -72,7 +34,7 @@ class Http2ConnectionError(Exception):
 
 
 class Http2StreamError(Exception):
-    """One stream ends with a RST_STREAM; the others do not notice."""
+    """A protocol violation that closes one stream with RST_STREAM (RFC 9113, section 5.4.2)."""
 
     def __init__(self, code: ErrorCode, text: str) -> None:
         super().__init__(text)
@@ -80,7 +42,7 @@ class Http2StreamError(Exception):
 
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""What a client says first."""
+"""The first bytes that a client sends."""
 
 DATA: Final = 0
 HEADERS: Final = 1
@@ -100,23 +62,24 @@ PRIORITY_FLAG: Final = 0x20
 FRAME_HEADER_BYTES: Final = 9
 PRIORITY_BYTES: Final = 5
 FRAME_BYTES_MAX: Final = 16384
-"""The largest payload that is taken: the least that the protocol allows to announce."""
+"""The largest payload accepted, which is the default and minimum of SETTINGS_MAX_FRAME_SIZE."""
 
 unpack_frame_header: Final = Struct(">HBBBL").unpack_from
-"""(length >> 8, length & 255, kind, flags, stream id with a reserved bit in front) of the head at an offset."""
+"""Returns (length >> 8, length & 255, type, flags, stream id including the reserved bit)."""
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """A whole frame; the caller keeps to the peer's largest payload."""
+    """Encode a frame. The caller must respect the client's maximum frame size."""
     return b"%b%c%c%b%b" % (len(payload).to_bytes(3, "big"), kind, flags, stream_id.to_bytes(4, "big"), payload)
 
 
 def window_update(stream_id: int, increment: int) -> bytes:
+    """Encode a WINDOW_UPDATE frame. Stream 0 means the connection."""
     return frame(WINDOW_UPDATE, 0, stream_id, increment.to_bytes(4, "big"))
 
 
 def strip_padding(flags: int, payload: bytes) -> bytes:
-    """Of DATA or HEADERS. Raises ConnectionBroken."""
+    """Remove the padding from a DATA or HEADERS payload, or raise `Http2ConnectionError` if it is invalid."""
     if not flags & PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
@@ -138,7 +101,7 @@ _SETTING: Final = Struct(">HL")
 
 
 def encode_settings(*, streams_max: int, stream_window: int, header_list_bytes_max: int) -> bytes:
-    """The payload of our SETTINGS. What is not in it has the protocol's default."""
+    """Encode the payload of the server's SETTINGS frame."""
     settings = (
         (_MAX_CONCURRENT_STREAMS, streams_max),
         (_INITIAL_WINDOW_SIZE, stream_window),
@@ -148,7 +111,7 @@ def encode_settings(*, streams_max: int, stream_window: int, header_list_bytes_m
 
 
 class PeerSettings:
-    """The client's, as far as they bind a server that pushes nothing and compresses no answer's headers."""
+    """The client's settings that matter to a server without push or a dynamic HPACK table."""
 
     __slots__ = ("frame_bytes_max", "stream_window")
 
@@ -157,17 +120,17 @@ class PeerSettings:
         self.frame_bytes_max = FRAME_BYTES_MAX
 
     def update(self, payload: bytes) -> None:
-        """Raises ConnectionBroken. Settings that nobody knows are ignored, as they must be."""
+        """Apply a SETTINGS payload, ignoring unknown settings. Raise `Http2ConnectionError` if it is invalid."""
         if len(payload) % _SETTING.size:
-            raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"SETTINGS of {len(payload)} bytes")
+            raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"SETTINGS has invalid length {len(payload)}")
         for name, value in _SETTING.iter_unpack(payload):
             if name == _INITIAL_WINDOW_SIZE:
                 if value > WINDOW_MAX:
-                    raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"an initial window of {value} bytes")
+                    raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"invalid INITIAL_WINDOW_SIZE {value}")
                 self.stream_window = value
             elif name == _MAX_FRAME_SIZE:
                 if not FRAME_BYTES_MAX <= value <= _FRAME_BYTES_LIMIT:
-                    raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"frames of at most {value} bytes")
+                    raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"invalid MAX_FRAME_SIZE {value}")
                 self.frame_bytes_max = value
             elif name == _ENABLE_PUSH and value > 1:
-                raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"push enabled: {value}")
+                raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"invalid ENABLE_PUSH {value}")

@@ -1,16 +1,10 @@
-"""What the headers of a call say: its path, how long the client waits, its metadata (the gRPC protocol's "Request").
+"""Parsing of gRPC request headers and encoding of response headers, with HPACK (RFC 7541).
 
-The same few heads come again and again, so one is made per header block that differs and shared by all its calls.
+After a client's first calls have filled the dynamic table, its header blocks repeat byte for byte. Parsed blocks are
+therefore cached. The cache is cleared whenever the table changes, since the same bytes may then mean other headers.
 
-Header blocks both ways: HPACK (RFC 7541), and the memory of blocks that come again.
-
-**In.** A block means what it meant before as long as nothing has entered the decoder's dynamic table since. Clients put
-what repeats into that table with their first calls; from then on a call's headers are the same few bytes, and one
-look-up reads them. The table changes: the memory is emptied.
-
-**Out.** Answers use no dynamic table, so the same bytes serve all calls of all connections. An encoder must tell when
-its table shrinks, and a client may allow less than the default at any time; the first block of a connection therefore
-says that ours has no room at all, and nothing needs to be said later.
+Responses do not use the dynamic table, so all connections share the same encoded blocks. The first block on a
+connection sets the table size to zero, which satisfies any limit that the client may set later.
 """
 
 import base64
@@ -27,19 +21,6 @@ from hpack.table import HeaderTable
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, Http2StreamError
 from kvstore.net.http2.limits import FloodLimiter
 
-__all__ = [
-    "HEADER_LIST_BYTES_MAX",
-    "NO_TABLE",
-    "RESPONSE_HEADERS",
-    "HeaderReader",
-    "RequestHead",
-    "encode_block",
-    "parse_head",
-    "status_block",
-    "trailers_block",
-    "trailers_only_block",
-]
-
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
 _PSEUDO: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
@@ -47,13 +28,13 @@ _CONNECTION_SPECIFIC: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
 _OBJECT_BYTES: Final = 100
-"""What Python takes for a field, or for a head, beside its text."""
+"""Approximate Python overhead of one header field or `RequestHead`."""
 
 _RESERVED_HEADERS: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
 
 
 class RequestHead(NamedTuple):
-    """``http_status`` is 200 where this is gRPC at all, and else what an HTTP client is told."""
+    """The parsed headers of a call. `http_status` is 200 for a gRPC request, and otherwise the HTTP error to return."""
 
     path: str
     timeout_s: float = math.inf
@@ -63,13 +44,13 @@ class RequestHead(NamedTuple):
 
     @property
     def size(self) -> int:
-        """About so many bytes of memory."""
+        """The approximate memory use in bytes."""
         texts = sum(len(name) + len(value) + _OBJECT_BYTES for name, value in self.metadata)
         return _OBJECT_BYTES + len(self.path) + texts
 
 
 def parse_head(fields: Iterable[tuple[bytes, bytes]]) -> RequestHead:
-    """Of decoded header fields. Raises StreamBroken where they are malformed (RFC 9113, section 8)."""
+    """Parse decoded header fields, or raise `Http2StreamError` if they are malformed (RFC 9113, section 8)."""
     pseudo: dict[bytes, bytes] = {}
     regular: list[tuple[str, str]] = []
     for name, value in fields:
@@ -106,9 +87,10 @@ def _malformed(name: bytes) -> Http2StreamError:
 
 
 def _timeout_s(text: str | None) -> float:
-    """At most eight digits and a unit; all but the first two count as zeros.
+    """Parse `grpc-timeout`, rounding down to two significant digits.
 
-    Clients say to the microsecond how long they will still wait. So calls of one breath wait equally long.
+    Clients send the remaining time in microseconds. Rounding makes the headers of calls that were sent together equal,
+    so that they can be batched.
     """
     if text is None:
         return math.inf
@@ -119,7 +101,7 @@ def _timeout_s(text: str | None) -> float:
 
 
 def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | bytes]]:
-    """Binary values come in base64, with or without padding, several of them joined by commas."""
+    """Yield the custom metadata. Binary values are comma-separated base64 with optional padding."""
     for name, text in fields:
         if name in _RESERVED_HEADERS:
             continue
@@ -135,26 +117,25 @@ def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | by
 
 
 HEADER_LIST_BYTES_MAX: Final = 64 << 10
-"""Of a call's header fields, decoded; and of the block that they come in."""
+"""Size limit of a call's headers, both encoded and decoded."""
 
 _CACHE_BYTES_MAX: Final = 64 << 10
 _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
-"""A head that takes more is read anew each time."""
 
 _INTERNED_MAX: Final = 8
 
 _FIELDS_PER_TOKEN: Final = 16
-"""So many are usual, and cost a client nothing."""
+"""Header fields per flood limiter token. An ordinary request has fewer and is free."""
 
 _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
-"""Two are all that an encoder needs (RFC 7541, section 4.2)."""
+"""Matches three dynamic table size updates. An encoder needs at most two (RFC 7541, section 4.2)."""
 
 NO_TABLE: Final = b"\x20"
-"""A dynamic table of no bytes, from here on."""
+"""A dynamic table size update to zero."""
 
 
 class _Table(HeaderTable):
-    """Counts what enters it."""
+    """An HPACK table that counts insertions."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -166,7 +147,7 @@ class _Table(HeaderTable):
 
 
 class HeaderReader:
-    """Of one connection: each header block must pass through it, in order."""
+    """The HPACK decoder of one connection. It must see every header block, in order."""
 
     __slots__ = ("_cache_bytes", "_decoder", "_flood_limiter", "_interned", "_table", "cache")
 
@@ -175,14 +156,15 @@ class HeaderReader:
         self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
         self._table = self._decoder.header_table = _Table()
         self.cache: dict[bytes, RequestHead] = {}
-        """By the block, while it means the same. Look here first."""
         self._cache_bytes = 0
         self._interned: dict[RequestHead, RequestHead] = {}
 
     def read(self, block: bytes) -> RequestHead:
-        """The same object for equal heads that follow each other soon, in whatever blocks they come, if they are small.
+        """Decode and parse request headers. Small heads are interned, so that equal ones are usually identical.
 
-        Raises ConnectionBroken where the table can no longer be known, StreamBroken where the headers are wrong.
+        Raises:
+            Http2ConnectionError: If the block cannot be decoded.
+            Http2StreamError: If the headers are malformed.
         """
         head = self.cache.get(block)
         if head is None:
@@ -203,11 +185,9 @@ class HeaderReader:
         return head
 
     def decode(self, block: bytes) -> Sequence[tuple[bytes, bytes]]:
-        """The fields; whatever block it is, the table follows. Raises ConnectionBroken."""
+        """Decode a block and update the dynamic table, or raise `Http2ConnectionError`."""
         if _MANY_RESIZES.match(block):
-            raise Http2ConnectionError(
-                ErrorCode.COMPRESSION_ERROR, "a header block that resizes the table again and again"
-            )
+            raise Http2ConnectionError(ErrorCode.COMPRESSION_ERROR, "too many dynamic table size updates")
         insertions = self._table.insertions
         try:
             fields = list(self._decoder.decode(block, raw=True))
@@ -215,12 +195,10 @@ class HeaderReader:
             return fields
         except OversizedHeaderListError:
             raise Http2ConnectionError(
-                ErrorCode.ENHANCE_YOUR_CALM, f"a header list of more than {HEADER_LIST_BYTES_MAX} bytes"
+                ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {HEADER_LIST_BYTES_MAX} bytes"
             ) from None
         except (HPACKError, IndexError, ValueError) as error:
-            raise Http2ConnectionError(
-                ErrorCode.COMPRESSION_ERROR, f"a header block that cannot be read: {error}"
-            ) from None
+            raise Http2ConnectionError(ErrorCode.COMPRESSION_ERROR, f"invalid header block: {error}") from None
         finally:
             if self._table.insertions != insertions or _resizes(block):
                 self._clear_cache()
@@ -231,7 +209,7 @@ class HeaderReader:
 
 
 def _resizes(block: bytes) -> bool:
-    """Whether it begins with a change of the table's size; it may come nowhere else."""
+    """Return whether the block has a table size update, which is only allowed at its start."""
     return bool(block) and block[0] & 0xE0 == 0x20
 
 
@@ -239,17 +217,16 @@ _encoder: Final = Encoder()
 
 
 def encode_block(*fields: tuple[str, str]) -> bytes:
-    """A block that refers to the static table alone and enters nothing anywhere."""
+    """Encode header fields without using the dynamic table."""
     return _encoder.encode([NeverIndexedHeaderTuple(name, value) for name, value in fields], huffman=False)
 
 
 RESPONSE_HEADERS: Final = encode_block((":status", "200"), ("content-type", "application/grpc"))
-"""Before the first message of an answer."""
 
 
 @lru_cache(maxsize=256)
 def trailers_block(status: int, text: str) -> bytes:
-    """How a call ended, after its headers."""
+    """Encode the trailers that carry a gRPC status."""
     fields = [("grpc-status", str(status))]
     if text:
         fields.append(("grpc-message", _percent_encode(text)))
@@ -257,13 +234,13 @@ def trailers_block(status: int, text: str) -> bytes:
 
 
 def status_block(http_status: int) -> bytes:
-    """An answer that is no gRPC."""
+    """Encode a plain HTTP response status."""
     return encode_block((":status", str(http_status)))
 
 
 @lru_cache(maxsize=256)
 def trailers_only_block(status: int, text: str) -> bytes:
-    """Headers and trailers in one, for a call that ends without a message."""
+    """Encode gRPC's Trailers-Only response, for a call that ends without a message."""
     return RESPONSE_HEADERS + trailers_block(status, text)
 
 

@@ -1,38 +1,31 @@
-"""How much of what clients sent waits in memory: of one connection, and of all that share a ``Held``.
-
-What a client may ask for without getting anywhere: the answer to floods.
-
-PING, SETTINGS, RST_STREAM and their like cost the client next to nothing and a server something each; every one of them
-has been used to wear servers out. No rate of a single kind tells abuse from use: a client that measures its bandwidth
-pings with every answer. So each such frame costs some of a common budget, which time refills, and so does every DATA
-frame that goes out. A client that only costs runs out of it.
-"""
+"""Protection against abusive clients: a quota for receive buffers and a rate limit for control frames."""
 
 import math
 from typing import Final
 
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError
 
-__all__ = ["BUFFERED_BYTES_MAX", "CONNECTION_BUFFERED_BYTES_MAX", "TOKENS_MAX", "BufferQuota", "FloodLimiter"]
-
 BUFFERED_BYTES_MAX: Final = 640 << 20
-"""More than those may have who serve clients: these disconnect somebody first (``kvstore/frontend/admission.py``)."""
+"""Higher than the limit in `kvstore.frontend.admission`, so that the frontend evicts a connection first."""
 
 CONNECTION_BUFFERED_BYTES_MAX: Final = 128 << 20
 
 
 class BufferQuota:
-    """Counts headers, and messages that are incomplete or not worked off. Small unary calls are not worth counting."""
+    """Accounts for buffered headers and for incomplete or unconsumed messages. Small unary calls are not counted.
+
+    Args:
+        parent: The server-wide quota, if this one belongs to a connection.
+    """
 
     __slots__ = ("_parent", "bytes")
 
     def __init__(self, parent: "BufferQuota | None" = None) -> None:
-        """That of a connection knows that of all."""
         self.bytes = 0
         self._parent = parent
 
     def add(self, delta: int) -> bool:
-        """Whether there is room for it. It counts either way, until it is taken back."""
+        """Add `delta` bytes, even beyond the limit, and return whether usage is within the limit."""
         self.bytes += delta
         if self._parent is None:
             return self.bytes <= BUFFERED_BYTES_MAX
@@ -45,7 +38,12 @@ _TOKENS_PER_DATA_FRAME: Final = 6
 
 
 class FloodLimiter:
-    """``now`` and ``steps`` (DATA frames that went out) are told before anything is spent."""
+    """A token bucket for frames that are cheap to send but costly to handle, such as PING, SETTINGS and RST_STREAM.
+
+    A fixed rate would not separate use from abuse, since a client that estimates bandwidth pings after every response.
+    The bucket is therefore refilled both by time and by outgoing DATA frames. The connection updates `now` (seconds)
+    and `data_frames_sent` before it processes input.
+    """
 
     __slots__ = ("_frames_at_refill", "_refilled_at", "_tokens", "data_frames_sent", "now")
 
@@ -57,11 +55,11 @@ class FloodLimiter:
         self._frames_at_refill = 0
 
     def disable(self) -> None:
-        """Whoever is there is known, and means well: it never runs out."""
+        """Make the bucket unlimited."""
         self._tokens = math.inf
 
     def spend(self, cost: int) -> None:
-        """Raises ConnectionBroken when there is nothing left."""
+        """Take `cost` tokens, or raise `Http2ConnectionError` if the bucket is empty."""
         self._tokens -= cost
         if self._tokens >= TOKENS_MAX / 2:
             return
@@ -71,4 +69,4 @@ class FloodLimiter:
         self._tokens = min(TOKENS_MAX, self._tokens + refill)
         self._refilled_at, self._frames_at_refill = self.now, self.data_frames_sent
         if self._tokens < 0:
-            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that lead nowhere")
+            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")

@@ -1,7 +1,7 @@
-"""What goes to the client: frames in order, DATA only as far as the client's windows allow (RFC 9113, section 5.2).
+"""Outgoing frames and send-side flow control (RFC 9113, section 5.2).
 
-What finds no room waits with its call. Calls that only the connection's window holds back take turns, a frame each, so
-that a long answer does not hold up the short ones.
+Data that exceeds a window is queued on its stream. Streams that wait only for the connection's window are served
+round-robin, one frame each, so that a large response does not delay small ones.
 """
 
 from collections import deque
@@ -25,32 +25,31 @@ from kvstore.net.http2.frames import (
 from kvstore.net.http2.headers import NO_TABLE, RESPONSE_HEADERS, status_block, trailers_block, trailers_only_block
 from kvstore.net.http2.stream import PREFIX_BYTES, Stream
 
-__all__ = ["Sender"]
-
 _OK: Final = trailers_block(0, "")
 _HEADERS_HEAD: Final = len(RESPONSE_HEADERS).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS))
 _TRAILERS_HEAD: Final = len(_OK).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS | END_STREAM))
 _pack_response_start: Final = Struct(f">5sL{len(RESPONSE_HEADERS)}sHBHLBL").pack
-"""HEADERS, the head of DATA, the message's prefix."""
+"""Packs the HEADERS frame, the DATA frame's header and the gRPC message prefix."""
 _pack_response_end: Final = Struct(f">5sL{len(_OK)}s").pack
 
 
 class Sender:
+    """The output buffer and send window of one connection."""
+
     __slots__ = ("_parts", "_ready", "_table_size_update", "data_frames_sent", "peer", "queued_bytes", "window")
 
     def __init__(self) -> None:
         self.peer = PeerSettings()
         self.window = WINDOW_DEFAULT
         self.queued_bytes = 0
-        """What the client has asked for, and gives no window to send."""
+        """The size of the data that is blocked by flow control."""
         self.data_frames_sent = 0
-        """DATA frames that have left."""
         self._parts: list[bytes | memoryview] = []
         self._ready: dict[int, Stream] = {}
         self._table_size_update = NO_TABLE
 
     def take(self) -> bytes:
-        """All that may leave now."""
+        """Return and clear the output buffer."""
         parts = self._parts
         if not parts:
             return b""
@@ -59,15 +58,17 @@ class Sender:
 
     @property
     def has_output(self) -> bool:
+        """Whether the output buffer has any bytes."""
         return bool(self._parts)
 
     def put(self, whole_frame: bytes) -> None:
+        """Append a frame that is not subject to flow control."""
         self._parts.append(whole_frame)
 
-    # Answers
+    # Responses
 
     def try_respond(self, stream_id: int, stream: Stream, message: bytes) -> bool:
-        """Headers, the only message and trailers at once, if there is room. Else False, and nothing was done."""
+        """Send a complete unary response if the message fits one frame and both windows. Return whether it did."""
         size = len(message) + PREFIX_BYTES
         if size > self.window or size > stream.window or size > self.peer.frame_bytes_max or self._table_size_update:
             return False
@@ -83,7 +84,7 @@ class Sender:
         return True
 
     def send(self, stream_id: int, stream: Stream, message: bytes) -> bool:
-        """A message; True where it has left."""
+        """Send a message. Return False if flow control left some of it queued."""
         if not stream.headers_sent:
             stream.headers_sent = True
             self._put_headers(stream_id, RESPONSE_HEADERS, END_HEADERS)
@@ -102,7 +103,7 @@ class Sender:
         return self._drain_stream(stream_id, stream)
 
     def end(self, stream_id: int, stream: Stream, status: int, text: str) -> bool:
-        """How the call ended; True where that has left, and all before it."""
+        """Send the trailers. Return False if they have to wait for queued data."""
         if stream.headers_sent:
             stream.trailers = trailers_block(status, text)
         else:
@@ -111,50 +112,55 @@ class Sender:
         return self._end_if_drained(stream_id, stream)
 
     def send_http_error(self, stream_id: int, stream: Stream, http_status: int) -> None:
-        """An answer in HTTP's own words, to what is no gRPC."""
+        """Reject a request that is not gRPC."""
         stream.headers_sent = True
         stream.trailers = status_block(http_status)
         self._end_if_drained(stream_id, stream)
 
     def drop(self, stream_id: int, stream: Stream) -> None:
-        """Nobody waits for the rest."""
+        """Discard the queued data of a cancelled stream."""
         if stream.queue:
             self.queued_bytes -= sum(map(len, stream.queue))
             stream.queue.clear()
         self._ready.pop(stream_id, None)
 
-    # Windows
+    # Flow control
 
     def update_window(self, increment: int) -> list[int]:
-        """The calls whose queues became empty by it. Raises ConnectionBroken."""
+        """Grow the connection's window, send queued data, and return the ids of the streams that drained.
+
+        Raises:
+            Http2ConnectionError: If the increment is zero or the window overflows.
+        """
         if increment == 0:
-            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a window update of 0 bytes")
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with increment 0")
         self.window += increment
         if self.window > WINDOW_MAX:
-            raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"a window of {self.window} bytes")
+            raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"window too large: {self.window} bytes")
         return self._drain()
 
     def update_stream_window(self, stream_id: int, stream: Stream, increment: int) -> bool:
-        """Whether its queue became empty by it. Raises StreamBroken.
+        """Adjust a stream's window, which SETTINGS can also shrink, and return whether its queue drained.
 
-        ``increment`` is negative where the client's settings shrank.
+        Raises:
+            Http2StreamError: If the increment is zero or the window overflows.
         """
         if increment == 0:
-            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "a window update of 0 bytes")
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with increment 0")
         stream.window += increment
         if stream.window > WINDOW_MAX:
-            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, f"a window of {stream.window} bytes")
+            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, f"window too large: {stream.window} bytes")
         return bool(stream.queue) and self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
-        """Whether all of it has left. Others are not concerned: those that are ready wait for the connection."""
+        """Return whether the stream drained. No other can: if any is ready, the connection's window is exhausted."""
         if stream.window > 0:
             self._ready[stream_id] = stream
             self._drain()
         return not stream.queue
 
     def _drain(self) -> list[int]:
-        """Round after round, a frame of each call, until the window is used up. The calls with nothing left to send."""
+        """Send frames round-robin while the window lasts, and return the ids of the streams that drained."""
         ready, drained = self._ready, []
         while ready and self.window > 0:
             stream_id = next(iter(ready))
@@ -185,7 +191,7 @@ class Sender:
             return False
         self._put_headers(stream_id, stream.trailers, END_HEADERS | END_STREAM)
         if not stream.half_closed:
-            # The client may stop sending what nobody will read (RFC 9113, section 8.1).
+            # Stop the client from sending the rest of its request (RFC 9113, section 8.1).
             self.put(frame(RST_STREAM, 0, stream_id, ErrorCode.NO_ERROR.to_bytes(4, "big")))
         return True
 

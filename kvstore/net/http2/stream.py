@@ -1,10 +1,7 @@
-"""Messages in DATA: a byte that says whether it is compressed, four that say how long it is, then the message.
+"""Per-stream state, gRPC message framing, and the events that `Connection.receive` returns.
 
-Messages and frames know nothing of each other: a frame may hold many messages, a message may take many frames.
-
-One call as the connection keeps it: how far each side has got, and what either window still allows.
-
-What a client did, in the order in which it did it: what ``Connection.receive`` returns.
+A gRPC message is prefixed by a one-byte compression flag and a four-byte length. Message boundaries are independent of
+DATA frame boundaries.
 """
 
 import zlib
@@ -15,30 +12,16 @@ from kvproto.status import Code
 
 from kvstore.net.http2.headers import RequestHead
 
-__all__ = [
-    "PREFIX_BYTES",
-    "CallReceived",
-    "CallRejected",
-    "CallStarted",
-    "Cancelled",
-    "Drained",
-    "Event",
-    "HalfClosed",
-    "MessageReader",
-    "MessageReceived",
-    "Stream",
-]
-
 PREFIX_BYTES: Final = 5
 
 _PIECES_MAX: Final = 1024
-"""Of a message that is not whole: each takes memory of its own, however small it is."""
+"""Fragments of an incomplete message are joined at this count, to bound their per-object overhead."""
 
 _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
 
 
 class CallRejected(Exception):
-    """A call that is well-formed HTTP/2 and can still not be taken: the client gets this status."""
+    """The call is valid HTTP/2 but must fail with a gRPC status."""
 
     def __init__(self, status: Code, text: str) -> None:
         super().__init__(text)
@@ -47,27 +30,29 @@ class CallRejected(Exception):
 
 
 class MessageReader:
-    """The messages of one call. A large one stays in pieces until it is whole: copying costs more than reading it."""
+    """Reassembles the messages of one call. Fragments are joined at the end, which avoids repeated copying."""
 
     __slots__ = ("_bytes_max", "_encoding", "_is_compressed", "_missing", "_pieces", "_prefix", "_size")
 
     def __init__(self, encoding: str, *, bytes_max: int) -> None:
         self._encoding = encoding
         self._bytes_max = bytes_max
-        self._prefix = b""
-        """The beginning of one that is not whole."""
-        self._pieces: list[bytes] = []
-        """Of a message whose end has not come, and of which this is known:"""
+        self._prefix = b""  # an incomplete length prefix
+        self._pieces: list[bytes] = []  # fragments of the incomplete message that the next fields describe
         self._size = self._missing = 0
         self._is_compressed = False
 
     @property
     def incomplete_bytes(self) -> int:
-        """Of a message whose end has not come."""
+        """The bytes received so far of an incomplete message."""
         return PREFIX_BYTES + self._size - self._missing if self._pieces else len(self._prefix)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Messages that are complete now. Raises CallRefused."""
+        """Consume a DATA payload and return the messages that it completes.
+
+        Raises:
+            CallRejected: If a message is too large or cannot be decompressed.
+        """
         messages: list[bytes] = []
         offset = 0
         if self._pieces:
@@ -101,10 +86,10 @@ class MessageReader:
         return messages
 
     def _decompress(self, message: bytes) -> bytes:
-        """Never makes more than a message may have, however little it was compressed to."""
+        """Decompress with a bound on the output, which defeats compression bombs."""
         window_bits = _WINDOW_BITS.get(self._encoding)
         if window_bits is None:
-            raise CallRejected(Code.UNIMPLEMENTED, f"grpc: a message compressed by {self._encoding!r}")
+            raise CallRejected(Code.UNIMPLEMENTED, f"grpc: unsupported message encoding {self._encoding!r}")
         decompressor = zlib.decompressobj(window_bits)
         try:
             plain = decompressor.decompress(message, self._bytes_max + 1)
@@ -115,63 +100,64 @@ class MessageReader:
                 Code.RESOURCE_EXHAUSTED, f"grpc: message after decompression larger than max ({self._bytes_max})"
             )
         if not decompressor.eof:
-            raise CallRejected(Code.INTERNAL, "grpc: failed to decompress the message: it is cut off")
+            raise CallRejected(Code.INTERNAL, "grpc: failed to decompress the message: truncated data")
         return plain
 
 
 class Stream:
-    """The defaults are those of a call that came in one piece and is answered in one: most calls need no more."""
+    """The state of one call. Defaults are class attributes, which keeps creating a stream cheap."""
 
-    # In
+    # Receiving
     is_new = True
-    """Nobody has heard of it: all that came is its head."""
+    """No event has been emitted for this call yet."""
     half_closed = False
-    """The client has ended its side."""
+    """The client has sent END_STREAM."""
     reader: MessageReader | None = None
     messages_received = 0
     receive_window = 0
-    """What the client may still send; counted from the first reading on."""
+    """Bytes that the client may still send. Initialized together with `reader`."""
     unconsumed_bytes = 0
-    """Of messages that nobody has worked off yet."""
+    """Size of the messages that the application has not yet passed to `Calls.consume`."""
     head_bytes = 0
-    """Of a head that was not remembered from another call."""
+    """Memory used by the headers, unless they are shared through the cache."""
     buffered_bytes = 0
-    """What this call has in the connection's count."""
+    """Bytes currently charged to the `BufferQuota`."""
 
-    # Out
+    # Sending
     headers_sent = False
-    """The headers of the answer have left."""
     queue: deque[memoryview] | None = None
-    """What no window had room for yet."""
+    """Data that is blocked by flow control."""
     trailers: bytes | None = None
-    """How the call ends, once the queue is empty."""
+    """The header block to send once the queue is empty."""
 
     def __init__(self, head: RequestHead, window: int) -> None:
         self.head = head
         self.window = window
-        """What we may still send."""
+        """Bytes that the server may still send."""
 
 
 class CallStarted(NamedTuple):
-    """A client said something in a new call: a message, or that there will be none. That follows."""
+    """A new call. Emitted just before its first `MessageReceived` or `HalfClosed`."""
 
     stream_id: int
     head: RequestHead
 
 
 class MessageReceived(NamedTuple):
+    """A request message. Call `Calls.consume` after processing it."""
+
     stream_id: int
     message: bytes
 
 
 class HalfClosed(NamedTuple):
-    """The client has said all that it will say in this call."""
+    """The client will send no more messages on this call."""
 
     stream_id: int
 
 
 class CallReceived(NamedTuple):
-    """``CallStarted``, ``MessageReceived`` and ``HalfClosed`` in one: what most unary calls are."""
+    """A complete unary request: `CallStarted`, `MessageReceived` and `HalfClosed` in one event."""
 
     stream_id: int
     head: RequestHead
@@ -179,13 +165,13 @@ class CallReceived(NamedTuple):
 
 
 class Cancelled(NamedTuple):
-    """Nobody waits for this call any more, and nothing can be answered to it."""
+    """The call was aborted, and responses to it are discarded."""
 
     stream_id: int
 
 
 class Drained(NamedTuple):
-    """All that was sent in this call has left: there is room for more."""
+    """The call's send queue is empty, so the application can send again."""
 
     stream_id: int
 

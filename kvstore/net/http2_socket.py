@@ -11,6 +11,9 @@ from typing import Final, Generic, TypeVar, cast
 
 from kvstore.net.http2 import Calls, Connection
 
+_LINGER_S: Final = 1.0
+"""Time that the client gets to read the remaining output and disconnect, after GOAWAY."""
+
 
 class StreamWriter:
     """Sends the messages of one response stream, with backpressure."""
@@ -40,9 +43,6 @@ class StreamWriter:
             self._drain_waiter = asyncio.get_running_loop().create_future()
             await self._drain_waiter
 
-
-_LINGER_S: Final = 1.0
-"""Time that the client gets to read the remaining output and disconnect, after GOAWAY."""
 
 StreamT = TypeVar("StreamT", bound=StreamWriter)
 

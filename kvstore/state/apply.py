@@ -7,18 +7,15 @@ newer release and stops the replica, because skipping it would make the replicas
 from google.protobuf.message import DecodeError, Message
 from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, Origin, PutBatch
 from kvproto.etcd.rpc_pb2 import (
-    AlarmRequest,
     AlarmResponse,
-    CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
     DeleteRangeResponse,
-    LeaseGrantRequest,
     LeaseGrantResponse,
-    LeaseRevokeRequest,
     LeaseRevokeResponse,
     PutRequest,
     PutResponse,
+    ResponseHeader,
     TxnRequest,
     TxnResponse,
 )
@@ -30,7 +27,7 @@ from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, 
 from kvstore.state.revisions import Revisions
 from kvstore.state.sessions import Sessions, logical_size
 from kvstore.state.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
-from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn
+from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn, is_plain_put
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
 
@@ -81,13 +78,13 @@ class Executor:
 
     def _apply(self, slot: int, entry: Entry, session: int, sequence: int, unanswered_from: int) -> Work[CommandResult]:
         if not session:
-            return (yield from self._once(slot, entry))
+            return (yield from self._execute(slot, entry))
         try:
             result = self._sessions.lookup(session, sequence, slot, unanswered_from)
         except RequestRejected as error:
             return Rejection.from_error(error)  # not cached: the command was never executed
         if result is None:
-            result = yield from self._once(slot, entry)
+            result = yield from self._execute(slot, entry)
             self._sessions.record(session, sequence, result)
             if not self._budget.enforced:
                 try:
@@ -103,7 +100,7 @@ class Executor:
         keys, values = list(entry.put_batch.keys), list(entry.put_batch.values)
         assert len(keys) == len(values) > 0, f"slot {slot}: put batch has {len(keys)} keys and {len(values)} values"
         session, sequence, unanswered_from = entry.session, entry.sequence, entry.unanswered_from
-        cannot_fail = all(keys) and not self._alarms
+        cannot_fail = all(keys) and not self._alarms.active
         if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, unanswered_from):
             revisions = self._revisions.put_batch(keys, values)
             self._sessions.record_puts(session, sequence, revisions)
@@ -111,40 +108,51 @@ class Executor:
             return PutBatchResult(revisions)
         results = []
         for index, (key, value) in enumerate(zip(keys, values, strict=True)):
-            one = Entry(put=PutRequest(key=key, value=value))
-            result = yield from self._apply(slot, one, session, sequence + index, 0 if index else unanswered_from)
+            put = Entry(put=PutRequest(key=key, value=value))
+            result = yield from self._apply(slot, put, session, sequence + index, 0 if index else unanswered_from)
             results.append(result)
         return PutBatchResult(
             [result.header.revision if isinstance(result, Message) else 0 for result in results],
             {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
         )
 
-    def _once(self, slot: int, entry: Entry) -> Work[CommandResult]:
+    def _execute(self, slot: int, entry: Entry) -> Work[CommandResult]:
         try:
-            return (yield from self._dispatch(slot, entry))
+            if self._alarms.active:
+                self._alarms.check(entry)
+            if not entry.HasField("put"):
+                return (yield from self._dispatch(slot, entry))
+            # Puts are handled here because every level of generators slows them down measurably.
+            request = entry.put
+            if not is_plain_put(request):
+                self._check_put(request)
         except RequestRejected as error:
             return Rejection.from_error(error)
+        response = PutResponse()
+        yield execute_put(self._revisions, request, response, self._budget)
+        self._revisions.end_write()
+        return response
 
     def _dispatch(self, slot: int, entry: Entry) -> Work[Response]:
-        if self._alarms:
-            self._alarms.check(entry)
         match entry.WhichOneof("command"):
-            case "put":
-                return (yield from self._put(entry.put))
             case "delete_range":
                 return (yield from self._delete_range(entry.delete_range))
             case "txn":
                 return (yield from self._txn(entry.txn))
             case "lease_grant":
-                return self._lease_grant(slot, entry.lease_grant)
+                lease = self._revisions.leases.grant(slot, entry.lease_grant.ID, entry.lease_grant.TTL)
+                return LeaseGrantResponse(header=self._header(), ID=lease.id, TTL=lease.ttl_s)
             case "lease_revoke":
-                return (yield from self._lease_revoke(entry.lease_revoke))
+                if not (yield from self._revoke(entry.lease_revoke.ID)):
+                    raise LeaseNotFound
+                return LeaseRevokeResponse(header=self._header())
             case "expire_leases":
                 return (yield from self._expire_leases(entry.expire_leases))
             case "compaction":
-                return self._compact(entry.compaction)
+                self._revisions.compact(entry.compaction.revision)
+                return CompactionResponse(header=self._header())
             case "alarm":
-                return self._alarm(entry.alarm)
+                return AlarmResponse(header=self._header(), alarms=self._alarms.apply(entry.alarm))
             case "publish_member":
                 return self._members.publish(entry.publish_member)
             case "open_session":
@@ -152,19 +160,18 @@ class Executor:
             case "expire_sessions":
                 return self._sessions.expire(entry.expire_sessions.unused_since_slot)
             case unknown:
-                raise UnknownCommand(f"slot {slot} has an entry of a kind that this version does not know: {unknown}")
+                raise UnknownCommand(f"slot {slot} contains an unknown command ({unknown}): upgrade this node")
 
-    def _put(self, request: PutRequest) -> Work[PutResponse]:
+    def _header(self) -> ResponseHeader:
+        return ResponseHeader(revision=self._revisions.revision)
+
+    def _check_put(self, request: PutRequest) -> None:
         check_put(request)
         check_put_lease(self._revisions, request)
         check_put_key(self._revisions, request)
         if request.prev_kv or request.ignore_value:
             self._budget.begin_command()
             self._budget.charge_put(request)
-        response = PutResponse()
-        yield execute_put(self._revisions, request, response, self._budget)
-        self._revisions.end_write()
-        return response
 
     def _delete_range(self, request: DeleteRangeRequest) -> Work[DeleteRangeResponse]:
         check_delete_range(request)
@@ -184,28 +191,15 @@ class Executor:
         self._budget.check_response()
         return response
 
-    def _lease_grant(self, slot: int, request: LeaseGrantRequest) -> LeaseGrantResponse:
-        lease = self._revisions.leases.grant(slot, request.ID, request.TTL)
-        response = LeaseGrantResponse(ID=lease.id, TTL=lease.ttl_s)
-        response.header.revision = self._revisions.revision
-        return response
-
-    def _lease_revoke(self, request: LeaseRevokeRequest) -> Work[LeaseRevokeResponse]:
-        if not (yield from self._revoke(request.ID)):
-            raise LeaseNotFound
-        response = LeaseRevokeResponse()
-        response.header.revision = self._revisions.revision
-        return response
-
     def _expire_leases(self, command: ExpireLeases) -> Work[LeasesExpired]:
         leases = self._revisions.leases
-        expired = [one for one in command.ids if leases.may_expire(one, applied_end=command.applied_end)]
-        ended = []
+        expired = [id_ for id_ in command.ids if leases.may_expire(id_, applied_end=command.applied_end)]
+        revoked = []
         for lease_id in expired:
             if (yield from self._revoke(lease_id)):
-                ended.append(lease_id)
+                revoked.append(lease_id)
             yield 2
-        return LeasesExpired(tuple(ended))
+        return LeasesExpired(tuple(revoked))
 
     def _revoke(self, lease_id: int) -> Work[bool]:
         """Delete a lease and, in one revision, its keys. Return whether the lease existed."""
@@ -218,14 +212,3 @@ class Executor:
         leases.remove(lease_id)
         revisions.end_write()
         return True
-
-    def _compact(self, request: CompactionRequest) -> CompactionResponse:
-        self._revisions.compact(request.revision)
-        response = CompactionResponse()
-        response.header.revision = self._revisions.revision
-        return response
-
-    def _alarm(self, request: AlarmRequest) -> AlarmResponse:
-        response = AlarmResponse(alarms=self._alarms.apply(request))
-        response.header.revision = self._revisions.revision
-        return response

@@ -118,14 +118,4 @@ PROGRESS: Final = ChecksummedTable(
     | {"state_hash": str, "hash_version": int, "hash_begun_at": int},
 )
 
-CHECKSUMMED_TABLES: Final = (
-    META,
-    PROGRESS,
-    MEMBERS,
-    CONFIGURATIONS,
-    ALARMS,
-    LEASES,
-    LEASE_KEYS,
-    SESSIONS,
-    RESPONSES,
-)
+CHECKSUMMED_TABLES: Final = (META, PROGRESS, MEMBERS, CONFIGURATIONS, ALARMS, LEASES, LEASE_KEYS, SESSIONS, RESPONSES)

@@ -17,6 +17,12 @@ from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
 from kvstore.state.results import MemberPublished
 from kvstore.state.state_hash import StateHash
 
+_IN_ORDER = "ORDER BY member_id, alarm"
+_DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
+
+_BLOCKED_BY_NOSPACE = ("put", "lease_grant")
+_BLOCKED_BY_CORRUPT = (*_BLOCKED_BY_NOSPACE, "delete_range", "txn", "lease_revoke", "compaction")
+
 
 class Members:
     """The names and URLs that members have published."""
@@ -36,22 +42,10 @@ class Members:
 
     def publish(self, member: PublishMember) -> MemberPublished:
         """Insert or replace a member's name and URLs."""
-        row = (
-            member.node_id,
-            member.name,
-            json.dumps(list(member.client_urls)),
-            json.dumps(list(member.peer_urls)),
-        )
+        row = (member.node_id, member.name, json.dumps(list(member.client_urls)), json.dumps(list(member.peer_urls)))
         MEMBERS.write(self._connection, [row])
         self._hash.add_event("member", *row)
         return MemberPublished(member.node_id)
-
-
-_IN_ORDER = "ORDER BY member_id, alarm"
-_DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
-
-_BLOCKED_BY_NOSPACE = ("put", "lease_grant")
-_BLOCKED_BY_CORRUPT = (*_BLOCKED_BY_NOSPACE, "delete_range", "txn", "lease_revoke", "compaction")
 
 
 class Alarms:
@@ -61,21 +55,18 @@ class Alarms:
         self._connection = connection
         self._hash = state_hash
         self._members = members
-        self._active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))
+        self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))
         self.corrupt_activations = 0
         """Number of CORRUPT activations applied by this object, including repeated ones."""
 
-    def __bool__(self) -> bool:
-        return bool(self._active)
-
     def all(self) -> list[AlarmMember]:
         """Return the active alarms, sorted by member and type."""
-        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in self._active]  # type: ignore[arg-type]
+        return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in self.active]  # type: ignore[arg-type]
 
     def check(self, entry: Entry) -> None:
         """Raise `CorruptCluster` or `NoSpace` if an alarm blocks the command."""
         command = entry.WhichOneof("command")
-        kinds = [alarm for _, alarm in self._active]
+        kinds = [alarm for _, alarm in self.active]
         corrupt = kinds.count(CORRUPT)
         if corrupt and command in _BLOCKED_BY_CORRUPT and 2 * corrupt >= len(self._members.all()):
             raise CorruptCluster
@@ -96,7 +87,7 @@ class Alarms:
         """
         matching = [
             (member_id, alarm)
-            for member_id, alarm in self._active
+            for member_id, alarm in self.active
             if request.memberID in (0, member_id) and request.alarm in (NONE, alarm)
         ]
         match request.action:
@@ -112,7 +103,7 @@ class Alarms:
                 self._connection.executemany(_DELETE_ALARM, matching)
                 for member_id, alarm in matching:
                     self._hash.add_event("alarm ended", member_id, alarm)
-        self._active = list(ALARMS.read(self._connection, _IN_ORDER))
+        self.active = list(ALARMS.read(self._connection, _IN_ORDER))
         return [AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in matching]  # type: ignore[arg-type]
 
 

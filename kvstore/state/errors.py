@@ -173,7 +173,6 @@ class SessionExpired(RequestRejected):
     def __init__(self, session: int) -> None:
         self.message = f"kvstore: session {session} is unknown or has expired; the outcome of its requests is unknown"
         super().__init__()
-        self.session = session
 
 
 class ResponseEvicted(RequestRejected):
@@ -187,9 +186,6 @@ class ResponseEvicted(RequestRejected):
             f"the outcome of request {sequence} is unknown"
         )
         super().__init__()
-        self.session = session
-        self.sequence = sequence
-        self.floor = floor
 
 
 class SequenceInvalid(RequestRejected):

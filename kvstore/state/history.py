@@ -13,6 +13,8 @@ from kvstore.state.revisions import Revisions
 from kvstore.state.work import Work
 
 _GC_BYTES_MAX = 8 << 20
+_HASH_ROWS_MAX = 1000
+_HASH_BYTES_MAX = 1 << 20
 
 _GC_CANDIDATES = (
     "SELECT r.id, r.previous, CASE r.version WHEN 0 THEN r.key END, length(r.key) + ifnull(length(p.value), 0)"
@@ -20,6 +22,11 @@ _GC_CANDIDATES = (
 )
 _DELETE = "DELETE FROM revisions WHERE id = ?"
 _DELETE_HEAD = "DELETE FROM head WHERE key = ? AND row = ?"
+
+_CHANGES = f"SELECT {ROW}, previous FROM revisions WHERE id >= ? AND id < ? ORDER BY id"  # noqa: S608 - constants
+_REVISION = "SELECT revision FROM revisions WHERE id = ?"
+_KEY_VALUE = f"SELECT {ROW} FROM revisions WHERE id = ? AND version > 0"  # noqa: S608 - constants
+_HASH_PAGE = f"SELECT {ROW} FROM revisions WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"  # noqa: S608 - constants
 
 
 @dataclass(slots=True)
@@ -95,17 +102,6 @@ class GarbageCollector:
         else:
             self.gc_revision = current.revision
             self._pass = None
-
-
-_CHANGES = (
-    f"SELECT {ROW}, previous FROM revisions"  # noqa: S608 - constants
-    " WHERE id >= ? AND id < ? ORDER BY id"
-)
-_REVISION = "SELECT revision FROM revisions WHERE id = ?"
-_KEY_VALUE = (
-    f"SELECT {ROW} FROM revisions"  # noqa: S608 - constants
-    " WHERE id = ? AND version > 0"
-)
 
 
 class Change(NamedTuple):
@@ -184,15 +180,6 @@ class ChangeReader:
             value=value,
             lease=lease,
         )
-
-
-_HASH_ROWS_MAX = 1000
-_HASH_BYTES_MAX = 1 << 20
-
-_HASH_PAGE = (
-    f"SELECT {ROW} FROM revisions"  # noqa: S608 - constants
-    " WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
-)
 
 
 class KvHash:

@@ -56,6 +56,29 @@ _FILTERS = {
 }
 
 
+class _Row(NamedTuple):
+    """The columns that `_rows_sql` selects, in the order that `check_row` takes them."""
+
+    id: int
+    mod_revision: int
+    key: bytes
+    value: bytes
+    create_revision: int
+    version: int
+    lease: int
+    checksum: int
+
+
+class _QueryOptions(NamedTuple):
+    """The cache key of `_rows_sql`."""
+
+    bounded: bool
+    historical: bool
+    with_values: bool
+    filters: tuple[str, ...]
+    descending: bool
+
+
 class RangeScan:
     """A range read that proceeds in short steps and sees one revision, even if writes happen between steps.
 
@@ -151,7 +174,7 @@ class RangeScan:
         elif edge is not None:
             self._start = edge
 
-    def _page(self, start: bytes, end: bytes | None) -> tuple[list["_Row"], bool]:
+    def _page(self, start: bytes, end: bytes | None) -> tuple[list[_Row], bool]:
         """Return the next rows in key order, and whether they exhaust the interval."""
         parameters = self._parameters(start, end)
         limit = min(_PAGE_ROWS, self._remaining + 1) if self._by_key else _PAGE_ROWS
@@ -169,23 +192,14 @@ class RangeScan:
             for columns in cursor:
                 row = _Row._make(columns)
                 if options.with_values:
-                    check_row(
-                        row.id,
-                        row.mod_revision,
-                        row.key,
-                        row.value,
-                        row.create_revision,
-                        row.version,
-                        row.lease,
-                        row.checksum,
-                    )
+                    check_row(*columns)
                 page.append(row)
                 size += len(row.key) + len(row.value)
                 if size >= _PAGE_BYTES:
                     return page, False
         return page, len(page) < limit
 
-    def _add(self, rows: Sequence["_Row"]) -> None:
+    def _add(self, rows: Sequence[_Row]) -> None:
         """Append rows to the response, up to the request's limit."""
         if len(rows) > self._remaining:
             self.response.more = True
@@ -204,7 +218,7 @@ class RangeScan:
                 lease=row.lease,
             )
 
-    def _collect(self, page: list["_Row"], *, is_last: bool) -> None:
+    def _collect(self, page: list[_Row], *, is_last: bool) -> None:
         """Keep the rows that can still be within the limit. They arrive in key order, which the stable sort keeps."""
         rows = self._rows
         rows += page
@@ -335,29 +349,8 @@ def _read_key(revisions: Revisions, request: RangeRequest, response: RangeRespon
     return len(key) + len(value) + ITEM_BYTES
 
 
-def _memory_bytes(rows: Sequence["_Row"]) -> int:
+def _memory_bytes(rows: Sequence[_Row]) -> int:
     return sum(len(row.key) + len(row.value) + _SORTED_ROW_BYTES for row in rows)
-
-
-class _Row(NamedTuple):
-    key: bytes
-    create_revision: int
-    mod_revision: int
-    version: int
-    value: bytes
-    lease: int
-    id: int
-    checksum: int
-
-
-class _QueryOptions(NamedTuple):
-    """The cache key of `_rows_sql`."""
-
-    bounded: bool
-    historical: bool
-    with_values: bool
-    filters: tuple[str, ...]
-    descending: bool
 
 
 def _source(bounded: bool, historical: bool) -> str:
@@ -388,6 +381,6 @@ def _rows_sql(options: _QueryOptions) -> str:
     conditions = "".join(f" AND {_FILTERS[name]}" for name in options.filters)
     direction = "DESC" if options.descending else "ASC"
     return (
-        f"SELECT h.key, r.create_revision, r.revision, r.version, {value}, r.lease, r.id, {CHECKSUM}"
+        f"SELECT r.id, r.revision, h.key, {value}, r.create_revision, r.version, r.lease, {CHECKSUM}"
         f" {_source(options.bounded, options.historical)}{conditions} ORDER BY h.key {direction} LIMIT :limit"
     )

@@ -40,6 +40,8 @@ _CACHE_BYTES_MAX = 32 * 1024 * 1024
 _VALUES_BYTES_MAX = 8 * 1024 * 1024
 _CACHE_ENTRY_BYTES = 400  # a Head, its integers, the key's object and a dict slot, roughly
 
+
+_ABSENT: Final = (b"", 0, 0, 0, 0)
 _INSERT = (
     "INSERT INTO revisions"
     " (id, revision, key, value, create_revision, version, lease, previous, milestone, ordinal, checksum)"
@@ -86,9 +88,6 @@ class Head(NamedTuple):
 
 _make_head = partial(tuple.__new__, Head)
 """Builds a `Head` from a tuple twice as fast as the constructor."""
-
-
-_ABSENT: Final = (b"", 0, 0, 0, 0)
 
 
 class Reader(Protocol):
@@ -440,11 +439,16 @@ class Revisions:
         if head is None:
             previous, milestone, ordinal, old_lease = 0, 0, 1, 0
         else:
-            previous, ordinal, old_lease = head.row, head.ordinal + 1, head.lease
-            milestone = previous if head.ordinal % MILESTONE_EVERY == 0 else head.milestone
+            previous, _, _, _, old_lease, milestone, ordinal = head
+            if ordinal % MILESTONE_EVERY == 0:
+                milestone = previous
+            ordinal += 1
         checksum = row_checksum(row, revision, key, value, create_revision, version, lease)
-        stored = (row, revision, bytearray(key), bytearray(value), create_revision, version, lease)
-        self._pending.append((*stored, previous, milestone, ordinal, checksum + previous + milestone + ordinal))
+        checksum += previous + milestone + ordinal
+        k, v = bytearray(key), bytearray(value)
+        self._pending.append(
+            (row, revision, k, v, create_revision, version, lease, previous, milestone, ordinal, checksum)
+        )
         self._changed[key] = row, version == 0
         self._hash.add_row(row, revision, key, value, create_revision, version, lease)
         if lease != old_lease:

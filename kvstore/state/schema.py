@@ -23,7 +23,16 @@ from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError, tr
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
 from kvstore.state.validation import Limits
 
+FORMAT_VERSION: Final = 8
+"""Incremented by every incompatible change to the file format."""
+
+_CACHE_KIB = 64 * 1024
+_WAL_BYTES = 5 << 20  # SQLite checkpoints after 1,000 frames of 4 KiB
+_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
+INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
+
 _PROGRESS_ID = 0
+_INSTALLED_END = "installed_end"
 _STORED_LIMIT_NAMES = {  # fields of `Limits` that have another name in the file format
     "responses_per_session_max": "answers_per_session_max",
     "response_bytes_per_session_max": "answer_bytes_per_session_max",
@@ -57,15 +66,6 @@ def read_progress(connection: sqlite3.Connection) -> Progress:
 def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
     """Replace the `progress` row."""
     PROGRESS.write(connection, [(_PROGRESS_ID, *progress)])
-
-
-FORMAT_VERSION: Final = 8
-"""Incremented by every incompatible change to the file format."""
-
-_CACHE_KIB = 64 * 1024
-_WAL_BYTES = 5 << 20  # SQLite checkpoints after 1,000 frames of 4 KiB
-_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
-INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 
 
 def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
@@ -227,46 +227,6 @@ def _readable(column: str) -> str:
     text = f"CAST({column} AS TEXT)"
     printable = f"{text} NOT GLOB '*[^ -~' || char(9, 10, 13) || ']*' AND instr({column}, x'00') = 0"
     return f"CASE WHEN {printable} THEN {text} ELSE {column} END"
-
-
-_VACUUM_ONE = "PRAGMA incremental_vacuum(1)"  # of a greater number Python's module would only do the first
-_IN_USE_PER_FREE = 4
-"""So many pages in use keep one free: the next rows would only make the file grow again."""
-
-
-class Pages:
-    def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection = connection
-
-    def size_bytes(self) -> int:
-        """Free ones included; without the WAL."""
-        return self._pragma("page_count") * self._pragma("page_size")
-
-    def size_in_use_bytes(self) -> int:
-        return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma("page_size")
-
-    def give_back(self, pages_max: int) -> bool:
-        """Some of those that new rows will not soon need, within a transaction. True while there are more.
-
-        Never any of a file that was not made for it (`schema`).
-        """
-        spare = self._spare()
-        for _ in range(min(pages_max, spare)):
-            self._connection.execute(_VACUUM_ONE)
-        return spare > pages_max
-
-    def _spare(self) -> int:
-        if self._pragma("auto_vacuum") != INCREMENTAL_VACUUM:
-            return 0
-        free = self._pragma("freelist_count")
-        return free - (self._pragma("page_count") - free) // _IN_USE_PER_FREE
-
-    def _pragma(self, name: str) -> int:
-        (value,) = self._connection.execute(f"PRAGMA {name}").fetchone()
-        return int(value)
-
-
-_INSTALLED_END = "installed_end"
 
 
 def mark_installed(connection: sqlite3.Connection) -> None:

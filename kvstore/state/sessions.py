@@ -18,7 +18,7 @@ import struct
 from bisect import bisect_left, bisect_right, insort
 from dataclasses import dataclass, field
 from itertools import chain, takewhile
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 from kvproto.command_pb2 import ExpireLeases
 from kvproto.etcd.rpc_pb2 import (
@@ -53,6 +53,33 @@ from kvstore.state.validation import (
     SMALL_BYTES,
     Limits,
 )
+
+TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
+"""Prefix of the `meta` rows that hold token hashes, one per client session.
+
+The rows are checksummed but not part of the state hash, so the file format and the state hash stay compatible with
+versions that had no tokens.
+"""
+
+_INTEGER_MAX = 2**63 - 1
+
+_BY_SEQUENCE = "WHERE session = ? AND sequence = ?"
+_EVICT_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ? AND sequence <= ?"  # noqa: S608 - constants
+_DROP_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ?"  # noqa: S608 - constants
+_DROP_SESSION = "DELETE FROM sessions WHERE id = ?"
+
+# Values of the `kind` column, fixed by the file format.
+_REJECTION_KIND = "refused"
+_MESSAGE_TYPES: dict[str, Any] = {
+    "put": PutResponse,
+    "delete_range": DeleteRangeResponse,
+    "txn": TxnResponse,
+    "alarm": AlarmResponse,
+    "compaction": CompactionResponse,
+    "lease_grant": LeaseGrantResponse,
+    "lease_revoke": LeaseRevokeResponse,
+}
+_MESSAGE_KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
 
 
 def logical_size(result: CommandResult) -> int:
@@ -94,21 +121,6 @@ def _pair_size(kv: KeyValue) -> int:
 def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
     """Encode a result as the (kind, number, body) columns of the response cache."""
     match result:
-        case PutResponse():
-            body = result.SerializeToString(deterministic=True) if result.HasField("prev_kv") else b""
-            return "put", result.header.revision, body
-        case DeleteRangeResponse():
-            return "delete_range", result.header.revision, result.SerializeToString(deterministic=True)
-        case TxnResponse():
-            return "txn", result.header.revision, result.SerializeToString(deterministic=True)
-        case AlarmResponse():
-            return "alarm", result.header.revision, result.SerializeToString(deterministic=True)
-        case CompactionResponse():
-            return "compaction", result.header.revision, result.SerializeToString(deterministic=True)
-        case LeaseGrantResponse():
-            return "lease_grant", result.header.revision, result.SerializeToString(deterministic=True)
-        case LeaseRevokeResponse():
-            return "lease_revoke", result.header.revision, result.SerializeToString(deterministic=True)
         case LeasesExpired():
             return "leases_expired", 0, ExpireLeases(ids=result.lease_ids).SerializeToString()
         case SessionOpened():
@@ -118,28 +130,17 @@ def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
         case MemberPublished():
             return "member_published", result.node_id, b""
         case Rejection():
-            return f"refused {result.code.name}", int(result.outcome_unknown), result.message.encode()
+            return f"{_REJECTION_KIND} {result.code.name}", int(result.outcome_unknown), result.message.encode()
+        case _:
+            return _MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
 
 
 def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
     """Decode the output of `encode_result`."""
     match kind.split():
-        case ["put"]:
-            put = PutResponse.FromString(body)
-            put.header.revision = number
-            return put
-        case ["delete_range"]:
-            return DeleteRangeResponse.FromString(body)
-        case ["txn"]:
-            return TxnResponse.FromString(body)
-        case ["alarm"]:
-            return AlarmResponse.FromString(body)
-        case ["compaction"]:
-            return CompactionResponse.FromString(body)
-        case ["lease_grant"]:
-            return LeaseGrantResponse.FromString(body)
-        case ["lease_revoke"]:
-            return LeaseRevokeResponse.FromString(body)
+        case [name] if name in _MESSAGE_TYPES:
+            message: CommandResult = _MESSAGE_TYPES[name].FromString(body)
+            return message
         case ["leases_expired"]:
             return LeasesExpired(tuple(ExpireLeases.FromString(body).ids))
         case ["session_opened"]:
@@ -148,7 +149,7 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
             return SessionsExpired(number)
         case ["member_published"]:
             return MemberPublished(number)
-        case ["refused", code]:
+        case [name, code] if name == _REJECTION_KIND:
             return Rejection(Code[code], body.decode(), outcome_unknown=bool(number))
         case _:
             raise AssertionError(f"cached response has unknown kind {kind!r}")
@@ -178,9 +179,9 @@ class PutRevisions:
         spans = self._spans
         index = bisect_right(spans, (sequence,))
         if index:
-            before = spans[index - 1]
-            if (before.sequence + before.length, before.revision + before.length) == (sequence, revision):
-                spans[index - 1] = _Span(before.sequence, before.revision, before.length + length)
+            first_sequence, first_revision, count = spans[index - 1]
+            if first_sequence + count == sequence and first_revision + count == revision:
+                spans[index - 1] = _Span(first_sequence, first_revision, count + length)
                 return
         spans.insert(index, _Span(sequence, revision, length))
 
@@ -218,21 +219,6 @@ class PutRevisions:
         puts = cls()
         puts._spans = [_Span(*span) for span in zip(numbers, numbers, numbers, strict=True)]
         return puts
-
-
-TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
-"""Prefix of the `meta` rows that hold token hashes, one per client session.
-
-The rows are checksummed but not part of the state hash, so the file format and the state hash stay compatible with
-versions that had no tokens.
-"""
-
-_INTEGER_MAX = 2**63 - 1
-
-_ANSWER = "WHERE session = ? AND sequence = ?"
-_FORGET_ANSWERS = "DELETE FROM answers WHERE session = ? AND sequence <= ?"
-_DROP_SESSION = "DELETE FROM sessions WHERE id = ?"
-_DROP_ANSWERS = "DELETE FROM answers WHERE session = ?"
 
 
 @dataclass(slots=True)
@@ -333,17 +319,16 @@ class Sessions:
         if sequence <= session.floor:
             raise ResponseEvicted(session=session_id, sequence=sequence, floor=session.floor)
         if (revision := session.puts.get(sequence)) is not None:
-            answered = PutResponse()
-            answered.header.revision = revision
-            return answered
+            response = PutResponse()
+            response.header.revision = revision
+            return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
             self._budget.admit_unmeasured(session.sizes[index][1])
-        answer = self._unflushed.get((session_id, sequence))
-        if answer is not None:
-            kind, number, _, body = answer
+        if (columns := self._unflushed.get((session_id, sequence))) is not None:
+            kind, number, _, body = columns
             return decode_result(kind, number, body)
-        for _, _, kind, number, _, body in RESPONSES.read(self._connection, _ANSWER, session_id, sequence):
+        for _, _, kind, number, _, body in RESPONSES.read(self._connection, _BY_SEQUENCE, session_id, sequence):
             return decode_result(kind, number, body)
         return None
 
@@ -400,7 +385,8 @@ class Sessions:
         if session.last_slot != slot:
             session.last_slot = slot
             self._sessions[session.id] = self._sessions.pop(session.id)
-        session.floor = max(session.floor, min(unanswered_from, sequence) - 1)  # it never falls: answers are gone
+        if unanswered_from > session.floor + 1:  # the floor never falls: those responses are gone
+            session.floor = max(session.floor, min(unanswered_from, sequence) - 1)
         while session.sizes and session.sizes[0][0] <= session.floor:  # a restart would not count these either
             session.cached_bytes -= session.sizes.pop(0)[1]
 
@@ -443,7 +429,7 @@ class Sessions:
             return
         execute, executemany = self._connection.execute, self._connection.executemany
         for session_id in self._dropped:
-            execute(_DROP_ANSWERS, (session_id,))
+            execute(_DROP_RESPONSES, (session_id,))
             execute(_DROP_SESSION, (session_id,))
         changed = sorted(self._changed.items())
         for _, s in changed:
@@ -451,7 +437,7 @@ class Sessions:
         SESSIONS.write(
             self._connection, [(id_, s.last_slot, s.highest_sequence, s.floor, s.puts.pack()) for id_, s in changed]
         )
-        executemany(_FORGET_ANSWERS, [(id_, s.floor) for id_, s in changed if s.floor])
+        executemany(_EVICT_RESPONSES, [(id_, s.floor) for id_, s in changed if s.floor])
         RESPONSES.write(
             self._connection,
             [

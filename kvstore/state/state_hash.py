@@ -63,11 +63,8 @@ class StateHash:
             self._defer(row, size)
             return
         self._buffered_bytes += size
-        self._parts += (
-            _ROW.pack(_ROW_TAG, row, revision, create_revision, version, lease, len(key), len(value)),
-            key,
-            value,
-        )
+        header = _ROW.pack(_ROW_TAG, row, revision, create_revision, version, lease, len(key), len(value))
+        self._parts += (header, key, value)
 
     def add_puts(  # noqa: PLR0917 - hot path; keyword arguments are slower
         self,

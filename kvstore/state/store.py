@@ -29,14 +29,16 @@ from kvstore.state.leases import Lease, LeaseTable
 from kvstore.state.ranges import execute_range
 from kvstore.state.results import Result
 from kvstore.state.revisions import Pin, Revisions
-from kvstore.state.schema import Pages, Progress, installed_end, prepare, read_progress, write_progress
+from kvstore.state.schema import INCREMENTAL_VACUUM, Progress, installed_end, prepare, read_progress, write_progress
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
 from kvstore.state.txn import execute_txn, txn_is_readonly
 from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn
 from kvstore.state.work import Work, finish
 
-_BUSY_TIMEOUT_MS = 5000  # what Python gives a connection
+_BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
+_USED_PAGES_PER_FREE_PAGE = 4
+"""Vacuuming leaves this reserve of free pages, since new rows would otherwise grow the file again."""
 
 T = TypeVar("T")
 
@@ -52,28 +54,46 @@ class Store:
         limits: Must equal the limits that the database was created with.
     """
 
-    # What `_load` makes of a database, at the start and when another state has arrived.
-    _applied_end: int
-    _committed_end: int
-    _committed_rows_end: int
-    _hash: StateHash
-    _revisions: Revisions
-    _leases: LeaseTable
-    _pages: Pages
-    _gc: GarbageCollector
-    _changes: ChangeReader
-    _sessions: Sessions
-    _members: Members
-    _alarms: Alarms
-    _budget: Budget
-    _executor: Executor
-
     def __init__(self, connection: sqlite3.Connection, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
         self._in_iteration = False
         self.is_applying = False
         """Whether a slot is partly applied."""
         self.attach(connection)
+
+    def _load(self) -> None:
+        progress = read_progress(self._connection)
+        self._applied_end = progress.applied_end
+        if progress.hash_version == HASH_VERSION:
+            self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.hash_start_slot)
+        else:
+            self._hash = StateHash(EMPTY_DIGEST, start_slot=progress.applied_end)
+        self._leases = LeaseTable(
+            self._connection, self._hash, highest_ballot=(progress.leader_round, progress.leader_node)
+        )
+        self._revisions = Revisions(
+            self._connection,
+            self._hash,
+            self._leases,
+            revision=progress.revision,
+            compacted_revision=progress.compacted_revision,
+            rows_end=progress.rows_end,
+        )
+        self._gc = GarbageCollector(self._revisions, gc_revision=progress.gc_revision)
+        self._changes = ChangeReader(self._revisions, self._gc)
+        self._budget = Budget(self._revisions, self._gc)
+        self._sessions = Sessions(
+            self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
+        )
+        self._members = Members(self._connection, self._hash)
+        self._alarms = Alarms(self._connection, self._hash, self._members)
+        self._executor = Executor(
+            self._revisions, self._members, self._alarms, self._sessions, self.limits, budget=self._budget
+        )
+        self._mark_committed()
+
+    def _mark_committed(self) -> None:
+        self._committed_end, self._committed_rows_end = self._applied_end, self._revisions.rows_end
 
     # Status
 
@@ -133,16 +153,19 @@ class Store:
         """The number of CORRUPT alarm activations since the database was opened, including repeated ones."""
         return self._alarms.corrupt_activations
 
+    @property
+    def highest_ballot(self) -> tuple[int, int]:
+        """The highest (round, node id) in which an applied batch was proposed; initially (0, 0)."""
+        return self._leases.highest_ballot
+
     # Applying slots
 
     def begin(self) -> None:
         """Start an iteration, opening a transaction if none is open."""
         assert not self._in_iteration, "the previous iteration has not ended"
         if not self._connection.in_transaction:
-            try:
+            with _translated_errors():
                 self._connection.execute("BEGIN IMMEDIATE")
-            except sqlite3.Error as error:
-                raise translate_error(error) from error
         self._leases.take_changes()  # discard those of the previous iteration
         self._in_iteration = True
 
@@ -194,11 +217,9 @@ class Store:
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
         """Replace the stored (from_slot, encoded configuration) pairs. They vary by node, so they are not hashed."""
         assert self._in_iteration, "set_configurations outside an iteration"
-        try:
+        with _translated_errors():
             self._connection.execute("DELETE FROM configurations")
             CONFIGURATIONS.write(self._connection, configurations)
-        except sqlite3.Error as error:
-            raise translate_error(error) from error
 
     def end_iteration(self) -> None:
         """End the iteration without committing."""
@@ -215,13 +236,11 @@ class Store:
         self._in_iteration = False
         if not self._connection.in_transaction:
             return
-        try:
+        with _translated_errors():
             self._revisions.flush()
             self._sessions.flush()
             write_progress(self._connection, self._progress())
             self._connection.execute("COMMIT")
-        except sqlite3.Error as error:
-            raise translate_error(error) from error
         self._mark_committed()
 
     def _progress(self) -> Progress:
@@ -243,10 +262,8 @@ class Store:
         """Commit and checkpoint the WAL. This advances `durable_end`, unless a reader blocks the checkpoint."""
         assert not self._in_iteration, "checkpoint during an iteration"
         self.commit()
-        try:
+        with _translated_errors():
             _, frames, moved = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        except sqlite3.Error as error:
-            raise translate_error(error) from error
         if moved == frames:
             self._durable_end = self._committed_end
 
@@ -254,15 +271,13 @@ class Store:
         """Commit, empty the WAL and close the database. Return False, leaving it open, if a reader prevents that."""
         assert not self._in_iteration, "detach during an iteration"
         self.commit()
-        try:
+        with _translated_errors():
             self._connection.execute("PRAGMA busy_timeout = 0")
             busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
             if busy:
                 self._connection.execute(f"PRAGMA busy_timeout = {_BUSY_TIMEOUT_MS}")
             else:
                 self._connection.close()
-        except sqlite3.Error as error:
-            raise translate_error(error) from error
         return not busy
 
     def attach(self, connection: sqlite3.Connection) -> None:
@@ -294,54 +309,17 @@ class Store:
         """Close the database without committing. Safe to call twice."""
         self._connection.close()
 
-    def _load(self) -> None:
-        progress = read_progress(self._connection)
-        self._applied_end = progress.applied_end
-        if progress.hash_version == HASH_VERSION:
-            self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.hash_start_slot)
-        else:
-            self._hash = StateHash(EMPTY_DIGEST, start_slot=progress.applied_end)
-        self._leases = LeaseTable(
-            self._connection, self._hash, highest_ballot=(progress.leader_round, progress.leader_node)
-        )
-        self._revisions = Revisions(
-            self._connection,
-            self._hash,
-            self._leases,
-            revision=progress.revision,
-            compacted_revision=progress.compacted_revision,
-            rows_end=progress.rows_end,
-        )
-        self._pages = Pages(self._connection)
-        self._gc = GarbageCollector(self._revisions, gc_revision=progress.gc_revision)
-        self._changes = ChangeReader(self._revisions, self._gc)
-        self._budget = Budget(self._revisions, self._gc)
-        self._sessions = Sessions(
-            self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
-        )
-        self._members = Members(self._connection, self._hash)
-        self._alarms = Alarms(self._connection, self._hash, self._members)
-        self._executor = Executor(
-            self._revisions, self._members, self._alarms, self._sessions, self.limits, budget=self._budget
-        )
-        self._mark_committed()
-
-    def _mark_committed(self) -> None:
-        self._committed_end, self._committed_rows_end = self._applied_end, self._revisions.rows_end
-
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         """Join the open transaction, or run in a new one."""
         joins = self._connection.in_transaction
-        try:
+        with _translated_errors():
             if not joins:
                 self._connection.execute("BEGIN IMMEDIATE")
             yield
             if not joins:
                 write_progress(self._connection, self._progress())
                 self._connection.execute("COMMIT")
-        except sqlite3.Error as error:
-            raise translate_error(error) from error
 
     # Disk space
 
@@ -367,17 +345,25 @@ class Store:
         """
         assert not self._in_iteration, "vacuum during an iteration"
         with self._transaction():
-            return self._pages.give_back(pages_max)
+            if self._pragma("auto_vacuum") != INCREMENTAL_VACUUM:
+                return False
+            free = self._pragma("freelist_count")
+            excess = free - (self._pragma("page_count") - free) // _USED_PAGES_PER_FREE_PAGE
+            for _ in range(min(pages_max, excess)):
+                self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 runs only one step per call
+            return excess > pages_max
 
     def size_bytes(self) -> int:
         """Return the size of the database, including free pages but not the WAL."""
-        with _translated_errors():
-            return self._pages.size_bytes()
+        return self._pragma("page_count") * self._pragma("page_size")
 
     def size_in_use_bytes(self) -> int:
         """Return the size of the database without free pages."""
+        return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma("page_size")
+
+    def _pragma(self, name: str) -> int:
         with _translated_errors():
-            return self._pages.size_in_use_bytes()
+            return int(self._connection.execute(f"PRAGMA {name}").fetchone()[0])
 
     # Reads. These are local: for a linearizable read, the caller first waits for the read index to be applied.
 
@@ -405,15 +391,13 @@ class Store:
             RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot replaces the database.
         """
         check_range(request)
-        return (yield from _reading(execute_range(self._revisions, request, at=self.revision)))
+        return (yield from _translate_read_errors(execute_range(self._revisions, request, at=self.revision)))
 
     def begin_hash(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
         assert not self._gc.is_due, "garbage collection must finish before hashing"
-        try:
+        with _translated_errors():
             return KvHash(self._revisions, revision)
-        except sqlite3.Error as error:
-            raise translate_error(error) from error
 
     def hash_in_steps(self, scan: KvHash) -> Work[int]:
         """Compute the hash that `begin_hash` started.
@@ -421,7 +405,7 @@ class Store:
         Raises:
             StateReplaced: If a snapshot replaces the database meanwhile.
         """
-        return _reading(scan.run())
+        return _translate_read_errors(scan.run())
 
     def read_txn(self, request: TxnRequest) -> TxnResponse:
         """Run `read_txn_in_steps` to its end without pausing."""
@@ -436,7 +420,11 @@ class Store:
         check_txn(request, self.limits)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
         pin = self.pin(self.revision)
-        return (yield from _reading(execute_txn(self._revisions, request, Budget(self._revisions), at=pin.revision)))
+        return (
+            yield from _translate_read_errors(
+                execute_txn(self._revisions, request, Budget(self._revisions), at=pin.revision)
+            )
+        )
 
     def pin(self, revision: int) -> Pin:
         """Protect `revision` and later ones from garbage collection while the result is referenced."""
@@ -492,12 +480,7 @@ class Store:
         Raises:
             StateReplaced: If a snapshot replaces the database meanwhile.
         """
-        return _reading(self._revisions.lease_keys(lease_id))
-
-    @property
-    def highest_ballot(self) -> tuple[int, int]:
-        """The highest (round, node id) in which an applied batch was proposed; initially (0, 0)."""
-        return self._leases.highest_ballot
+        return _translate_read_errors(self._revisions.lease_keys(lease_id))
 
     def take_lease_changes(self) -> list[Lease]:
         """Return the leases that the last iteration granted or, with `ttl_s` 0, removed. The leader tracks these."""
@@ -526,7 +509,7 @@ class Store:
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
 
 
-def _reading(work: Work[T]) -> Work[T]:
+def _translate_read_errors(work: Work[T]) -> Work[T]:
     """Translate the SQLite errors of a resumable read."""
     try:
         return (yield from work)

@@ -38,6 +38,13 @@ _OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
     Compare.LESS: lt,
     Compare.NOT_EQUAL: ne,
 }
+_OPERAND_FIELDS: dict[int, str] = {
+    Compare.VERSION: "version",
+    Compare.CREATE: "create_revision",
+    Compare.MOD: "mod_revision",
+    Compare.VALUE: "value",
+    Compare.LEASE: "lease",
+}
 
 
 def txn_is_readonly(request: TxnRequest) -> bool:
@@ -67,9 +74,17 @@ def execute_txn(
         at: For a read-only transaction outside the log, the pinned revision that all its reads see.
     """
     plan = yield from _plan(revisions, request, budget, at)
-    yield from _check_puts(revisions, plan)
-    _check_ranges(revisions, plan)
-    yield from budget.charge_operations(_operations(plan))
+    operations = list(_operations(plan))
+    # etcd checks all puts before any range, which determines the error if both are invalid.
+    for operation in operations:
+        if operation.HasField("request_put"):
+            check_put_key(revisions, operation.request_put)
+            check_put_lease(revisions, operation.request_put)
+            yield 1
+    for operation in operations:
+        if operation.HasField("request_range"):
+            _check_revision(revisions, operation.request_range.revision)
+    yield from budget.charge_operations(operations)
     response = TxnResponse()
     yield from _execute(revisions, plan, response, budget, at)
     if at is not None:
@@ -187,27 +202,6 @@ def _operations(plan: _Plan) -> Iterator[RequestOp]:
             yield from _operations(next(nested))
 
 
-def _check_puts(revisions: Revisions, plan: _Plan) -> Work[None]:
-    """Before all ranges, so that a transaction with two faults gets etcd's answer."""
-    nested = iter(plan.nested)
-    for operation in plan.operations:
-        if operation.HasField("request_put"):
-            check_put_key(revisions, operation.request_put)
-            check_put_lease(revisions, operation.request_put)
-            yield 1
-        elif operation.HasField("request_txn"):
-            yield from _check_puts(revisions, next(nested))
-
-
-def _check_ranges(revisions: Revisions, plan: _Plan) -> None:
-    nested = iter(plan.nested)
-    for operation in plan.operations:
-        if operation.HasField("request_range"):
-            _check_revision(revisions, operation.request_range.revision)
-        elif operation.HasField("request_txn"):
-            _check_ranges(revisions, next(nested))
-
-
 def _check_revision(revisions: Revisions, revision: int) -> None:
     """Match etcd, where a transaction treats revisions below -1 as compacted, and -1 too after any compaction."""
     if revision < -1 or (revision == -1 and revisions.compacted_revision):
@@ -243,7 +237,7 @@ def _evaluate(revisions: Revisions, compare: Compare, at: int | None) -> Work[bo
     If there is no such key, a value compare fails and all other targets count as zero.
     """
     holds = _OPERATORS[compare.result]
-    expected = _expected(compare)
+    expected = getattr(compare, _OPERAND_FIELDS[compare.target])  # zero or empty if another field is set, as in etcd
     found = False
     rows_end = revisions.rows_end_at(at or revisions.revision)
     for _, newest, cost in _heads(revisions, compare.key, compare.range_end):
@@ -258,23 +252,6 @@ def _evaluate(revisions: Revisions, compare: Compare, at: int | None) -> Work[bo
         if not holds(actual, expected):
             return False
     return found or (compare.target != Compare.VALUE and bool(holds(0, expected)))
-
-
-def _expected(compare: Compare) -> int | bytes:
-    """The operand. If it is of another kind than the target, or missing, the target's zero stands in, as in etcd."""
-    match compare.target:
-        case Compare.VERSION:
-            return compare.version
-        case Compare.CREATE:
-            return compare.create_revision
-        case Compare.MOD:
-            return compare.mod_revision
-        case Compare.VALUE:
-            return compare.value
-        case Compare.LEASE:
-            return compare.lease
-        case other:
-            raise AssertionError(f"validate let the compare target {other} pass")
 
 
 def _actual(revisions: Revisions, compare: Compare, head: Head) -> int | bytes:

@@ -26,29 +26,6 @@ from kvstore.state.errors import (
     ValueProvided,
 )
 
-
-class Interval(NamedTuple):
-    """The half-open key interval [`start`, `end`). An `end` of None means unbounded."""
-
-    start: bytes
-    end: bytes | None
-
-    def __contains__(self, key: object) -> bool:
-        assert isinstance(key, bytes), f"keys are bytes: {key!r}"
-        return self.start <= key and (self.end is None or key < self.end)
-
-
-def interval(key: bytes, range_end: bytes) -> Interval:
-    r"""Convert a request's `key` and `range_end` to an interval.
-
-    As in etcd, an empty `range_end` means just `key`, and `\0` means all keys from `key` on. Any other `range_end` that
-    is not above `key` gives an empty interval rather than an error.
-    """
-    if not range_end:
-        return Interval(key, key + b"\0")  # no key lies between k and k\0
-    return Interval(key, None if range_end == b"\0" else range_end)
-
-
 LIMITS_VERSION: Final = 1
 """Names the limits below and the way `budget` counts. The leader records it in every batch that it proposes."""
 
@@ -79,6 +56,14 @@ RANGE_BYTES_MAX: Final = 256 << 20
 """Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""
 
 
+REQUEST_BYTES_MAX = 3 * 512 * 1024
+
+_SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
+_SORT_TARGETS = tuple(RangeRequest.SortTarget.values())
+_COMPARE_RESULTS = tuple(Compare.CompareResult.values())
+_COMPARE_TARGETS = tuple(Compare.CompareTarget.values())
+
+
 @dataclass(frozen=True, slots=True)
 class Limits:
     """Limits that affect the results of commands, and so must be equal on all replicas. The database records them."""
@@ -101,19 +86,31 @@ class Limits:
     """Logical size of a session's cached responses. The newest response is cached regardless of its size."""
 
     def __post_init__(self) -> None:
-        assert self.txn_operations_max >= 1, f"at least one operation per branch: {self.txn_operations_max}"
-        assert 1 <= self.txn_depth_max <= 24, f"four protobuf levels per transaction, 100 in all: {self.txn_depth_max}"
-        assert self.sessions_max >= 1, f"at least one session: {self.sessions_max}"
-        assert self.responses_per_session_max >= 1, f"at least one answer: {self.responses_per_session_max}"
-        assert self.response_bytes_per_session_max >= 0, f"not negative: {self.response_bytes_per_session_max}"
+        assert min(self.txn_operations_max, self.sessions_max, self.responses_per_session_max) >= 1, self
+        assert 1 <= self.txn_depth_max <= 24, self  # a transaction takes up to four of protobuf's 100 levels
+        assert self.response_bytes_per_session_max >= 0, self
 
 
-REQUEST_BYTES_MAX = 3 * 512 * 1024
+class Interval(NamedTuple):
+    """The half-open key interval [`start`, `end`). An `end` of None means unbounded."""
 
-_SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
-_SORT_TARGETS = tuple(RangeRequest.SortTarget.values())
-_COMPARE_RESULTS = tuple(Compare.CompareResult.values())
-_COMPARE_TARGETS = tuple(Compare.CompareTarget.values())
+    start: bytes
+    end: bytes | None
+
+    def __contains__(self, key: object) -> bool:
+        assert isinstance(key, bytes), f"keys are bytes: {key!r}"
+        return self.start <= key and (self.end is None or key < self.end)
+
+
+def interval(key: bytes, range_end: bytes) -> Interval:
+    r"""Convert a request's `key` and `range_end` to an interval.
+
+    As in etcd, an empty `range_end` means just `key`, and `\0` means all keys from `key` on. Any other `range_end` that
+    is not above `key` gives an empty interval rather than an error.
+    """
+    if not range_end:
+        return Interval(key, key + b"\0")  # no key lies between k and k\0
+    return Interval(key, None if range_end == b"\0" else range_end)
 
 
 def check_size(request: Message) -> None:

@@ -60,32 +60,6 @@ class _TableScan:
         return last
 
 
-class Verification:
-    """One pass over all tables."""
-
-    def __init__(self) -> None:
-        self._scans = list(_SCANS)
-        self._after: tuple[Any, ...] | None = None
-
-    def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
-        """Verify up to `rows_max` rows, and return whether the pass is complete. No transaction may be open.
-
-        Raises:
-            StateCorrupt: If a check fails.
-        """
-        try:
-            connection.execute("BEGIN")
-            try:
-                self._after = self._scans[0].step(connection, self._after, rows_max)
-            finally:
-                connection.execute("ROLLBACK")
-        except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-            raise StateCorrupt(error) from error
-        if self._after is None:
-            self._scans.pop(0)
-        return not self._scans
-
-
 _RULES: Final = {
     "progress": (
         _Rule(
@@ -148,3 +122,29 @@ _SCANS: Final = (
     _HISTORY,
     _HEADS,
 )
+
+
+class Verification:
+    """One pass over all tables."""
+
+    def __init__(self) -> None:
+        self._scans = list(_SCANS)
+        self._after: tuple[Any, ...] | None = None
+
+    def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
+        """Verify up to `rows_max` rows, and return whether the pass is complete. No transaction may be open.
+
+        Raises:
+            StateCorrupt: If a check fails.
+        """
+        try:
+            connection.execute("BEGIN")
+            try:
+                self._after = self._scans[0].step(connection, self._after, rows_max)
+            finally:
+                connection.execute("ROLLBACK")
+        except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+            raise StateCorrupt(error) from error
+        if self._after is None:
+            self._scans.pop(0)
+        return not self._scans

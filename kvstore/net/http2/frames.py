@@ -4,6 +4,44 @@ import enum
 from struct import Struct
 from typing import Final
 
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+"""The first bytes that a client sends."""
+
+DATA: Final = 0
+HEADERS: Final = 1
+RST_STREAM: Final = 3
+SETTINGS: Final = 4
+PING: Final = 6
+GOAWAY: Final = 7
+WINDOW_UPDATE: Final = 8
+CONTINUATION: Final = 9
+
+END_STREAM: Final = 0x1
+ACK: Final = 0x1
+END_HEADERS: Final = 0x4
+PADDED: Final = 0x8
+PRIORITY_FLAG: Final = 0x20
+
+FRAME_HEADER_BYTES: Final = 9
+PRIORITY_BYTES: Final = 5
+FRAME_BYTES_MAX: Final = 16384
+"""The largest payload accepted, which is the default and minimum of SETTINGS_MAX_FRAME_SIZE."""
+
+unpack_frame_header: Final = Struct(">HBBBL").unpack_from
+"""Returns (length >> 8, length & 255, type, flags, stream id including the reserved bit)."""
+
+WINDOW_DEFAULT: Final = 65535
+WINDOW_MAX: Final = 2**31 - 1
+_FRAME_BYTES_LIMIT: Final = 2**24 - 1
+
+_ENABLE_PUSH: Final = 2
+_MAX_CONCURRENT_STREAMS: Final = 3
+_INITIAL_WINDOW_SIZE: Final = 4
+_MAX_FRAME_SIZE: Final = 5
+_MAX_HEADER_LIST_SIZE: Final = 6
+
+_SETTING: Final = Struct(">HL")
+
 
 class ErrorCode(enum.IntEnum):
     """The error codes of RST_STREAM and GOAWAY."""
@@ -41,33 +79,6 @@ class Http2StreamError(Exception):
         self.code = code
 
 
-PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""The first bytes that a client sends."""
-
-DATA: Final = 0
-HEADERS: Final = 1
-RST_STREAM: Final = 3
-SETTINGS: Final = 4
-PING: Final = 6
-GOAWAY: Final = 7
-WINDOW_UPDATE: Final = 8
-CONTINUATION: Final = 9
-
-END_STREAM: Final = 0x1
-ACK: Final = 0x1
-END_HEADERS: Final = 0x4
-PADDED: Final = 0x8
-PRIORITY_FLAG: Final = 0x20
-
-FRAME_HEADER_BYTES: Final = 9
-PRIORITY_BYTES: Final = 5
-FRAME_BYTES_MAX: Final = 16384
-"""The largest payload accepted, which is the default and minimum of SETTINGS_MAX_FRAME_SIZE."""
-
-unpack_frame_header: Final = Struct(">HBBBL").unpack_from
-"""Returns (length >> 8, length & 255, type, flags, stream id including the reserved bit)."""
-
-
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
     """Encode a frame. The caller must respect the client's maximum frame size."""
     return b"%b%c%c%b%b" % (len(payload).to_bytes(3, "big"), kind, flags, stream_id.to_bytes(4, "big"), payload)
@@ -85,19 +96,6 @@ def strip_padding(flags: int, payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
         raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "more padding than payload")
     return payload[1 : len(payload) - payload[0]]
-
-
-WINDOW_DEFAULT: Final = 65535
-WINDOW_MAX: Final = 2**31 - 1
-_FRAME_BYTES_LIMIT: Final = 2**24 - 1
-
-_ENABLE_PUSH: Final = 2
-_MAX_CONCURRENT_STREAMS: Final = 3
-_INITIAL_WINDOW_SIZE: Final = 4
-_MAX_FRAME_SIZE: Final = 5
-_MAX_HEADER_LIST_SIZE: Final = 6
-
-_SETTING: Final = Struct(">HL")
 
 
 def encode_settings(*, streams_max: int, stream_window: int, header_list_bytes_max: int) -> bytes:

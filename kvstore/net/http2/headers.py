@@ -32,6 +32,25 @@ _OBJECT_BYTES: Final = 100
 
 _RESERVED_HEADERS: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
 
+HEADER_LIST_BYTES_MAX: Final = 64 << 10
+"""Size limit of a call's headers, both encoded and decoded."""
+
+_CACHE_BYTES_MAX: Final = 64 << 10
+_CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
+
+_INTERNED_MAX: Final = 8
+
+_FIELDS_PER_TOKEN: Final = 16
+"""Header fields per flood limiter token. An ordinary request has fewer and is free."""
+
+_MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
+"""Matches three dynamic table size updates. An encoder needs at most two (RFC 7541, section 4.2)."""
+
+NO_TABLE: Final = b"\x20"
+"""A dynamic table size update to zero."""
+
+_encoder: Final = Encoder()
+
 
 class RequestHead(NamedTuple):
     """The parsed headers of a call. `http_status` is 200 for a gRPC request, and otherwise the HTTP error to return."""
@@ -116,24 +135,6 @@ def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | by
                 raise _malformed(name.encode()) from None
 
 
-HEADER_LIST_BYTES_MAX: Final = 64 << 10
-"""Size limit of a call's headers, both encoded and decoded."""
-
-_CACHE_BYTES_MAX: Final = 64 << 10
-_CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
-
-_INTERNED_MAX: Final = 8
-
-_FIELDS_PER_TOKEN: Final = 16
-"""Header fields per flood limiter token. An ordinary request has fewer and is free."""
-
-_MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
-"""Matches three dynamic table size updates. An encoder needs at most two (RFC 7541, section 4.2)."""
-
-NO_TABLE: Final = b"\x20"
-"""A dynamic table size update to zero."""
-
-
 class _Table(HeaderTable):
     """An HPACK table that counts insertions."""
 
@@ -211,9 +212,6 @@ class HeaderReader:
 def _resizes(block: bytes) -> bool:
     """Return whether the block has a table size update, which is only allowed at its start."""
     return bool(block) and block[0] & 0xE0 == 0x20
-
-
-_encoder: Final = Encoder()
 
 
 def encode_block(*fields: tuple[str, str]) -> bytes:

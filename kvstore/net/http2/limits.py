@@ -10,6 +10,10 @@ BUFFERED_BYTES_MAX: Final = 640 << 20
 
 CONNECTION_BUFFERED_BYTES_MAX: Final = 128 << 20
 
+TOKENS_MAX: Final = 50_000
+_TOKENS_PER_SECOND: Final = 1_000
+_TOKENS_PER_DATA_FRAME: Final = 6
+
 
 class BufferQuota:
     """Accounts for buffered headers and for incomplete or unconsumed messages. Small unary calls are not counted.
@@ -30,11 +34,6 @@ class BufferQuota:
         if self._parent is None:
             return self.bytes <= BUFFERED_BYTES_MAX
         return self._parent.add(delta) and self.bytes <= CONNECTION_BUFFERED_BYTES_MAX
-
-
-TOKENS_MAX: Final = 50_000
-_TOKENS_PER_SECOND: Final = 1_000
-_TOKENS_PER_DATA_FRAME: Final = 6
 
 
 class FloodLimiter:

@@ -96,7 +96,7 @@ def test_what_nobody_else_has_is_not_thrown_away(tmp_path: Path) -> None:
     log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"one")))
     log.truncate(first_slot=Slot(1))
     log.directory.state.write_bytes(NONSENSE)
-    with pytest.raises(StateFailed, match=r"^the state is damaged: file is not a database, and nobody else"):
+    with pytest.raises(StateFailed, match=r"^state database is corrupt: file is not a database, and nobody else"):
         open_store(log, has_peers=False)
     assert log.directory.state.read_bytes() == NONSENSE
     log.close()

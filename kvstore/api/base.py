@@ -27,10 +27,10 @@ from typing import Final, Protocol, TypeVar
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import ResponseHeader
+from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
-from kvstore.state.errors import Code
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 _LEADER_KEY = "hasleader"

@@ -14,11 +14,11 @@ from kvproto.etcd.rpc_pb2 import (
     MemberUpdateRequest,
     MemberUpdateResponse,
 )
+from kvproto.status import Code
 
 from kvstore.api.backend import ConfiguredMember
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
-from kvstore.state.errors import Code
 
 
 class MembershipChangeUnsupported(ApiError):

@@ -59,6 +59,7 @@ from kvproto.etcd.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
@@ -66,7 +67,6 @@ from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
-from kvstore.state.errors import Code
 
 
 async def _watch_events(

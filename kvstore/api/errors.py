@@ -5,7 +5,9 @@ before or around it. ``TimedOut`` is Unavailable, as in etcd, but its text keeps
 may have been applied.
 """
 
-from kvstore.state.errors import Code, RequestRejected
+from kvproto.status import Code
+
+from kvstore.state.errors import RequestRejected
 
 
 class ApiError(Exception):

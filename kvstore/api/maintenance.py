@@ -21,10 +21,11 @@ from kvproto.etcd.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from kvproto.status import Code
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
-from kvstore.state.errors import Code, RequestRejected
+from kvstore.state.errors import RequestRejected
 
 ETCD_API_VERSION = "3.4.0"
 """The API that is spoken, not this software's version: clients parse it as a plain dotted version and compare."""

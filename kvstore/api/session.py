@@ -28,12 +28,13 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
 from kvproto.session_pb2 import ClientBatch, Error, Open, Read, ServerBatch
+from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, NoLeaderMonitor, Service
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
-from kvstore.state.errors import Code, RequestRejected, ResponseDropped
+from kvstore.state.errors import RequestRejected, ResponseDropped
 from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, check_delete_range, check_put, check_size, check_txn
 from kvstore.state.work import Work
 

@@ -27,13 +27,14 @@ from contextlib import contextmanager
 from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError, Message
+from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvstore.api import ApiError, Context, Method, StreamHandler, TooManyRequests
 from kvstore.api.errors import Quarantined
 from kvstore.net.http2 import BufferQuota
-from kvstore.state.errors import Code, StateCorrupt
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.validation import REQUEST_BYTES_MAX
 
 

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Collection
 from typing import Any, Final
 
 from grpc_health.v1 import health_pb2
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method, TooManyRequests
-from kvstore.state.errors import Code
 
 WATCHERS_MAX: Final = 1024
 

@@ -123,7 +123,8 @@ class _Connection:
 class Spawn(Protocol):
     """Start a long-lived task, like `asyncio.create_task`. The server passes one that reacts if the task fails."""
 
-    def __call__(self, work: Coroutine[Any, Any, None], /, *, name: str) -> asyncio.Task[None]: ...
+    def __call__(self, work: Coroutine[Any, Any, None], /, *, name: str) -> asyncio.Task[None]:
+        """Run `work` in a new task."""
 
 
 class Listener:

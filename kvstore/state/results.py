@@ -16,8 +16,9 @@ from kvproto.etcd.rpc_pb2 import (
     PutResponse,
     TxnResponse,
 )
+from kvproto.status import Code
 
-from kvstore.state.errors import Code, RequestRejected, ResponseDropped, ResponseEvicted, SessionExpired
+from kvstore.state.errors import RequestRejected, ResponseDropped, ResponseEvicted, SessionExpired
 
 
 @dataclass(frozen=True, slots=True)

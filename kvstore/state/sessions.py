@@ -32,10 +32,11 @@ from kvproto.etcd.rpc_pb2 import (
     ResponseOp,
     TxnResponse,
 )
+from kvproto.status import Code
 
 from kvstore.state.budget import Budget
 from kvstore.state.checksums import META, RESPONSES, SESSIONS
-from kvstore.state.errors import Code, ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
+from kvstore.state.errors import ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
 from kvstore.state.results import (
     CommandResult,
     LeasesExpired,

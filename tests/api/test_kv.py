@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseHeader
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.kv import KvService
-from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import compact, delete, get, put, txn

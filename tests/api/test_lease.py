@@ -15,11 +15,11 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseTimeToLiveResponse,
     ResponseHeader,
 )
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
 from kvstore.api.lease import LeaseService
-from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import grant, put, revoke
 from tests.waiting import start_task, until

@@ -20,13 +20,13 @@ from kvproto.etcd.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from kvproto.status import Code
 
 from kvstore.api import ApiError, ConfiguredMember, Context, etcd_methods
 from kvstore.api.cluster import ClusterService
 from kvstore.api.errors import TooManyRequests
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.state import Store, open_state
-from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import compact, put
 

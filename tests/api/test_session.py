@@ -5,10 +5,10 @@ from collections.abc import AsyncIterator
 import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutBatch
 from kvproto.session_pb2 import ClientBatch, Read
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.session import PUT_BATCH_MAX, REQUESTS_MAX, SessionService
-from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.conversations import SessionClient, run, session_client
 from tests.api.fake_replica import FakeReplica

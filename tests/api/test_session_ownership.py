@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.kv import KvService
 from kvstore.api.session import SessionService
-from kvstore.state.errors import Code
 from tests.api.conversations import SessionClient, run, session_client
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import put

@@ -15,9 +15,9 @@ from kvproto.etcd.election_pb2 import (
     ResignRequest,
 )
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, concurrency, etcd_methods
-from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import delete, get, grant, put, revoke
 from tests.waiting import until

@@ -52,7 +52,7 @@ def check_healed(cluster: LocalCluster, hurt: int, expected: list[bytes]) -> Non
     until_blocking(lambda: told_of(hurt, cluster, reader=other)[-1:] == ["ended"])
     assert told_of(hurt, cluster, reader=other)[0] == "raised"
     until_blocking(lambda: values(cluster, hurt) == expected)
-    assert "the state is damaged" in cluster.log_path(hurt).read_text()
+    assert "state database is corrupt" in cluster.log_path(hurt).read_text()
     assert cluster.is_alive(hurt)
 
 

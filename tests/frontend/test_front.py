@@ -15,11 +15,11 @@ from kvproto.etcd.rpc_pb2 import (
     ResponseHeader,
     StatusRequest,
 )
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
 from kvstore.frontend import MESSAGE_BYTES_MAX, Frontend
 from kvstore.sim.workloads.actions import expand_entries
-from kvstore.state.errors import Code
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.frontend.fronts import Server, rpc_error, serve
 from tests.state.helpers import delete, get, put, txn

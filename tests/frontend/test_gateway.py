@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Method, etcd_methods
 from kvstore.frontend import admission
@@ -15,7 +16,6 @@ from kvstore.frontend.gateway import connection as http_client
 from kvstore.frontend.gateway import json_routes
 from kvstore.frontend.gateway.connection import PREFIXES
 from kvstore.net.http2 import limits
-from kvstore.state.errors import Code
 from tests.api.fake_replica import FakeReplica
 from tests.frontend.fronts import Server, serve
 from tests.waiting import until

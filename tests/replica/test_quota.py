@@ -2,8 +2,8 @@
 
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest
+from kvproto.status import Code
 
-from kvstore.state.errors import Code
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, put
 

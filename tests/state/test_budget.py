@@ -9,10 +9,11 @@ from hypothesis import HealthCheck, Phase, given, settings, target
 from hypothesis import strategies as st
 from kvproto.command_pb2 import CommandBatch, Entry, OpenSession, PutBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, RangeRequest, TxnRequest
+from kvproto.status import Code
 
 from kvstore.state import Rejection, Store, budget, ranges, sessions
 from kvstore.state.apply import decode_batch
-from kvstore.state.errors import Code, LimitExceeded, UnknownCommand
+from kvstore.state.errors import LimitExceeded, UnknownCommand
 from kvstore.state.sessions import logical_size
 from kvstore.state.validation import LIMITS_VERSION, RESPONSE_BYTES_MAX
 from tests.state.helpers import (

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import Entry, OpenSession, PutBatch
+from kvproto.status import Code
 
 from kvstore.state import Limits, PutBatchResult, Rejection, Store
-from kvstore.state.errors import Code
 from kvstore.state.schema import Progress, read_progress
 from kvstore.state.sessions import PutRevisions
 from tests.state.helpers import apply_batches, batch, dump, entry, get, new_store, put, run, txn

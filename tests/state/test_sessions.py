@@ -5,9 +5,9 @@ import struct
 
 import pytest
 from kvproto.command_pb2 import ExpireSessions, OpenSession
+from kvproto.status import Code
 
 from kvstore.state import Limits, Rejection, SessionOpened, SessionsExpired, Store
-from kvstore.state.errors import Code
 from tests.state.helpers import apply_batches, batch, delete, dump, entry, get, new_store, put, run, txn
 
 
@@ -92,7 +92,7 @@ def test_an_unknown_session_is_refused_its_fate_unknown(session):
     refusal = run(store, put(b"a"), session=session, sequence=1)
     assert refusal == Rejection(
         Code.FAILED_PRECONDITION,
-        f"kvstore: session {session} is unknown or has expired; the fate of its requests is unknown",
+        f"kvstore: session {session} is unknown or has expired; the outcome of its requests is unknown",
         session_expired=True,
     )
     assert store.revision == 1
@@ -130,7 +130,7 @@ def test_only_the_newest_answers_are_kept(grouping):
     assert struct.unpack("<3Q", kept) == (3, 4, 3), "from sequence 3 and revision 4 on, three"
     results = apply_batches(store, *asked)
     assert [result.code for result in results[:2]] == [Code.FAILED_PRECONDITION] * 2
-    assert "keeps no answers up to sequence 2" in results[0].message
+    assert "evicted its responses up to sequence 2" in results[0].message
     assert [result.header.revision for result in results[2:]] == [4, 5, 6]
     assert store.revision == 6
 
@@ -177,7 +177,7 @@ def test_an_answer_that_the_client_has_is_not_kept():
     apply_batches(store, batch(fourth))
     ((kept,),) = store._connection.execute("SELECT puts FROM sessions").fetchall()
     assert struct.unpack("<3Q", kept) == (3, 4, 2), "from sequence 3 and revision 4 on, two"
-    assert "keeps no answers up to sequence 2" in run(store, put(b"a"), session=session, sequence=2).message
+    assert "evicted its responses up to sequence 2" in run(store, put(b"a"), session=session, sequence=2).message
     assert run(store, put(b"a"), session=session, sequence=3).header.revision == 4
 
 

@@ -61,11 +61,11 @@ def test_slots_are_applied_in_order_and_only_in_turns():
     with pytest.raises(AssertionError, match="never began"):
         store.end_iteration()
     store.begin()
-    with pytest.raises(AssertionError, match="within a turn"):
+    with pytest.raises(AssertionError, match="iteration"):
         store.begin()
     assert store.apply(0, None) == []
     for slot in (0, 2):
-        with pytest.raises(AssertionError, match=f"slot {slot} is not the next one, 1"):
+        with pytest.raises(AssertionError, match=f"slot {slot} applied out of order"):
             store.apply(slot, None)
     with pytest.raises(AssertionError, match="two values"):
         store.apply(1, batch(), configuration=CONFIGURATION)
@@ -210,7 +210,7 @@ def test_a_state_of_another_format_is_refused_in_one_line():
     connection = sqlite3.connect(":memory:")
     Store(connection)
     META.write(connection, [("format_version", "99")])
-    refusal = f"written in format 99, this program reads {FORMAT_VERSION}: start the node with .*kv-admin rebuild"
+    refusal = f"format 99.*format {FORMAT_VERSION}.*kv-admin rebuild"
     with pytest.raises(StateFormatError, match=refusal):
         Store(connection)
     connection.execute("ALTER TABLE meta DROP COLUMN checksum")

@@ -70,10 +70,10 @@ def test_an_empty_state_is_sound():
 @pytest.mark.parametrize(
     ("statement", "finding"),
     [
-        ("UPDATE revisions SET value = x'00' WHERE id = 3", "checksum of row 3"),
-        ("UPDATE revisions SET previous = 1 WHERE id = 30", "checksum of row 30"),
-        ("DELETE FROM revisions WHERE id = (SELECT max(id) FROM revisions)", "counted last"),
-        ("DELETE FROM revisions WHERE id = 40", "the row before this one is gone"),
+        ("UPDATE revisions SET value = x'00' WHERE id = 3", "mismatch in row 3"),
+        ("UPDATE revisions SET previous = 1 WHERE id = 30", "mismatch in row 30"),
+        ("DELETE FROM revisions WHERE id = (SELECT max(id) FROM revisions)", "counters"),
+        ("DELETE FROM revisions WHERE id = 40", "gap in row ids"),
         ("UPDATE head SET row = row - 1 WHERE key = x'6f6674656e'", "not at its newest row"),
         ("DELETE FROM head WHERE key = x'6f6674656e'", "not at its newest row"),
         ("UPDATE head SET deleted = 1 WHERE key = x'6f6674656e'", "at no row of that key"),

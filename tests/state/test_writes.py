@@ -3,9 +3,10 @@
 import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvproto.status import Code
 
 from kvstore.state import Limits, Rejection, txn_is_readonly
-from kvstore.state.errors import Code, RequestTooLarge, UnknownCommand
+from kvstore.state.errors import RequestTooLarge, UnknownCommand
 from kvstore.state.validation import check_size
 from tests.state.helpers import (
     apply_batches,

@@ -17,12 +17,12 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final
 
 from kvproto.etcd.rpc_pb2 import WatchRequest
+from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.watch.hub import Hub
-from kvstore.state.errors import Code
 
 PAUSE_S: Final = 0.0125
 _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond

@@ -17,13 +17,13 @@ from typing import Final, cast
 
 import h11
 from google.protobuf.message import Message
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher
 from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_stream_error, http_status
 from kvstore.frontend.gateway.probes import HttpResponse, Probes
 from kvstore.net.http2 import BufferQuota
-from kvstore.state.errors import Code
 
 PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
 

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
+from kvproto.status import Code
 
 from kvstore.api.backend import Backend, HeaderFields
 from kvstore.api.base import Context
@@ -44,7 +45,7 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.events import Call, Reply
 from kvstore.sim.engine.scheduler import Post, SimulatedEventLoop
 from kvstore.sim.linearizability.history import Failed, Unknown
-from kvstore.state.errors import Code, RequestRejected
+from kvstore.state.errors import RequestRejected
 from kvstore.state.results import Rejection, SessionOpened
 from kvstore.state.store import Store
 

@@ -13,12 +13,13 @@ from kvproto.etcd.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.watch import WatchService
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.service import PAUSE_S
-from kvstore.state.errors import Code, StateCorrupt
+from kvstore.state.errors import StateCorrupt
 from tests.api.fake_replica import FakeReplica
 from tests.api.watch.hubs import format_event
 from tests.state.helpers import put

@@ -79,15 +79,15 @@ class DiskSpaceMonitor:
             if free_bytes < self._free_min_bytes and not is_raised:
                 logger.warning("only %d bytes are free: the cluster refuses what grows (NOSPACE)", free_bytes)
                 is_disk_alarm = True
-                await self._set_timer(node, AlarmRequest.ACTIVATE, node_id)
+                await self._set_alarm(node, AlarmRequest.ACTIVATE, node_id)
             elif free_bytes > _HYSTERESIS * self._free_min_bytes:
                 self._allocate_reserve()
                 if is_raised and is_disk_alarm:
                     logger.info("%d bytes are free again: the alarm ends", free_bytes)
-                    await self._set_timer(node, AlarmRequest.DEACTIVATE, node_id)
+                    await self._set_alarm(node, AlarmRequest.DEACTIVATE, node_id)
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _set_timer(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
+    async def _set_alarm(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
         """Or not: the next look tries again."""
         try:
             await node.write(Entry(alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE)))

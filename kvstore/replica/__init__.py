@@ -1,1 +1,1 @@
-"""One replica, without I/O: consensus, the state machine, and all that lies between. Start at ``replica``."""
+"""A sans-I/O replica that connects client requests, the Paxos core and the state machine. Start at `replica`."""

@@ -1,4 +1,4 @@
-"""Applies decided slots in order (Apply order), with a bounded amount of work per loop iteration.
+"""Applies decided slots in order, with a bounded amount of work per loop iteration.
 
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
 of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
@@ -21,13 +21,11 @@ from kvstore.state.apply import decode_batch
 from kvstore.state.store import Store
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
-__all__ = ["Applier"]
-
 _SLOT_OVERHEAD_BYTES: Final = 1024
 """Approximate memory of a queued slot apart from its commands."""
 
 
-class _Queued(NamedTuple):
+class _QueuedSlot(NamedTuple):
     slot: Slot
     batch: CommandBatch | None = None
     size_bytes: int = 0
@@ -35,7 +33,7 @@ class _Queued(NamedTuple):
 
 
 class Applier:
-    """``encode_configurations`` turns what the log decided about membership into the bytes that the state keeps."""
+    """Feeds decided slots to the store, and their results to the write pipeline and the corruption check."""
 
     def __init__(
         self,
@@ -55,11 +53,11 @@ class Applier:
         self._encode_configurations = encode_configurations
         self._corruption_check = corruption_check
         self._config = config
-        self._backlog: deque[_Queued] = deque()
+        self._backlog: deque[_QueuedSlot] = deque()
         self._backlog_bytes = 0
         self._suspended: Work[None] | None = None
         self._indexed: deque[list[int]] = deque()  # for the first slots of the backlog, the leases that each may end
-        self._ending: Counter[int] = Counter()
+        self._ending_leases: Counter[int] = Counter()
         self.newest_ballot = (0, 0)
         """The highest (round, node) of any batch that had to wait in the backlog."""
 
@@ -70,7 +68,7 @@ class Applier:
 
     @property
     def is_full(self) -> bool:
-        """Whether the replica must stop taking in new slots (Bounded resources)."""
+        """Whether the replica must stop taking in new slots to bound its memory."""
         return self._backlog_bytes >= self._config.backlog_bytes_max
 
     @property
@@ -80,25 +78,25 @@ class Applier:
 
     def may_end_lease(self, lease_id: int) -> bool:
         """Return whether a slot that `apply` left in the backlog revokes or expires this lease."""
-        return lease_id in self._ending
+        return lease_id in self._ending_leases
 
     def enqueue(self, decided: Sequence[DecidedValue]) -> bool:
         """Add newly decided slots to the backlog, and return whether another node's clients wait for any of them."""
-        others_wait = False
+        has_remote_clients = False
         for slot_value in decided:
             match slot_value.value:
                 case Payload(data):
-                    own = None if slot_value.proposal_id is None else self._proposals.pop(slot_value.proposal_id)
-                    batch = own.batch if own is not None else decode_batch(data)
-                    others_wait |= own is None or own.has_forwarded
-                    queued = _Queued(slot_value.slot, batch, len(data))
+                    proposal = None if slot_value.proposal_id is None else self._proposals.pop(slot_value.proposal_id)
+                    batch = proposal.batch if proposal is not None else decode_batch(data)
+                    has_remote_clients |= proposal is None or proposal.has_forwarded
+                    queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
-                    queued = _Queued(slot_value.slot, configuration=configuration)
+                    queued = _QueuedSlot(slot_value.slot, configuration=configuration)
                 case Noop():
-                    queued = _Queued(slot_value.slot)
+                    queued = _QueuedSlot(slot_value.slot)
             self._backlog.append(queued)
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
-        return others_wait
+        return has_remote_clients
 
     def apply(self) -> int:
         """Work on the backlog until it is empty or this iteration's budget is spent.
@@ -107,7 +105,7 @@ class Applier:
             The size in bytes of the batches that were completed.
 
         Raises:
-            StateDamaged: If the database is corrupt or differs from that of a majority.
+            StateCorrupt: If the database is corrupt or differs from that of a majority.
         """
         budget, size_bytes = self._config.apply_work_max, 0
         resumed, self._suspended = self._suspended, None
@@ -133,7 +131,7 @@ class Applier:
             self._index_backlog()
         return size_bytes
 
-    def _apply_slot(self, queued: _Queued) -> Work[None]:
+    def _apply_slot(self, queued: _QueuedSlot) -> Work[None]:
         slot, batch, _, configuration = queued
         encoded = None if configuration is None else self._store_configuration(slot, configuration)
         results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded)
@@ -158,23 +156,23 @@ class Applier:
         self._backlog_bytes -= size_bytes + _SLOT_OVERHEAD_BYTES
         if self._indexed:
             for lease_id in self._indexed.popleft():
-                self._ending[lease_id] -= 1
-                if not self._ending[lease_id]:
-                    del self._ending[lease_id]
+                self._ending_leases[lease_id] -= 1
+                if not self._ending_leases[lease_id]:
+                    del self._ending_leases[lease_id]
         return size_bytes
 
     def _index_backlog(self) -> None:
         """Record what lease renewals need to know about slots that have to wait. Most slots never get here."""
         while len(self._indexed) < len(self._backlog):
             batch = self._backlog[len(self._indexed)].batch
-            ending: list[int] = []
+            lease_ids: list[int] = []
             if batch is not None:
                 self.newest_ballot = max(self.newest_ballot, (batch.origin.round, batch.origin.node_id))
                 for entry in batch.entries:
                     match entry.WhichOneof("command"):
                         case "lease_revoke":
-                            ending.append(entry.lease_revoke.ID)
+                            lease_ids.append(entry.lease_revoke.ID)
                         case "expire_leases":
-                            ending += entry.expire_leases.ids
-            self._indexed.append(ending)
-            self._ending.update(ending)
+                            lease_ids += entry.expire_leases.ids
+            self._indexed.append(lease_ids)
+            self._ending_leases.update(lease_ids)

@@ -1,4 +1,4 @@
-"""The bounds of one replica, and how long it waits."""
+"""Limits and timeouts of a replica."""
 
 from dataclasses import dataclass
 
@@ -7,23 +7,26 @@ from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 from kvstore.state.work import WORK_PER_ITERATION
 
-__all__ = ["APPLY_WORK_MAX", "ReplicaConfig"]
-
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
 """Large enough that a full batch of ordinary writes is not suspended."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaConfig:
-    """``retry_s``: how long a question to the leader may stay unanswered, at least, and the pause after a refusal.
+    """Settings of one replica.
 
-    ``resend_s``: how long a forwarded write may. ``session_ttl_s``: how long a session may stay unused, at least.
-    ``unary_max``: how many writes of clients without a session may wait. ``pending_max`` bounds the writes that wait
-    here, the entries that others forwarded, the reads, and the questions about leases, each by itself.
-    ``log_slots_max`` and ``log_bytes_max``: how much of the decided log is kept for replicas that are behind.
-    ``history``: how far back clients can read. ``quota_bytes``: how large the state may become.
-    ``apply_work_max``: work units spent on applying per loop iteration. ``backlog_bytes_max``: the size of decided but
-    unapplied slots at which a replica stops taking in new ones.
+    Attributes:
+        incarnation: Number that increases with every start of this node.
+        retry_s: Minimum timeout of read index and lease requests, and the backoff after the leader rejects a request.
+        resend_s: Time after which a forwarded write without a result is sent again.
+        session_ttl_s: Minimum time before an unused session expires.
+        unary_max: Limit on pending writes from clients without a session.
+        pending_max: Separate limit on each of pending local writes, forwarded writes, reads and lease requests.
+        log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
+        history: MVCC history that auto-compaction retains.
+        quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
+        apply_work_max: Work units spent on applying per loop iteration.
+        backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
     """
 
     node_id: NodeId

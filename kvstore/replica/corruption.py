@@ -1,17 +1,13 @@
-"""Whether this replica's state is that of the others: now and then each tells its hash, at the same slot.
+"""Corruption check: replicas compare their state hashes at the same slots.
 
-Equal slots give equal states (L8). Where a majority of the voters has another hash than this replica, something here
-went wrong (memory, a disk, a bug), and it must not answer anybody any more. Where all have told theirs and none has a
-majority, nobody knows who is right.
+Equal logs produce equal states (the Determinism invariant), so a replica whose hash differs from that of a majority of
+voters is corrupt and must stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.
 
-Hashes of another version, or that began at another slot, say nothing of this one: so it is while a cluster is upgraded
-node by node, and from then on until all hashes begin anew (``kvstore.state.state_hash``).
+A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. A replica with an
+alarm can therefore trigger a check by activating it again, and clears it if its hash matches the majority's. This
+removes alarms that were decided late or whose cause an operator has repaired.
 
-What follows when replicas compare their states: one that differs from a majority finds out, and is cleared later.
-
-They compare every thousand slots, and wherever the alarm CORRUPT is raised, again or for the first time. So whoever has
-that alarm only needs to raise it once more to hear what the others have: where a majority of the voters has the same
-state, it takes the alarm away itself. That covers an alarm which came late, and replicas that an operator made alike.
+Hashes of different versions or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
 """
 
 from collections.abc import Callable, Collection
@@ -27,44 +23,47 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.state_hash import HASH_VERSION
 from kvstore.state.store import Store
 
-__all__ = ["CHECK_INTERVAL_SLOTS", "CorruptionCheck", "DigestTable", "corrupt_alarm_entry"]
-
 CHECK_INTERVAL_SLOTS = 1000
 _RETAINED_CHECKS_MAX = 8
+_RECHECK_MIN_S = 1.0
+_RECHECK_MAX_S = 60.0
 
 
 class DigestTable:
+    """Local and remote state hashes of the most recent checks, by slot."""
+
     def __init__(self) -> None:
         self._local: dict[Slot, StateDigest] = {}
         self._remote: dict[Slot, dict[NodeId, StateDigest]] = {}
 
     def add_local(self, local: StateDigest) -> None:
-        """What this replica tells the others, at a slot at which all do."""
+        """Record this replica's hash."""
         self._local[local.end] = local
         _evict_oldest(self._local)
 
     def add_remote(self, sender: NodeId, message: StateDigest) -> None:
+        """Record a peer's hash."""
         self._remote.setdefault(message.end, {})[sender] = message
         _evict_oldest(self._remote)
 
     def find_mismatch(self, voters: Collection[NodeId]) -> str | None:
-        """Where a majority of ``voters`` has another state than this replica, in words; None: nowhere that it knows."""
+        """Return an error message if a majority of voters shares a hash that differs from the local one."""
         for end, local in self._local.items():
             others = [digest for digest in self._comparable_digests(local, voters) if digest != local.digest]
             for digest in others:
                 if 2 * others.count(digest) > len(voters):
-                    return f"at slot {end} its hash is {local.digest.hex()}, and {digest.hex()} with a majority"
+                    return f"state hash mismatch at slot {end}: local {local.digest.hex()}, majority {digest.hex()}"
         return None
 
     def find_majority_match(self, voters: Collection[NodeId], *, since: Slot) -> Slot | None:
-        """The newest slot, from ``since`` on, at which more than half of ``voters``, this one included, are alike."""
+        """Return the newest slot, not below `since`, at which the local hash is that of a majority of voters."""
         for end, local in sorted(self._local.items(), reverse=True):
             if end >= since and 2 * (1 + self._comparable_digests(local, voters).count(local.digest)) > len(voters):
                 return end
         return None
 
     def find_split(self, voters: Collection[NodeId]) -> Slot | None:
-        """A slot at which all ``voters`` have told their states, and no majority has the same."""
+        """Return a slot for which all voters have reported and no hash has a majority."""
         for end, local in self._local.items():
             digests = [local.digest, *self._comparable_digests(local, voters)]
             if len(digests) == len(voters) and not any(2 * digests.count(digest) > len(voters) for digest in digests):
@@ -72,7 +71,6 @@ class DigestTable:
         return None
 
     def _comparable_digests(self, local: StateDigest, voters: Collection[NodeId]) -> list[bytes]:
-        """What the other ``voters`` said of the same slot, as far as it can be compared with ``own``."""
         return [
             other.digest
             for sender, other in self._remote.get(local.end, {}).items()
@@ -85,18 +83,14 @@ def _evict_oldest(by_slot: dict[Slot, StateDigest] | dict[Slot, dict[NodeId, Sta
         del by_slot[min(by_slot)]
 
 
-_RECHECK_MIN_S = 1.0
-_RECHECK_MAX_S = 60.0
-
-
 def corrupt_alarm_entry(node_id: NodeId, *, deactivate: bool = False) -> Entry:
-    """The entry that raises the alarm CORRUPT for a node, or ends it. Applied twice, it does nothing more."""
+    """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
     return Entry(alarm=AlarmRequest(action=action, memberID=node_id, alarm=CORRUPT))
 
 
 class CorruptionCheck:
-    """``send`` takes a message for another node, ``write`` what this one has to say to the whole cluster."""
+    """Exchanges state hashes with peers through `send`, and proposes changes of the CORRUPT alarm through `write`."""
 
     def __init__(
         self,
@@ -114,25 +108,21 @@ class CorruptionCheck:
         self._write = write
         self._digests = DigestTable()
         self._alarm = AlarmMember(memberID=node_id, alarm=CORRUPT)
-        self._alarm_slot = Slot(0)
-        """Where the alarm was raised last: only what was equal there, or later, clears this replica."""
+        self._alarm_slot = Slot(0)  # of the last activation; only a match at or after it clears the alarm
         self._split_at: Slot | None = None
-        """At which slot this replica last found, and said, that nobody knows whose state is right."""
         self._cleared_at: Slot | None = None
-        self._check_started = False
-        """Whether all compare where the alarm was raised just now."""
+        self._check_started = False  # whether an activation has triggered a check since the last `recheck`
         self._backoff_s = _RECHECK_MIN_S
         self.recheck_at = inf
-        """When ``ask`` has something to do."""
         self.reload_alarms()
 
     def reload_alarms(self) -> None:
-        """The store was opened, or went on to another node's state."""
+        """Read the alarm state after the store was opened or a snapshot was installed."""
         self._alarm_count = self._store.corrupt_activations
         self.recheck_at = -inf if self._has_alarm else inf
 
     def on_applied(self, end: Slot) -> None:
-        """The state is that at ``end``. Raises ``StateDamaged`` where it differs from that of a majority."""
+        """Broadcast the state hash if a check is due at applied index `end`. Raises `StateCorrupt` on a mismatch."""
         alarm_count = self._store.corrupt_activations
         if alarm_count == self._alarm_count and end % CHECK_INTERVAL_SLOTS:
             return
@@ -148,12 +138,12 @@ class CorruptionCheck:
         self._evaluate()
 
     def receive(self, sender: NodeId, digest: StateDigest) -> None:
-        """What another replica's state was. Raises ``StateDamaged`` where this one differs from a majority."""
+        """Record a peer's hash. Raises `StateCorrupt` if the local one differs from the majority's."""
         self._digests.add_remote(sender, digest)
         self._evaluate()
 
     def recheck(self, now: float) -> None:
-        """Has all compare once more, as long as this replica is suspected."""
+        """Trigger another check, with exponential backoff, while this node's alarm is active. Call at `recheck_at`."""
         if not self._has_alarm:
             self.recheck_at, self._backoff_s = inf, _RECHECK_MIN_S
             return

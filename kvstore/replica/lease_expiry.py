@@ -1,31 +1,21 @@
-"""When leases end: decided by the leader's clock alone, carried out by the log (L8, L14).
+"""Lease expiry: the leader's clock decides when a lease expires, and an `ExpireLeases` entry in the log removes it.
 
-Only whoever leads keeps time. It knows when each lease was granted or last renewed, and proposes ``ExpireLeases`` for
-those whose time is up, a bounded number in one slot, one such slot at a time.
+A lease never expires early. It lasts at least its TTL from the moment its owner sent the grant or the last acknowledged
+renewal. If the leader of ballot b acknowledged a renewal, no leader can expire the lease sooner:
 
-**Never early.** A lease lasts for its TTL at least, counted from when its owner sent the grant or the newest renewal
-that was answered. For a renewal that the leader of ballot b answered, look at whoever could end the lease sooner:
+- The same leader extended the deadline before replying, and does not renew a lease whose expiry it has proposed.
+- A later leader was elected after the renewal arrived, because a quorum confirmed b after that (the Linearizable reads
+  invariant). A new leader restarts every lease with its full TTL.
+- An earlier leader may have left an `ExpireLeases` on one acceptor. Renewals occupy no slot, so a third leader could
+  recover that value at any later time. A leader therefore renews only after a batch of its own ballot is applied. All
+  values recovered in its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots
+  (`Origin.round`). In an idle cluster, an empty `ExpireLeases` serves as that batch.
 
-- *The same leader*: it moved its own deadline before it answered, and answers for no lease whose end it has proposed.
-- *A later leader*: a quorum confirmed b after the renewal had come (L7), so every higher ballot was won after that, and
-  who wins one begins every lease anew, with its full TTL.
-- *An earlier leader*, whose ``ExpireLeases`` may still lie with one acceptor: a third leader can find it there and
-  adopt it (L4), however much later, since a renewal takes no slot that would stand in its way. So a leader answers
-  only once a batch of its own ballot is applied. What its phase 1 found lies before that batch, and is applied as well;
-  and after it the state ignores expiries from lower ballots (``Origin.round``). Where no client writes anything, an
-  ``ExpireLeases`` that names no lease is that batch.
+With an apply backlog it is enough that this batch is decided: the leader then renews only leases that no revoke or
+expiry in the backlog names.
 
-While the leader has an apply backlog, it is enough that this batch is decided: it looks through the backlog for revokes
-and expiries, and renews only leases that none of them names.
-
-Owners count by clocks of their own. So a leader lets a lease live for a little longer than it says, by as much as two
-clocks may come to differ meanwhile. They run at rates up to ``clock_drift_max`` apart while one of them is being set
-right, but not for long: it has a second to make up at most. For the rest a thousandth is enough, since NTP minds no
-clock that errs by more than half of that.
-
-None is proposed again or forwarded when leadership is lost: it never waits anywhere, since the timers are asked in the
-breath in which the slot is proposed. A node that leads, loses and regains leadership within one turn has another
-ballot, and begins anew too.
+An expiry is proposed as soon as it is computed, and is never queued, retried or forwarded. A node that loses and
+regains leadership within one iteration has a new ballot, so it also restarts every lease.
 """
 
 import heapq
@@ -37,8 +27,6 @@ from kvproto.command_pb2 import ExpireLeases
 from kvstore.paxos.types import Ballot
 from kvstore.state import Lease
 
-__all__ = ["LeaseTimers"]
-
 _EXPIRED_MAX = 256
 _SCANNED_MAX = 4096
 _SLEW_MAX_S = 1.0
@@ -46,26 +34,20 @@ _LONG_TERM_DRIFT = 0.001
 
 
 class LeaseTimers:
-    """Of a node that leads, from ``lead`` to ``lost_leadership``; it knows of no lease otherwise."""
+    """The deadlines of all leases. Empty unless this node is the leader."""
 
     def __init__(self, *, clock_drift_max: float) -> None:
         self._drift_ratio = clock_drift_max / (1 - clock_drift_max)
-        """Of a short TTL: how much longer the lease lives."""
         self._ballot: Ballot | None = None
         self._ttls: dict[int, int] = {}
-        self._deadlines: dict[int, float] = {}
-        """What the owners may count on."""
-        self._heap: list[tuple[float, int]] = []
-        """A heap of leases by when they are due. Renewals do not touch it: one that comes up early is queued again."""
+        self._deadlines: dict[int, float] = {}  # as promised to clients, without the drift margin
+        self._heap: list[tuple[float, int]] = []  # renewals leave it alone; entries that pop early are pushed again
         self._own_batch_decided = False
-        """Whether a batch of this ballot is decided, so that nobody who led before can end a lease any more."""
         self._own_batch_proposed = False
-        self._expiring: dict[int, None] = {}
-
-    # Leading
+        self._expiring: dict[int, None] = {}  # leases in the expiry that is in flight
 
     def on_elected(self, ballot: Ballot, leases: Iterable[Lease], now: float) -> None:
-        """This node leads in a new ballot: every lease begins anew."""
+        """Restart every lease with its full TTL."""
         self.on_leadership_lost()
         self._ballot = ballot
         self._ttls = dict(leases)
@@ -73,12 +55,13 @@ class LeaseTimers:
         self._rebuild_heap()
 
     def on_leadership_lost(self) -> None:
+        """Discard all deadlines."""
         self._ballot = None
         self._ttls, self._deadlines, self._heap, self._expiring = {}, {}, [], {}
         self._own_batch_decided = self._own_batch_proposed = False
 
     def on_applied(self, changes: Iterable[Lease], *, newest: Ballot, now: float) -> None:
-        """What a turn did to leases, and the highest ballot in which any batch was proposed that is decided here."""
+        """Track granted and ended (TTL 0) leases. `newest` is the highest ballot of any decided batch."""
         if self._ballot is None:
             return
         if newest == self._ballot:
@@ -93,12 +76,10 @@ class LeaseTimers:
                 self._ttls.pop(lease_id, None)
                 self._deadlines.pop(lease_id, None)
         if len(self._heap) > 2 * len(self._deadlines) + _SCANNED_MAX:
-            self._rebuild_heap()  # leases that were revoked long before their time leave nothing behind
-
-    # Ending
+            self._rebuild_heap()  # drops the entries of revoked leases
 
     def take_due(self, now: float, *, applied_end: int) -> ExpireLeases | None:
-        """What to propose now, and only now; None: nothing. At most one is on its way at a time."""
+        """Return the expiry that the caller must propose immediately, if any. At most one is in flight."""
         if self._ballot is None or self._own_batch_proposed or self._expiring:
             return None
         if not self._own_batch_decided and self._ttls:
@@ -109,7 +90,7 @@ class LeaseTimers:
                 break
             _, lease_id = heapq.heappop(self._heap)
             if lease_id not in self._deadlines:
-                continue  # it is gone
+                continue  # revoked
             due_at = self._due_at(lease_id)
             if due_at > now:
                 heapq.heappush(self._heap, (due_at, lease_id))
@@ -123,24 +104,22 @@ class LeaseTimers:
         return not self._own_batch_decided
 
     def next_deadline(self) -> float:
-        """From when on ``take_due`` has something to do."""
+        """Return when to call `take_due` next."""
         if self._ballot is None or self._own_batch_proposed or self._expiring:
             return inf
         if not self._own_batch_decided and self._ttls:
             return -inf
         return self._heap[0][0] if self._heap else inf
 
-    # Renewing
-
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._ttls
 
     def is_stable(self, lease_id: int) -> bool:
-        """Whether the two questions below can be answered: nothing that is on its way may end the lease."""
+        """Return whether no command in flight can expire the lease. Required by `renew` and `remaining_s`."""
         return lease_id not in self._ttls or (self._own_batch_decided and lease_id not in self._expiring)
 
     def renew(self, lease_id: int, now: float) -> int | None:
-        """Begins its TTL anew and returns it; None: there is no such lease."""
+        """Restart the lease and return its TTL in seconds, or None if it does not exist."""
         assert self._ballot is not None
         assert self.is_stable(lease_id)
         ttl_s = self._ttls.get(lease_id)
@@ -149,7 +128,7 @@ class LeaseTimers:
         return ttl_s
 
     def remaining_s(self, lease_id: int, now: float) -> float | None:
-        """How long it has if nobody renews it; None: there is no such lease."""
+        """Return the seconds until the lease expires, or None if it does not exist."""
         assert self._ballot is not None
         assert self.is_stable(lease_id)
         deadline = self._deadlines.get(lease_id)
@@ -159,6 +138,11 @@ class LeaseTimers:
         return self._deadlines[lease_id] + self._drift_margin_s(self._ttls[lease_id])
 
     def _drift_margin_s(self, ttl_s: int) -> float:
+        """Return how far the client's and the leader's clocks can diverge during one TTL.
+
+        Their rates differ by up to `clock_drift_max` while NTP slews one of them, which corrects at most one second.
+        Otherwise they differ by at most 0.1 %, twice the frequency error that NTP tolerates.
+        """
         return min(self._drift_ratio * ttl_s, _SLEW_MAX_S + _LONG_TERM_DRIFT * ttl_s)
 
     def _rebuild_heap(self) -> None:

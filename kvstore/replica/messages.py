@@ -1,9 +1,6 @@
-"""What replicas say to each other above consensus: writes, reads and renewals that reached a follower.
+"""Messages between replicas outside the Paxos protocol: forwarded client requests and state hashes.
 
-One type per message, every field required, as in ``kvstore.paxos.messages``. A write travels one hop: a follower
-forwards what it was given to the leader and answers its client when it applies the entries itself.
-
-A link may lose these messages or deliver one twice: what is proposed twice is applied once (L12).
+Any of them may be lost or duplicated. A `request` field holds a number that matches a reply to its request.
 """
 
 from collections.abc import Mapping
@@ -13,24 +10,10 @@ from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.types import Slot
 
-__all__ = [
-    "Forward",
-    "ForwardRejected",
-    "LeaseTtl",
-    "LeaseTtlReply",
-    "ReadIndex",
-    "ReadIndexReply",
-    "ReplicaMessage",
-    "StateDigest",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """Asks the leader to propose the entries of ``batch``, which nobody changes any more.
-
-    ``number`` is unique among the forwards of its sender, over its incarnations.
-    """
+    """Writes for the leader to propose. `number` is unique per sender across restarts; `batch` must not be mutated."""
 
     number: int
     batch: CommandBatch
@@ -38,21 +21,21 @@ class Forward:
 
 @dataclass(frozen=True, slots=True)
 class ForwardRejected:
-    """Nothing of the forward with this number was proposed, and nothing of it will be."""
+    """The receiver of this `Forward` has proposed none of it and never will."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """Asks the leader from which ``applied_end`` on a read that reached the sender may be served (L7)."""
+    """A follower's request for the `applied_end` at which it may serve its pending linearizable reads."""
 
     request: int
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexReply:
-    """``confirmed``: a quorum answered after the request came, a state that applied up to ``index`` may serve."""
+    """The read index, valid only if leadership was `confirmed` after the request arrived."""
 
     request: int
     confirmed: bool
@@ -61,7 +44,7 @@ class ReadIndexReply:
 
 @dataclass(frozen=True, slots=True)
 class LeaseTtl:
-    """Asks the leader how long each of these leases has left; ``renew``: and to begin their TTLs anew."""
+    """A request to the leader for the remaining TTLs of leases, after renewing them if `renew` is set."""
 
     request: int
     renew: bool
@@ -70,9 +53,9 @@ class LeaseTtl:
 
 @dataclass(frozen=True, slots=True)
 class LeaseTtlReply:
-    """``left_s``: whole seconds by lease; −1: there is no such lease. Of some now, of others perhaps later.
+    """Remaining whole seconds by lease id, or -1 for an unknown lease. A request may get several partial replies.
 
-    Empty: the sender does not lead, or may not say.
+    An empty reply is a rejection: the sender is overloaded or not the leader.
     """
 
     request: int
@@ -81,10 +64,7 @@ class LeaseTtlReply:
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
-    """The hash of the sender's state once every slot below ``end`` was applied.
-
-    Two tell something of each other only if they are of the same version of the hash and began at the same slot.
-    """
+    """The sender's state hash at applied index `end`. Comparable only if `version` and `start_slot` are equal."""
 
     end: Slot
     digest: bytes

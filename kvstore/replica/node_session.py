@@ -1,8 +1,7 @@
-"""The session of this process, in which all writes travel that clients sent without one of their own.
+"""The node's own deduplication session, for writes from clients that have none, such as etcd clients.
 
-So that a change of leader need not surface to them: the node may send them again (L12). The session is opened through
-the log before the first of them leaves; where it has expired meanwhile, another is opened, and what certainly was not
-applied goes into that one. A run of puts is one write here, as everywhere; the limits count the puts in it.
+The session lets the node resend a write after a leader change without applying it twice (the Exactly once invariant).
+It is opened through the log on first use. If it expires, writes that were certainly not applied move to a new one.
 """
 
 from collections import deque
@@ -14,8 +13,6 @@ from kvstore.replica.steps import WriteApplied, WriteFailed, WriteOutcome
 from kvstore.replica.writes import Overloaded, WritePipeline, count_requests
 from kvstore.state.results import PutBatchResult, Rejection, Result
 
-__all__ = ["NodeSession"]
-
 _CANCELLED_MAX = 1024
 
 
@@ -23,31 +20,34 @@ _CANCELLED_MAX = 1024
 class _PendingWrite:
     entry: Entry
     requests: int
-    sequence: int = 0
-    """0: it waits for the session to open, or for room in it."""
+    sequence: int = 0  # 0 until the write is submitted
 
 
 class NodeSession:
-    """``window`` is how far sequences may run ahead of the lowest unanswered one."""
+    """Assigns sequence numbers to sessionless writes and maps their results back to request ids.
+
+    Args:
+        writes: The pipeline to submit to.
+        window: How far sequence numbers may run ahead of the lowest one without a result.
+        pending_max: Limit on pending requests. Each put of a put batch counts.
+    """
 
     def __init__(self, writes: WritePipeline, *, window: int, pending_max: int) -> None:
         self._writes = writes
         self._window = window
         self._pending_max = pending_max
-        self._session = 0
-        """The open one; 0 while there is none. Former ones stay attached: what was sent in them gets its answers."""
-        self._sessions: set[int] = set()
+        self._session = 0  # 0 while none is open
+        self._sessions: set[int] = set()  # includes expired ones, whose writes still get results
         self._open_request = 0
         self._next_request_id = 1
         self._next_sequence = 1
         self._pending: dict[int, _PendingWrite] = {}
         self._pending_count = 0
-        """The requests in all of them."""
-        self._request_ids: dict[tuple[int, int], int] = {}
+        self._request_ids: dict[tuple[int, int], int] = {}  # by (session, sequence)
         self._queued: deque[int] = deque()
 
     def add(self, entry: Entry) -> int:
-        """Takes a write. Returns its ticket, which an answer will name. Raises Overloaded."""
+        """Queue a write and return its request id. Raises `Overloaded` at the limit."""
         requests = count_requests(entry)
         if self._pending_count + requests > self._pending_max:
             raise Overloaded
@@ -59,7 +59,7 @@ class NodeSession:
         return request_id
 
     def cancel(self, request_id: int) -> bool:
-        """The client gave up. True where the write was certainly not proposed, and never will be."""
+        """Drop a write, and return whether it is certain never to be proposed."""
         write = self._pending.pop(request_id, None)
         if write is None:
             return False
@@ -74,7 +74,7 @@ class NodeSession:
 
     @property
     def is_due(self) -> bool:
-        """Whether ``submit`` would do something now."""
+        """Whether `submit` can make progress."""
         if not self._queued:
             return False
         if not self._session:
@@ -83,7 +83,7 @@ class NodeSession:
         return self._capacity >= (first.requests if first is not None else 1)
 
     def submit(self) -> None:
-        """Numbers what waits and hands it to the writes, as far as they and the session's window have room."""
+        """Submit as many queued writes as the window and the pipeline allow, opening a session first if needed."""
         if not self._queued:
             return
         if not self._session:
@@ -95,7 +95,7 @@ class NodeSession:
         while self._queued:
             request_id = self._queued[0]
             write = self._pending.get(request_id)
-            if write is not None:  # not forgotten meanwhile
+            if write is not None:  # not cancelled
                 if write.requests > capacity:
                     break
                 write.sequence = write.entry.sequence = self._next_sequence
@@ -110,7 +110,7 @@ class NodeSession:
             self._writes.submit(self._session, entries)
 
     def claim_session(self, number: int, session: int) -> bool:
-        """``session`` was opened under this number. True if it was asked for here: writes that wait go into it."""
+        """Adopt a newly opened session if `number` is this object's open request, and return whether it is."""
         if number != self._open_request:
             return False
         self._session, self._open_request = session, 0
@@ -120,14 +120,11 @@ class NodeSession:
         return True
 
     def owns(self, session: int) -> bool:
-        """Whether writes without a session travel in it, or did."""
+        """Return whether `session` is the current node session or an earlier one."""
         return session in self._sessions
 
     def to_responses(self, session: int, results: list[tuple[int, Result]]) -> list[WriteApplied | WriteFailed]:
-        """What to tell the clients whose writes were answered in this session.
-
-        A write that certainly was not applied, since the session had expired, waits for the next session instead.
-        """
+        """Convert (sequence, result) pairs to responses. Requeue writes that an expired session certainly rejected."""
         responses: list[WriteApplied | WriteFailed] = []
         for sequence, result in results:
             request_id = self._request_ids.pop((session, sequence), 0)
@@ -152,11 +149,9 @@ class NodeSession:
 
     @property
     def _capacity(self) -> int:
-        """How many more may be submitted now."""
         return min(self._lowest_pending + self._window - self._next_sequence, self._writes.capacity)
 
     def _requeue(self, request_id: int) -> None:
-        """In the next session: this one certainly did not apply it."""
         previous = self._pending[request_id]
         entry = Entry()
         entry.CopyFrom(previous.entry)
@@ -166,7 +161,7 @@ class NodeSession:
 
 
 def _entry_rejection(result: Result) -> Rejection | None:
-    """What happened to the whole write. A session that is gone refuses all puts of a run, with equal words."""
+    """Return the rejection of the whole entry, if any. An expired session rejects all puts of a batch alike."""
     if isinstance(result, PutBatchResult):
         first = result.rejections.get(0)
         return first if first is not None and first.session_expired else None

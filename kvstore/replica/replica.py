@@ -1,32 +1,27 @@
-"""What is left of a replica whose state must not be used any more.
+"""The replica's main loop, which the server and the simulator both drive.
 
-It applies nothing and answers nobody. Consensus needs no state, so it goes on promising and voting, and leads until
-somebody else does: the cluster misses nobody before the process ends. What it still has to say is the alarm CORRUPT,
-so that all know why this node is away.
-
-One replica: consensus, the state machine, and the order of a turn.
-
-A turn is: propose what waits, drain the core, send, commit, apply, answer. It yields steps and the shell performs them
-in that order; nothing here waits, so what can overlap does. Sending comes before the commit because everything that the
-core lets out is safe to send already (L2), and the followers' disks then work while ours does. What the commit lets out
-is sent before anything is applied: a leader waits for it. The simulator and the server drive this same class.
+Each iteration, like raft's Ready cycle, proposes queued writes, sends messages, commits to the log, applies decided
+slots and responds to clients. It yields `steps` for the driver to perform. Sending precedes the commit so that the
+followers' disks work in parallel with ours; the core releases only messages that are safe to send (the Persist before
+send invariant). Messages that the commit releases are sent before applying, because the leader is waiting for them.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from math import inf
 
 from kvproto.command_pb2 import Entry
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration, Write
-from kvstore.paxos.effects import DecidedValue, LogRead, Status
+from kvstore.paxos.effects import DecidedValue, LeadershipChanged, LogRead, Status
 from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
-from kvstore.paxos.types import Ballot, NodeId, Payload, Slot, WriteId
+from kvstore.paxos.types import Ballot, NodeId, Payload, ProposalId, Slot, WriteId
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
-from kvstore.replica.leases import LeaseManager, LeaseRequests
+from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.replica.maintenance import MaintenanceScheduler
@@ -43,9 +38,9 @@ from kvstore.replica.messages import (
 from kvstore.replica.node_session import NodeSession
 from kvstore.replica.router import Router
 from kvstore.replica.steps import (
+    ClientResponse,
     Commit,
     FetchSnapshot,
-    Iteration,
     LeadershipStep,
     ReadAllowed,
     ReadLog,
@@ -62,63 +57,31 @@ from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 
-__all__ = ["Replica", "_Quarantine"]
 
+@dataclass(slots=True)
+class _Iteration:
+    """Effects that the current or next iteration has yet to process."""
 
-class _Quarantine:
-    """``why`` the state must not be used; None as long as it may."""
-
-    def __init__(self, node_id: NodeId, writes: WritePipeline, proposals: Proposals, router: Router) -> None:
-        self._writes = writes
-        self._proposals = proposals
-        self._router = router
-        self._alarm = corrupt_alarm_entry(node_id)
-        self._is_reported = False
-        self._alarm_decided = False
-        self.reason: StateCorrupt | None = None
-
-    def enter(self, reason: StateCorrupt) -> None:
-        """From now on the state is not used, because of ``why``. If that is so already, nothing changes."""
-        if self.reason is None:
-            self.reason = reason
-            self._writes.propose(self._alarm)
-
-    @property
-    def is_due(self) -> bool:
-        """Whether ``end_turn`` has something to say though nothing comes in."""
-        return not self._is_reported
-
-    def end_iteration(self, iteration: Iteration, now: float) -> Iterator[Step]:
-        """Ends a turn without applying anything or answering anybody. The steps tell the node why."""
-        assert self.reason is not None, "the state may be used"
-        decided = iteration.take_decided()
-        self._proposals.discard_decided(decided)
-        if not self._is_reported:
-            self._is_reported = True
-            yield StateQuarantined(self.reason, alarm_decided=False)
-        if not self._alarm_decided and any(map(self._has_alarm, decided)):
-            self._alarm_decided = True
-            yield StateQuarantined(self.reason, alarm_decided=True)
-        leadership = iteration.take_leadership()
-        if leadership is not None:
-            self._proposals.requeue_all()
-            self._router.on_leadership_changed(now)
-            yield LeadershipStep(leadership)
-        self._proposals.discard_lost(iteration.lost_proposals)
-
-    def _has_alarm(self, decided: DecidedValue) -> bool:
-        if not isinstance(decided.value, Payload):
-            return False
-        return any(entry.alarm == self._alarm.alarm for entry in decode_batch(decided.value.data).entries)
+    messages: list[Envelope[Message | ReplicaMessage]] = field(default_factory=list)
+    log_reads: list[LogRead] = field(default_factory=list)
+    decided: list[DecidedValue] = field(default_factory=list)
+    lost_proposals: list[ProposalId] = field(default_factory=list)
+    leadership: LeadershipChanged | None = None
+    snapshot_source: NodeId | None = None
 
 
 class Replica:
-    """Whoever runs it tells it what happens, and performs the steps of one ``turn`` after another.
+    """One member of the cluster. The driver passes in events, calls `run_iteration` and performs its steps.
 
-    Requests of clients are inputs that return a ticket or a number. The answer names it, in the step AnswerAll.
-    Client sessions are opened, attached and fed through `writes`; SessionOpenedHere and SessionAnswers reply.
-    ``encode_configurations`` turns what the log decided about membership into the bytes that the state keeps.
-    ``log_bytes`` is how many bytes the log holds already.
+    Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
+    pending. Client sessions use `writes` directly, and get `SessionReady` and `SessionResults` responses.
+
+    Args:
+        config: Limits and timeouts.
+        paxos: The consensus core.
+        store: The state machine.
+        encode_configurations: Serializes membership configurations for the store.
+        log_bytes: Size of the log at start-up.
     """
 
     def __init__(
@@ -158,8 +121,6 @@ class Replica:
             history=config.history,
             quota_bytes=config.quota_bytes,
         )
-        questions = LeaseRequests(config.incarnation, pending_max=config.pending_max)
-        drift = paxos.clock_drift_max
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_entries_max)
         self._corruption_check = CorruptionCheck(
             config.node_id, paxos, store, send=self._send, write=self._write_internal
@@ -174,7 +135,7 @@ class Replica:
             encode_configurations=encode_configurations,
         )
         self._leases = LeaseManager(
-            config.node_id, store, self._reads, questions, self._send, applier=self._applier, clock_drift_max=drift
+            config, store, self._reads, self._applier, send=self._send, clock_drift_max=paxos.clock_drift_max
         )
         self._router = Router(
             config,
@@ -187,26 +148,26 @@ class Replica:
             maintenance=self._maintenance,
             send=self._send,
         )
-        self._quarantine = _Quarantine(config.node_id, self.writes, self._proposals, self._router)
-        self._now = -inf
-        self._iteration = Iteration()
-
-    # Inputs
+        self._corrupt_alarm = corrupt_alarm_entry(config.node_id)
+        self._corruption: StateCorrupt | None = None  # set while quarantined
+        self._quarantine_reported = self._alarm_decided = False
+        self._persisted_at = -inf
+        self._iteration = _Iteration()
 
     def receive(self, sender: NodeId, message: Message | ReplicaMessage, now: float) -> None:
-        """A message from another node, in whatever order and however often the network brings it."""
+        """Handle a peer's message. Messages may be reordered or duplicated."""
         match message:
             case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply():
                 self._router.receive(sender, message, now)
             case LeaseTtl():
                 self._leases.receive(sender, message)
             case StateDigest():
-                self._compare(sender, message)
+                self._check_digest(sender, message)
             case LeaseTtlReply():
-                self._leases.receive(sender, message)
+                self._leases.requests.on_reply(message)
                 if not message.remaining_s:
                     self._router.back_off(now)
-            case Accept() | Decided() if self._applier.is_full and self._quarantine.reason is None:
+            case Accept() | Decided() if self._applier.is_full and self._corruption is None:
                 pass  # dropped as if by the network; retransmission or catch-up brings these slots again
             case _:
                 if isinstance(message, SnapshotOffer) and message.first_slot > self._paxos.status().decided_end:
@@ -214,94 +175,96 @@ class Replica:
                 self._paxos.receive(sender, message, now)
 
     def is_redundant(self, message: Message | ReplicaMessage) -> bool:
-        """Whether ``message`` need not be received any more. This may be asked at any time, also within a turn."""
+        """Return whether `message` can be dropped without effect. Safe to call during an iteration."""
         return isinstance(message, Accepted) and self._paxos.is_late(message)
 
     def write(self, entry: Entry) -> int:
-        """A write of a client without a session. Answered or WriteFailed will name the ticket. Raises Overloaded."""
+        """Start a sessionless write. The response is `WriteApplied` or `WriteFailed`."""
         return self._node_session.add(entry)
 
     def read(self) -> int:
-        """A client's linearizable read: ReadAllowed will name the ticket once the local state may serve it (L7).
-
-        Raises Overloaded.
-        """
+        """Start a linearizable read. The response is `ReadAllowed`."""
         return self._reads.add()
 
     def cancel_read(self, request_id: int) -> None:
-        """The client gave up: the ticket of its ``read`` will not be answered."""
+        """Cancel a `read`, which then gets no response."""
         self._reads.cancel(request_id)
 
     def keep_alive(self, lease_ids: Sequence[int]) -> int:
-        """Renews leases. LeasesTold will name the ticket, once their TTLs have begun anew. Raises Overloaded."""
-        return self._leases.ask(lease_ids, renew=True)
+        """Start renewing leases. The response is `LeaseTtlResult`."""
+        return self._leases.requests.add(lease_ids, renew=True)
 
     def time_to_live(self, lease_id: int) -> int:
-        """Asks how long a lease has left. LeasesTold will name the ticket. Raises Overloaded."""
-        return self._leases.ask([lease_id], renew=False)
+        """Start a query for a lease's remaining time. The response is `LeaseTtlResult`."""
+        return self._leases.requests.add([lease_id], renew=False)
 
     def cancel_lease_request(self, request_id: int) -> None:
-        """The client gave up: this ticket of ``keep_alive`` or ``time_to_live`` will not be answered."""
-        self._leases.cancel(request_id)
+        """Cancel a `keep_alive` or `time_to_live`, which then gets no response."""
+        self._leases.requests.cancel(request_id)
 
     def cancel_write(self, request_id: int) -> bool:
-        """The client gave up. True where the write was certainly not proposed and never will be."""
+        """Cancel a `write`, and return whether it is certain never to be proposed."""
         return self._node_session.cancel(request_id)
 
     def on_persisted(self, write_id: WriteId, now: float) -> None:
-        """The write of a Commit is on the disk. Unlike other inputs, this may come between two steps of a turn."""
-        self._now = now
+        """Report that a `Commit` is durable. Unlike other inputs, this may be called between steps."""
+        self._persisted_at = now
         self._paxos.on_persisted(write_id, now)
 
     @property
     def has_unapplied_slots(self) -> bool:
-        """Whether the next turn has slots to apply: until then the store must keep its state (L6)."""
+        """Whether decided slots are waiting to be applied. No snapshot may be installed meanwhile."""
         return self._paxos.status().decided_end > self.store.applied_end
 
     def on_snapshot_installed(self, configurations: tuple[EffectiveConfiguration, ...], now: float) -> None:
-        """Between turns, the store went on to another replica's state, under these configurations."""
+        """Continue from a snapshot, with its `configurations`, that was installed in the store between iterations."""
         applied_end = Slot(self.store.applied_end)
         self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
         self._maintenance.retention.on_snapshot_installed(applied_end)
         self._corruption_check.reload_alarms()
 
     def pin_log(self, slot: Slot | None) -> None:
-        """Keeps what follows ``slot`` for somebody who gets a snapshot that ends there; None: no longer."""
+        """Retain the log from `slot` on for a peer that is fetching a snapshot ending there. None releases the pin."""
         self._maintenance.retention.pin(slot)
 
     def quarantine(self, reason: StateCorrupt) -> None:
-        """The state is damaged: nothing is applied any more, and nobody answered. A second call changes nothing."""
-        self._quarantine.enter(reason)
+        """Stop using a corrupt state machine and propose the CORRUPT alarm. Idempotent.
+
+        The replica no longer applies slots or responds to clients. It still votes, and leads until it is replaced,
+        because consensus does not depend on the state machine.
+        """
+        if self._corruption is None:
+            self._corruption = reason
+            self.writes.propose(self._corrupt_alarm)
 
     @property
     def is_quarantined(self) -> bool:
-        return self._quarantine.reason is not None
+        """Whether the state machine was found to be corrupt."""
+        return self._corruption is not None
 
     def link_up(self, node_id: NodeId) -> None:
-        """A connection to ``node_id`` was made. While it lasts, that node is asked if it leads."""
+        """Report that a peer has become reachable."""
         self._router.link_up(node_id)
 
     def link_lost(self, node_id: NodeId, now: float) -> None:
-        """The connection to ``node_id`` broke."""
+        """Report that a peer has become unreachable."""
         self._router.link_lost(node_id)
         self._paxos.on_link_lost(node_id, now)
 
     def transfer_leadership(self, now: float, *, to: NodeId | None = None) -> NodeId | None:
-        """Asks ``to``, or else the likeliest successor, to lead; None where this node does not lead or nobody could."""
+        """Start a transfer to `to` or to the best successor. Return the target, or None if no transfer is possible."""
         successor = self._paxos.best_successor()
         if successor is not None:
             successor = to or successor
             self._paxos.transfer_leadership(successor, now)
         return successor
 
-    # The turn
-
     def run_iteration(self, now: float) -> Iterator[Step]:
-        """One turn. The steps must be performed in their order; inputs wait until the turn has ended."""
+        """Run one iteration. The driver must perform the steps in order and hold other inputs until the end."""
         iteration = self._iteration
         self._paxos.tick(now)
         try:
-            if self._quarantine.reason is None:
+            if self._corruption is None:
                 self._node_session.submit()
                 self._router.dispatch(now)
             else:
@@ -314,45 +277,41 @@ class Replica:
                 if write is not None:
                     yield Commit(write)
                     write = self._drain()
-            now = max(now, self._now)  # the disk may have taken its time
+            now = max(now, self._persisted_at)  # the commit may have been slow
             if iteration.log_reads:
                 log_reads, iteration.log_reads = iteration.log_reads, []
                 for log_read in log_reads:
                     yield ReadLog(log_read)
-            yield from (
-                self._apply_and_respond(now)
-                if self._quarantine.reason is None
-                else self._quarantine.end_iteration(iteration, now)
-            )
+            if self._corruption is None:
+                yield from self._apply_and_respond(now)
+            else:
+                yield from self._finish_quarantined(self._corruption, now)
         except StateCorrupt as error:
             self.quarantine(error)
 
     def _apply_and_respond(self, now: float) -> Iterator[Step]:
-        """The part of a turn in which slots are applied and clients answered. Raises StateDamaged."""
         iteration = self._iteration
         if iteration.snapshot_source is not None:
             source, iteration.snapshot_source = iteration.snapshot_source, None
             yield FetchSnapshot(source)
-        decided = iteration.take_decided()
+        decided, iteration.decided = iteration.decided, []
         has_slots = bool(decided) or self._applier.is_behind
         if has_slots:
             self._apply(decided, now)
-        leadership = iteration.take_leadership()
+        leadership, iteration.leadership = iteration.leadership, None
         if leadership is not None:
             self._proposals.requeue_all()
             self._leases.on_leadership_changed(leadership, now)
         if iteration.lost_proposals:
             self._proposals.discard_lost(iteration.lost_proposals)
-        self._collect_responses(now)
-        if iteration.responses:
-            responses, iteration.responses = iteration.responses, []
+        if responses := self._collect_responses(now):
             yield Respond(responses)
         if leadership is not None:
             self._router.on_leadership_changed(now)
             self._maintenance.on_leadership_lost()
             yield LeadershipStep(leadership)
         if self.store.is_applying:
-            return  # commits, checkpoints and sweeps happen between slots
+            return  # commits, checkpoints and garbage collection happen between slots
         first_slot = self._maintenance.prepare_truncation()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
             yield TruncateLog(first_slot)
@@ -364,10 +323,29 @@ class Replica:
         if now >= self._corruption_check.recheck_at:
             self._corruption_check.recheck(now)
 
+    def _finish_quarantined(self, reason: StateCorrupt, now: float) -> Iterator[Step]:
+        iteration = self._iteration
+        decided, iteration.decided = iteration.decided, []
+        self._proposals.discard_decided(decided)
+        if not self._quarantine_reported:
+            self._quarantine_reported = True
+            yield StateQuarantined(reason, alarm_decided=False)
+        batches = (decode_batch(slot.value.data) for slot in decided if isinstance(slot.value, Payload))
+        alarms = (entry.alarm for batch in batches for entry in batch.entries)
+        if not self._alarm_decided and self._corrupt_alarm.alarm in alarms:
+            self._alarm_decided = True
+            yield StateQuarantined(reason, alarm_decided=True)
+        leadership, iteration.leadership = iteration.leadership, None
+        if leadership is not None:
+            self._proposals.requeue_all()
+            self._router.on_leadership_changed(now)
+            yield LeadershipStep(leadership)
+        self._proposals.discard_lost(iteration.lost_proposals)
+
     def next_deadline(self) -> float:
-        """When to run the next turn at the latest, if nothing comes in before; −inf: at once."""
-        if self._quarantine.reason is not None:
-            return -inf if self._quarantine.is_due else min(self._paxos.next_deadline(), self.writes.next_resend())
+        """Return when to run the next iteration if no input arrives; -inf means immediately."""
+        if self._corruption is not None:
+            return min(self._paxos.next_deadline(), self.writes.next_resend()) if self._quarantine_reported else -inf
         if self._iteration.messages or self._node_session.is_due or self._applier.is_behind:
             return -inf
         return min(
@@ -383,18 +361,19 @@ class Replica:
         return self._paxos.promised
 
     def status(self) -> Status:
+        """Return the status of the Paxos core."""
         return self._paxos.status()
 
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
-        """Those that govern an undecided slot, in slot order."""
+        """Return the configurations in effect for undecided slots, in slot order."""
         return self._paxos.configurations()
 
     def log_page(self, read: LogRead, entries: tuple[DecidedEntry, ...]) -> Envelope[Decided]:
-        """The answer to a ReadLog step: what the log had of the slots that were asked for."""
+        """Build the catch-up reply for a `ReadLog` step from the entries that the driver read."""
         return Envelope(read.requester, Decided(entries, self._paxos.status().decided_end))
 
     def _drain(self) -> Write | None:
-        """Adds to the turn what the core wants done; returns what is to be committed."""
+        """Collect the core's effects, and return the log write to commit, if any."""
         effects = self._paxos.take_effects()
         iteration = self._iteration
         iteration.messages += effects.messages
@@ -405,18 +384,18 @@ class Replica:
         self._router.resolve_reads(effects)
         return effects.write
 
-    def _compare(self, sender: NodeId, digest: StateDigest) -> None:
-        if self._quarantine.reason is None:
+    def _check_digest(self, sender: NodeId, digest: StateDigest) -> None:
+        if self._corruption is None:
             try:
                 self._corruption_check.receive(sender, digest)
             except StateCorrupt as error:
                 self.quarantine(error)
 
-    def _collect_responses(self, now: float) -> None:
-        responses = self._iteration.responses
+    def _collect_responses(self, now: float) -> list[ClientResponse]:
         allowed = self._reads.take_allowed(Slot(self.store.applied_end))
-        responses += [ReadAllowed(request_id) for request_id in allowed if not self._leases.claim_read(request_id)]
-        responses += self._leases.take_results(now)
+        responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed if not self._leases.claim_read(read)]
+        self._leases.send_replies(now)
+        responses += self._leases.requests.take_results()
         for number, session in self.writes.take_new_sessions():
             if not self._node_session.claim_session(number, session):
                 responses.append(SessionReady(number, session))
@@ -425,18 +404,18 @@ class Replica:
                 responses += self._node_session.to_responses(session, results)
             else:
                 responses.append(SessionResults(session, results))
+        return responses
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
-        others_wait = self._applier.enqueue(decided)
+        has_remote_clients = self._applier.enqueue(decided)
         size_bytes = self._applier.apply()
         self._maintenance.on_applied(now, size_bytes=size_bytes)
         self._leases.on_applied(now)
-        if others_wait:
+        if has_remote_clients:
             self._paxos.announce_decided(now)
 
     def _write_internal(self, entry: Entry) -> None:
-        """What this replica itself has to say to the cluster. Not now, where it is overloaded: it will come again."""
-        with suppress(Overloaded):
+        with suppress(Overloaded):  # the alarm checks run again later
             self._node_session.add(entry)
 
     def _send(self, to: NodeId, message: Message | ReplicaMessage) -> None:

@@ -1,7 +1,6 @@
-"""How what waits on this node goes on its way: where it leads, into the log, and reads to a quorum; else to the leader.
+"""Request routing: the leader proposes writes and confirms reads itself, and a follower forwards them to it.
 
-Whoever leads is asked only while a link to it is up, and after a refusal only when a pause has passed. What stays
-unanswered for too long goes again.
+A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 """
 
 from collections.abc import Callable
@@ -20,11 +19,9 @@ from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIndexReply
 from kvstore.replica.writes import Proposals, ReceivedForward, WritePipeline
 
-__all__ = ["Router"]
-
 
 class Router:
-    """Sends off writes, reads and questions about leases. ``send`` takes a message for another node."""
+    """Dispatches queued writes, reads and lease requests. `send` queues a message for a peer."""
 
     def __init__(
         self,
@@ -49,14 +46,12 @@ class Router:
         self._maintenance = maintenance
         self._send = send
         self._reachable: dict[NodeId, None] = {}
-        self._backoff_until = -inf
-        """Until when whoever leads is not asked; −inf: it may be."""
-
-    # Inputs
+        self._backoff_until = -inf  # -inf while not backing off
 
     def receive(
         self, sender: NodeId, message: Forward | ForwardRejected | ReadIndex | ReadIndexReply, now: float
     ) -> None:
+        """Handle a follower's request or the leader's reply."""
         match message:
             case Forward():
                 if not self._writes.receive(ReceivedForward.of(sender, message.number, message.batch)):
@@ -72,47 +67,42 @@ class Router:
                     self.back_off(now)
 
     def back_off(self, now: float) -> None:
-        """The node that was asked does not lead, or has too much to do: nobody is asked for ``retry_s``."""
+        """Stop sending to the leader for `retry_s` after it rejected a request."""
         self._backoff_until = now + self._config.retry_s
 
     def on_leadership_changed(self, now: float) -> None:
-        """The pause after a refusal ends: what waits goes to the new leader with the next turn."""
+        """End the backoff, so that the next iteration sends to the new leader."""
         self._backoff_until = now
 
     def link_up(self, node_id: NodeId) -> None:
-        """``node_id`` can be reached from now on."""
+        """Mark a peer as reachable."""
         self._reachable[node_id] = None
         if node_id == self._paxos.leader:
-            self._writes.resend(())  # what was on its way when the link broke may be lost
+            self._writes.resend(())  # forwards may have been lost with the old connection
 
     def link_lost(self, node_id: NodeId) -> None:
-        """``node_id`` cannot be reached any more."""
+        """Mark a peer as unreachable."""
         self._reachable.pop(node_id, None)
 
-    # On the way
-
     def dispatch(self, now: float) -> None:
-        """Sends off all that may leave now.
-
-        Questions about leases come before the reads, since a leader begins a read to answer them.
-        """
+        """Dispatch all requests that are due. Lease requests precede reads, because serving them starts a read."""
         self._expire_backoff(now)
         self._reads.retry(now, self._retry_timeout_s)
-        self._leases.retry(now, self._retry_timeout_s)
+        self._leases.requests.retry(now, self._retry_timeout_s)
         if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
             self._writes.resend_overdue(now)
-        if self._leases.has_queued:
+        if self._leases.requests.has_queued:
             is_leader = self._paxos.is_leader and self._leases.is_leader
             leader = self._config.node_id if is_leader else self._available_leader()
             if leader is not None:
                 self._leases.dispatch(leader, now)
         if self._reads.has_queued:
             self._dispatch_reads(now)
-        if not self._paxos.leadership_changed:  # else the next turn does: first, what is decided gets its answers
+        if not self._paxos.leadership_changed:  # otherwise wait until this iteration has completed decided writes
             self._dispatch_writes(now)
 
     def flush_writes(self, now: float) -> None:
-        """All writes that wait leave as soon as they can. Nobody will be answered here any more."""
+        """Propose or forward all queued writes without waiting for batches to fill. Used during quarantine."""
         self._expire_backoff(now)
         self._writes.resend_overdue(now)
         if self._paxos.is_leader:
@@ -122,7 +112,7 @@ class Router:
             self._forward(leader, now)
 
     def resolve_reads(self, effects: Effects) -> None:
-        """The core says of some reads that this node leads, or does not: followers that asked are told."""
+        """Process the core's leadership confirmations and reply to the followers that requested them."""
         for ready in effects.reads_ready:
             for reader in self._reads.on_confirmed(ready.read_id, ready.index):
                 self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=True, index=ready.index))
@@ -131,16 +121,17 @@ class Router:
                 self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=False, index=Slot(0)))
 
     def next_deadline(self) -> float:
-        """When ``start`` has something to do, if nothing comes in before; −inf: now."""
+        """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
         if self._proposals.next_is_due:
             return -inf
-        retry_at = min(self._reads.next_retry(self._retry_timeout_s), self._leases.next_retry(self._retry_timeout_s))
+        timeout_s = self._retry_timeout_s
+        retry_at = min(self._reads.next_retry(timeout_s), self._leases.requests.next_retry(timeout_s))
         deadline = min(retry_at, self._writes.next_resend())
         lease_due = self._leases.next_due()
         if lease_due < deadline and self._paxos.window_free:
             deadline = lease_due
         if self._backoff_until > -inf:
-            has_queued = self._writes.queued_count or self._reads.has_queued or self._leases.has_queued
+            has_queued = self._writes.queued_count or self._reads.has_queued or self._leases.requests.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
         return -inf if self._forward_is_due and self._available_leader() is not None else deadline
 
@@ -174,7 +165,7 @@ class Router:
 
     @property
     def _forward_is_due(self) -> bool:
-        """A follower forwards by the rule by which a leader proposes (``proposals``)."""
+        """Whether to forward now, by the same batching rule as `Proposals.next_is_due`."""
         queued = self._writes.queued_count
         return queued > 0 and queued >= min(self._writes.sent_count, self._config.batch_entries_max)
 
@@ -183,14 +174,14 @@ class Router:
             self._backoff_until = -inf
 
     def _available_leader(self) -> NodeId | None:
-        """The leader, if it is another node and may be asked now."""
+        """Return the leader if it is a reachable peer and no backoff is active."""
         leader = self._paxos.leader
         return leader if leader in self._reachable and self._backoff_until == -inf else None
 
     @property
     def _retry_timeout_s(self) -> float:
-        """After how long a question to the leader counts as lost: on its way is also the leader's own to a quorum.
+        """Timeout of read index and lease requests, which includes the leader's round trip to a quorum.
 
-        As measured now, not when it was asked: what was slow may have become fast, and then nobody waits on.
+        It uses the current estimate, not the one at send time, so that retries speed up when the network does.
         """
         return max(self._config.retry_s, 3 * self._paxos.quorum_rto_s)

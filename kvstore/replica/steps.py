@@ -1,87 +1,58 @@
-"""What a turn asks its shell to do, in the order in which it asks, and how clients are answered.
-
-The shell performs steps and decides nothing: the same replica runs over real disks and sockets and in the simulator.
-
-What one turn of a replica gathers before it is handed out.
-"""
+"""The steps that `Replica.run_iteration` yields for its I/O driver to perform, and the responses to clients."""
 
 import enum
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from kvstore.paxos.durability import Write
-from kvstore.paxos.effects import DecidedValue, LeadershipChanged, LogRead
+from kvstore.paxos.effects import LeadershipChanged, LogRead
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import NodeId, ProposalId, Slot
+from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
 
-__all__ = [
-    "ClientResponse",
-    "Commit",
-    "FetchSnapshot",
-    "Iteration",
-    "LeadershipStep",
-    "LeaseTtlResult",
-    "ReadAllowed",
-    "ReadLog",
-    "Respond",
-    "Send",
-    "SessionReady",
-    "SessionResults",
-    "StateQuarantined",
-    "Step",
-    "TruncateLog",
-    "WriteApplied",
-    "WriteFailed",
-    "WriteOutcome",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send these messages now. They may be lost: only progress depends on them."""
+    """Send these messages. Losing them affects only liveness."""
 
     messages: Sequence[Envelope[Message | ReplicaMessage]]
 
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """Make ``write`` durable, then report ``persisted(write.write_id)``. Writes must become durable in this order."""
+    """Make `write` durable, then call `Replica.on_persisted`. Writes must become durable in order."""
 
     write: Write
 
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Answer the replica that asks with what the log has (``Replica.log_page``)."""
+    """Read decided slots for a lagging peer, and send the message that `Replica.log_page` builds from them."""
 
     read: LogRead
 
 
 @dataclass(frozen=True, slots=True)
 class TruncateLog:
-    """Let the log begin at ``first_slot``: a durable state contains every slot below (L10)."""
+    """Delete the slots below `first_slot`. A durable state contains them (the Safe truncation invariant)."""
 
     first_slot: Slot
 
 
 @dataclass(frozen=True, slots=True)
 class FetchSnapshot:
-    """This replica lacks slots that are in no log any more: ``source`` has a state that contains them.
-
-    It comes again and again, from whoever was asked for the slots, until ``Replica.installed`` was called.
-    """
+    """Fetch a snapshot from `source`, which has truncated slots this replica needs. Repeats until one is installed."""
 
     source: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class StateQuarantined:
-    """The state must not be used any more: answer no client from it, and end the process, which makes it anew.
+    """Stop serving clients and restart to rebuild the corrupt state machine.
 
-    It comes a second time once the others know: the alarm CORRUPT is decided. That may take long without a quorum.
+    The step is yielded a second time once the CORRUPT alarm is decided, which requires a quorum.
     """
 
     reason: StateCorrupt
@@ -89,17 +60,17 @@ class StateQuarantined:
 
 
 class WriteOutcome(enum.Enum):
-    """Why a write was not answered with a result."""
+    """What is known about a write that has no result."""
 
     NOT_PROPOSED = "not proposed"
-    """Certainly: it may be sent again."""
+    """The write will never be applied and is safe to retry."""
     UNKNOWN = "unknown"
-    """It may have been applied, may still be, or may never be."""
+    """The write may have been applied, may still be, or may never be."""
 
 
 @dataclass(frozen=True, slots=True)
 class WriteApplied:
-    """The entry was applied on this node, with this reply or this refusal."""
+    """A sessionless write was applied on this node. The result may be a rejection."""
 
     request_id: int
     result: Result
@@ -107,7 +78,7 @@ class WriteApplied:
 
 @dataclass(frozen=True, slots=True)
 class WriteFailed:
-    """The write got no result, and will not get one here."""
+    """A sessionless write will get no result from this node."""
 
     request_id: int
     outcome: WriteOutcome
@@ -115,14 +86,14 @@ class WriteFailed:
 
 @dataclass(frozen=True, slots=True)
 class ReadAllowed:
-    """From now on the local state is recent enough to answer this read (L7)."""
+    """The local state is now recent enough to serve this linearizable read."""
 
     request_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseTtlResult:
-    """How many whole seconds each lease has left, by the leader's clock; −1: there is no such lease."""
+    """Remaining whole seconds by lease id, on the leader's clock, or -1 for an unknown lease."""
 
     request_id: int
     remaining_s: Mapping[int, int]
@@ -130,7 +101,7 @@ class LeaseTtlResult:
 
 @dataclass(frozen=True, slots=True)
 class SessionReady:
-    """The session that was asked for under ``number`` is ``session``."""
+    """A session was opened. `number` is the value that `WritePipeline.open_session` returned."""
 
     number: int
     session: int
@@ -138,7 +109,7 @@ class SessionReady:
 
 @dataclass(frozen=True, slots=True)
 class SessionResults:
-    """Requests of an attached session that were applied on this node: (sequence, result)."""
+    """The (sequence, result) pairs of an attached session's writes that were applied on this node."""
 
     session: int
     results: Sequence[tuple[int, Result]]
@@ -149,36 +120,16 @@ ClientResponse = WriteApplied | WriteFailed | ReadAllowed | LeaseTtlResult | Ses
 
 @dataclass(frozen=True, slots=True)
 class Respond:
-    """Tell the clients of this node, in this order."""
+    """Deliver these responses to clients, in order."""
 
     responses: Sequence[ClientResponse]
 
 
 @dataclass(frozen=True, slots=True)
 class LeadershipStep:
-    """The leader that this node knows, its ballot or this node's role has changed. The replica needs nothing done."""
+    """A notification that the leader, its ballot or this node's role has changed. It requires no action."""
 
     change: LeadershipChanged
 
 
 Step = Send | Commit | ReadLog | Respond | LeadershipStep | TruncateLog | FetchSnapshot | StateQuarantined
-
-
-@dataclass(slots=True)
-class Iteration:
-    messages: list[Envelope[Message | ReplicaMessage]] = field(default_factory=list)
-    log_reads: list[LogRead] = field(default_factory=list)
-    decided: list[DecidedValue] = field(default_factory=list)
-    lost_proposals: list[ProposalId] = field(default_factory=list)
-    leadership: LeadershipChanged | None = None
-    responses: list[ClientResponse] = field(default_factory=list)
-    snapshot_source: NodeId | None = None
-    """Who has a snapshot for this replica, which needs one."""
-
-    def take_decided(self) -> list[DecidedValue]:
-        decided, self.decided = self.decided, []
-        return decided
-
-    def take_leadership(self) -> LeadershipChanged | None:
-        leadership, self.leadership = self.leadership, None
-        return leadership

@@ -1,28 +1,13 @@
-"""An entry on its way through the node that it was given to: one request of a client, or a run of puts.
+"""The write path: queuing, batching, proposing or forwarding, resending, and collecting results.
 
-A run stays whole from its client to its answer; all limits count the requests in it. Plain puts that came alone are
-``joined`` into runs where they lie next to each other in a batch, since a run costs a fraction in the log and in every
-replica; whoever waits for them does not notice.
+Every client write has a session and a sequence number, so the state machine applies it once however often it is
+proposed (the Exactly once invariant). Writes without a result are therefore simply resent when the leader changes, the
+link to it is restored, or a forward is rejected or times out.
 
-A queue of requests that wait on this node to be proposed or forwarded, and leave in batches of bounded size (L13).
+A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
+changes, and clients read their own writes on that node.
 
-An item stays whole, however many requests are in it: a run of puts, or all that a follower forwarded in one message.
-
-Writes on their way into the log, from the node that received them to its own apply.
-
-Every write belongs to a session and has a sequence in it, so the state machine applies it once however often it is
-proposed (L12). That makes this room simple: what was proposed or forwarded and stays unanswered is sent again, whenever
-the leader changes, the link to it comes back, it says that it proposed nothing, or a forward was out for too long.
-
-A node answers its clients when it applies their entries itself, wherever they were proposed: an answer survives a
-change of leader, and a client always reads its own writes on the node that it wrote to.
-
-A run of puts is one entry, and stays whole from its client to its answer. All limits count the requests in it.
-
-What this node has proposed and does not know the fate of, and when it should propose more.
-
-An idle leader proposes at once. A busy one waits until as much has gathered as it has in flight, so that the batches of
-a constant load come to share it evenly between few slots, without a timer and at any round trip.
+An entry holds one request or a put batch. A put batch is never split, and limits count each put in it.
 """
 
 from collections import deque
@@ -40,23 +25,15 @@ from kvstore.paxos.types import NodeId, ProposalId
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
 from kvstore.state.validation import LIMITS_VERSION, is_plain_put
 
-__all__ = [
-    "Overloaded",
-    "Proposal",
-    "Proposals",
-    "ReceivedForward",
-    "RequestQueue",
-    "Submission",
-    "WritePipeline",
-    "_mark_outcome_unknown",
-    "_total_requests",
-    "coalesce_puts",
-    "count_requests",
-]
+_CANCELLED_MAX = 1024
+
+
+class Overloaded(Exception):
+    """A request was rejected because too many are pending on this node."""
 
 
 class Submission(NamedTuple):
-    """An entry, with what is often asked of it. ``sequence``: that of its first request."""
+    """An entry with its frequently used fields cached. `sequence` is that of its first request."""
 
     entry: Entry
     session: int
@@ -66,19 +43,21 @@ class Submission(NamedTuple):
 
     @classmethod
     def of(cls, entry: Entry) -> Self:
+        """Wrap `entry`, discarding its unknown fields."""
         # Unknown fields can nest so deeply that a request parses on its own, but no longer inside a batch.
         entry.DiscardUnknownFields()
         return cls(entry, entry.session, entry.sequence, count_requests(entry), entry.ByteSize())
 
 
 def count_requests(entry: Entry) -> int:
+    """Return the number of client requests in an entry."""
     return len(entry.put_batch.keys) if entry.HasField("put_batch") else 1
 
 
 def coalesce_puts(entries: Iterable[Submission]) -> Iterator[Entry]:
-    """The same requests, in the same order; neighbouring plain puts of a session as one entry."""
+    """Merge consecutive plain puts of a session into put batches, which are much cheaper to log and apply."""
     puts: list[Entry] = []
-    next_position = (0, 0)  # the session and the sequence that would go on with them
+    next_position = (0, 0)  # the (session, sequence) that would extend `puts`
     for submission in entries:
         entry = submission.entry
         if puts and (submission[1:3] != next_position or entry.unanswered_from or not _is_plain(entry)):
@@ -108,7 +87,7 @@ def _is_plain(entry: Entry) -> bool:
 
 
 def _mark_outcome_unknown(result: Result) -> Result:
-    """The answer to what left more than once: where the session is gone, nobody knows of the first copy."""
+    """Adjust the result of a resent write: if its session has expired, an earlier copy may have been applied."""
     if isinstance(result, Rejection):
         return _mark_if_expired(result)
     if isinstance(result, PutBatchResult) and result.rejections:
@@ -132,26 +111,25 @@ Item = TypeVar("Item", bound=_QueueItem)
 
 
 class RequestQueue(Generic[Item]):
-    """``is_given_up`` tells of an item that its client no longer waits for it: then it never leaves."""
+    """A FIFO queue drained in bounded batches. It never splits an item, and skips those that `is_cancelled` reports."""
 
     def __init__(self, is_cancelled: Callable[[Item], bool] = lambda _: False) -> None:
         self._is_cancelled = is_cancelled
         self._items: deque[Item] = deque()
-        self.requests = 0
-        """In all items together. Those given up count until ``take`` comes upon them, or ``sweep``."""
+        self.requests = 0  # includes cancelled items until they are skipped or purged
 
     def add(self, items: Sequence[Item]) -> None:
-        """They wait behind all others."""
+        """Append items."""
         self._items.extend(items)
         self.requests += _total_requests(items)
 
     def put_back(self, items: Sequence[Item]) -> None:
-        """They left before and have to leave again: in the same order, and before all others."""
+        """Insert items at the head, keeping their order."""
         self._items.extendleft(reversed(items))
         self.requests += _total_requests(items)
 
     def take(self, *, requests_max: int, bytes_max: int, at_least_one: bool) -> list[Item]:
-        """As many items from the head as both limits allow; ``at_least_one``: the first one, however large it is."""
+        """Dequeue as many items as both limits allow. With `at_least_one`, the first may exceed them."""
         taken: list[Item] = []
         requests = size_bytes = 0
         while self._items:
@@ -167,53 +145,39 @@ class RequestQueue(Generic[Item]):
         return taken
 
     def take_all(self) -> list[Item]:
-        """Everything, whatever its size."""
+        """Dequeue all items."""
         items = list(self._items)
         self._items.clear()
         self.requests = 0
         return items
 
     def purge_cancelled(self) -> None:
-        """Drops what is given up, wherever it is in the queue."""
+        """Remove all cancelled items."""
         self._items = deque(item for item in self._items if not self._is_cancelled(item))
         self.requests = _total_requests(self._items)
 
 
 def _total_requests(items: Iterable[_QueueItem]) -> int:
-    """The requests in all of them."""
     return sum([item.requests for item in items])
-
-
-_CANCELLED_MAX = 1024
-
-
-class Overloaded(Exception):
-    """As many writes, reads or questions wait on this node as may. This one was not taken."""
 
 
 @dataclass(slots=True)
 class _AttachedSession:
-    """A session whose requests come in through this node.
+    """A session whose client is connected to this node."""
 
-    ``pending`` has what somebody waits for, by sequence, that of a run being its first; those up to ``sent_end`` may
-    have been proposed, those in ``resent`` more than once.
-    """
-
-    pending: dict[int, Submission] = field(default_factory=dict)
-    sent_end: int = 0
-    resent: set[int] = field(default_factory=set)
+    pending: dict[int, Submission] = field(default_factory=dict)  # by first sequence number
+    sent_end: int = 0  # sequences up to and including this one may have been proposed
+    resent: set[int] = field(default_factory=set)  # sequences that may have been proposed more than once
     results: list[tuple[int, Result]] = field(default_factory=list)
 
 
 class _SentForward(NamedTuple):
-    """Own entries on their way to the leader, and when they count as lost."""
-
     entries: list[Submission]
     resend_at: float
 
 
 class ReceivedForward(NamedTuple):
-    """What a follower asks this leader to propose."""
+    """A follower's `Forward`, queued on the leader."""
 
     sender: NodeId
     number: int
@@ -223,12 +187,13 @@ class ReceivedForward(NamedTuple):
 
     @classmethod
     def of(cls, sender: NodeId, number: int, batch: CommandBatch) -> Self:
+        """Wrap `batch` with its request count and size."""
         return cls(sender, number, batch, sum(map(count_requests, batch.entries)), batch.ByteSize())
 
 
 @dataclass(slots=True)
 class Proposal:
-    """A slot's worth. ``own`` are the entries of this node's clients, ``foreign`` tells whether there are others."""
+    """The batch for one slot. `local` lists the entries that originate on this node."""
 
     batch: CommandBatch
     requests: int
@@ -237,7 +202,10 @@ class Proposal:
 
 
 class WritePipeline:
-    """``pending_max`` bounds the requests of this node's clients, and apart from them those that others forwarded."""
+    """Tracks writes from submission until they are applied on this node.
+
+    `pending_max` limits local and forwarded requests separately. `entries_max` and `bytes_max` limit one batch.
+    """
 
     def __init__(
         self,
@@ -259,29 +227,20 @@ class WritePipeline:
         self._next_forward = (incarnation << 32) + 1
         self._next_open_request = 1
         self._attached: dict[int, _AttachedSession] = {}
-        """The attached sessions, by their ids."""
         self._with_results: dict[int, _AttachedSession] = {}
-        """The attached sessions that have answers for ``take_answers``."""
         self._open_requests: dict[int, Entry] = {}
-        """Sessions that were asked for and are not open yet, by number."""
         self._new_sessions: list[tuple[int, int]] = []
         self._pending_count = 0
-        """Requests of attached sessions that somebody waits for."""
         self._local: RequestQueue[Submission] = RequestQueue(self._is_cancelled)
-        """Entries of this node and its clients that wait to leave."""
         self._received: RequestQueue[ReceivedForward] = RequestQueue()
-        """What followers forwarded, to be proposed here."""
         self._forwards: dict[int, _SentForward] = {}
-        """By the number of the message."""
-
-    # In
 
     def attach(self, session: int) -> None:
-        """From now on this node answers requests of the session that are submitted to it."""
+        """Start accepting writes and collecting results for a session."""
         self._attached.setdefault(session, _AttachedSession())
 
     def detach(self, session: int) -> None:
-        """Nobody waits here for answers of this session any more; what was sent may be applied all the same."""
+        """Cancel a session's pending writes. Those already sent may still be applied."""
         self._with_results.pop(session, None)
         attached = self._attached.pop(session, None)
         if attached is not None:
@@ -289,7 +248,7 @@ class WritePipeline:
             self._purge_cancelled()
 
     def open_session(self, token_hash: bytes = b"") -> int:
-        """Has a new session opened by the log. ``take_opened`` will have it, under the number that this returns."""
+        """Propose a new session, and return the number under which `take_new_sessions` will report it."""
         number = self._next_open_request
         self._next_open_request += 1
         request = OpenSession(
@@ -300,11 +259,11 @@ class WritePipeline:
         return number
 
     def propose(self, entry: Entry) -> None:
-        """An entry of no session, for which nobody waits: it may be lost, and it may be applied twice."""
+        """Queue an internal entry without a session. It may be lost or applied twice."""
         self._local.add([Submission.of(entry)])
 
     def submit(self, session: int, entries: Sequence[Entry]) -> None:
-        """Takes requests of an attached session, in the order of their sequences. Raises Overloaded."""
+        """Queue an attached session's entries, given in sequence order. Raises `Overloaded` beyond `capacity`."""
         submissions = list(map(Submission.of, entries))
         if _total_requests(submissions) > self.capacity:
             raise Overloaded
@@ -316,7 +275,7 @@ class WritePipeline:
         self._local.add(submissions)
 
     def cancel(self, session: int, sequence: int) -> bool:
-        """Nobody waits for this request any more. True where it was certainly not proposed, and never will be."""
+        """Drop a pending write, and return whether it is certain never to be proposed."""
         attached = self._attached.get(session)
         submission = attached.pending.pop(sequence, None) if attached is not None else None
         if attached is None or submission is None:
@@ -327,41 +286,36 @@ class WritePipeline:
         return sequence > attached.sent_end
 
     def receive(self, forwarded: ReceivedForward) -> bool:
-        """Takes what a follower forwarded to this leader. False where too much waits already.
-
-        Where nothing waits it is taken however large it is: it would be refused for ever.
-        """
+        """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
         if self._received.requests and self._received.requests + forwarded.requests > self._pending_max:
             return False
         self._received.add([forwarded])
         return True
 
-    # On the way
-
     @property
     def queued_count(self) -> int:
-        """Requests that wait to be proposed or forwarded."""
+        """The number of requests waiting to be proposed or forwarded."""
         return self._local.requests + self._received.requests
 
     @property
     def sent_count(self) -> int:
-        """Requests of this node's clients that were sent and have no answer: roughly, since some were given up."""
+        """The number of local requests in flight. Cancellations make it approximate."""
         return max(0, self._pending_count - self._local.requests)
 
     @property
     def capacity(self) -> int:
-        """How many more requests ``submit`` takes now."""
+        """The number of further requests that `submit` accepts."""
         return max(0, self._pending_max - self._pending_count)
 
     def lowest_pending(self, session: int, *, default: int) -> int:
-        """The lowest sequence of an attached session that is not answered; ``otherwise`` where all are."""
+        """Return the session's lowest sequence number without a result, or `default` if there is none."""
         return next(iter(self._attached[session].pending), default)
 
     def take_batch(self) -> Proposal | None:
-        """What to propose in the next slot: forwarded entries and own ones, each in the order they came.
+        """Dequeue the batch for the next slot, or return None if nothing is queued.
 
-        Within both limits, but at least one entry or one forward, which stays whole. Own and forwarded ones take turns
-        in going first, so that neither waits for the other to run dry.
+        Only a single entry or forward may exceed the limits. Local and forwarded writes alternate in going first, so
+        that neither starves the other.
         """
         proposal = Proposal(CommandBatch(), 0, [], has_forwarded=False)
         batch = proposal.batch
@@ -385,11 +339,11 @@ class WritePipeline:
         return self._stamp_origin(proposal)
 
     def make_proposal(self, entry: Entry) -> Proposal:
-        """A slot's worth of its own for an entry of the leader, which is not sent again if it is lost."""
+        """Wrap a leader's entry in a proposal of its own, which is not resent if it is lost."""
         return self._stamp_origin(Proposal(CommandBatch(entries=[entry]), 1, [], has_forwarded=False))
 
     def take_forwards(self, now: float) -> Iterator[tuple[int, CommandBatch]]:
-        """All own entries that wait, as (number, batch) for one Forward each."""
+        """Dequeue all local entries, and yield the number and batch of each `Forward` to send."""
         while local := self._take_local(self._entries_max, self._bytes_max, at_least_one=True):
             number = self._next_forward
             self._next_forward += 1
@@ -399,31 +353,26 @@ class WritePipeline:
             yield number, batch
 
     def take_received(self) -> list[ReceivedForward]:
-        """What others forwarded and this node will not propose, since it leads no more."""
+        """Dequeue all received forwards, for a node that is not the leader to reject."""
         return self._received.take_all()
 
-    # Again
-
     def requeue_forward(self, number: int) -> None:
-        """The leader says that it proposed nothing of this forward."""
+        """Requeue the pending entries of a forward that was rejected or timed out."""
         forward = self._forwards.pop(number, None)
         if forward is not None:
             self._requeue(forward.entries)
 
     def resend(self, proposals: Iterable[Proposal]) -> None:
-        """The leader may have lost what it was given: all entries without an answer wait to be sent again.
-
-        That is what was forwarded, and what this node itself has ``proposed``.
-        """
+        """Requeue the pending local entries of `proposals` and of all forwards in flight."""
         sent = [proposal.local for proposal in proposals]
         sent += [forward.entries for forward in self._forwards.values()]
         self._forwards.clear()
         self._requeue(chain.from_iterable(sent))
         for local in sent:
-            local.clear()  # what waits again is nobody else's to send
+            local.clear()  # so that a later call does not requeue them twice
 
     def resend_overdue(self, now: float) -> None:
-        """What was forwarded ``resend_s`` ago or before, and has no answer, waits to be sent again."""
+        """Requeue the forwards that were sent at least `resend_s` ago."""
         while self._forwards:
             number, forward = next(iter(self._forwards.items()))
             if forward.resend_at > now:
@@ -431,13 +380,11 @@ class WritePipeline:
             self.requeue_forward(number)
 
     def next_resend(self) -> float:
-        """When ``resend_overdue`` has something to do."""
+        """Return when the oldest forward times out."""
         return next(iter(self._forwards.values())).resend_at if self._forwards else inf
 
-    # Out
-
     def on_applied(self, batch: CommandBatch, results: Sequence[Result]) -> None:
-        """The batch was applied here: gathers the answers that somebody waits for."""
+        """Collect the results of an applied batch that local clients are waiting for."""
         if not self._pending_count and not self._open_requests:
             return
         attached_sessions = self._attached
@@ -453,12 +400,12 @@ class WritePipeline:
                 continue
             for sequence, put_result in enumerate(result.results(), start=entry.sequence):
                 submission = attached.pending.get(sequence)
-                # A run that left through another node before may have been cut there differently: ours will come.
+                # A copy sent through another node may be batched differently. A local batch waits for its own copy.
                 if submission is not None and submission.requests == 1:
                     self._complete(attached, submission, put_result)
 
     def take_results(self) -> Iterator[tuple[int, list[tuple[int, Result]]]]:
-        """(session, its answers as (sequence, result)) since the last call."""
+        """Yield each session that has new results, with its (sequence, result) pairs."""
         for session, attached in self._with_results.items():
             results, attached.results = attached.results, []
             yield session, results
@@ -467,11 +414,9 @@ class WritePipeline:
             self._forwards.clear()
 
     def take_new_sessions(self) -> list[tuple[int, int]]:
-        """(number, session) since the last call."""
+        """Return the (number, session) pairs opened since the last call."""
         opened, self._new_sessions = self._new_sessions, []
         return opened
-
-    # Helpers
 
     def _stamp_origin(self, proposal: Proposal) -> Proposal:
         origin = proposal.batch.origin
@@ -483,7 +428,6 @@ class WritePipeline:
         return proposal
 
     def _take_local(self, requests_max: int, bytes_max: int, *, at_least_one: bool) -> list[Submission]:
-        """Own entries for a batch. From now on they may have been proposed."""
         taken = self._local.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one)
         for submission in taken:
             if submission.session:
@@ -492,7 +436,6 @@ class WritePipeline:
         return taken
 
     def _requeue(self, sent: Iterable[Submission]) -> None:
-        """These may be lost. Those that somebody waits for are put back, to leave once more."""
         pending = [submission for submission in sent if self._is_pending(submission)]
         for submission in pending:
             if submission.session:
@@ -500,22 +443,21 @@ class WritePipeline:
         self._local.put_back(pending)
 
     def _purge_cancelled(self) -> None:
-        """Clients that try again and again while nobody leads leave nothing behind."""
+        """Keep the queue bounded while clients time out and retry without a leader."""
         if self._local.requests > 2 * self._pending_count + _CANCELLED_MAX:
             self._local.purge_cancelled()
 
     def _is_pending(self, submission: Submission) -> bool:
-        """Whether somebody waits for this very copy."""
+        """Return whether a client is waiting for this copy of the entry, as opposed to a resubmitted one."""
         if not submission.session:
             return submission.entry.open_session.number in self._open_requests
         attached = self._attached.get(submission.session)
         return attached is not None and attached.pending.get(submission.sequence) is submission
 
     def _is_cancelled(self, submission: Submission) -> bool:
-        """Whether somebody waited for it, and nobody does any more. Entries that nobody ever waits for still leave."""
-        return not self._is_pending(submission) and (
-            submission.session > 0 or submission.entry.HasField("open_session")
-        )
+        if self._is_pending(submission):
+            return False
+        return submission.session > 0 or submission.entry.HasField("open_session")  # other entries are never pending
 
     def _complete(self, attached: _AttachedSession, submission: Submission | None, result: Result) -> None:
         if submission is None:
@@ -536,52 +478,52 @@ class WritePipeline:
 
 
 class Proposals:
-    """``requests_max``: a batch of so many requests is full, and does not wait for more."""
+    """The leader's proposals in flight, and its batching policy.
+
+    An idle leader proposes immediately. A busy one waits until as many requests are queued as are in flight, or
+    `requests_max`. A steady load thus spreads evenly over a few slots, without a timer and at any round-trip time.
+    """
 
     def __init__(self, paxos: Paxos, writes: WritePipeline, *, requests_max: int) -> None:
         self._paxos = paxos
         self._writes = writes
         self._requests_max = requests_max
         self.in_flight: dict[ProposalId, Proposal] = {}
-        """In flight, or lost without this node knowing it yet."""
 
     @property
     def next_is_due(self) -> bool:
-        """Whether to propose now what waits, or to let it grow while what is in flight is on its way."""
+        """Whether to propose now rather than let the batch grow."""
         queued = self._writes.queued_count
         if not queued or not self._paxos.window_free:
             return False
         return queued >= min(sum([proposal.requests for proposal in self.in_flight.values()]), self._requests_max)
 
     def propose_queued(self, now: float) -> None:
-        """Proposes what waits, in as many slots as are due."""
+        """Propose all batches that are due."""
         while self.next_is_due and (proposal := self._writes.take_batch()) is not None:
             self.propose(proposal, now)
 
     def propose(self, proposal: Proposal, now: float) -> None:
-        """Proposes it in the next slot. The caller has seen that the window has room."""
+        """Propose a batch in the next slot. The proposal window must not be full."""
         proposal.batch.origin.round = self._paxos.ballot.round
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 
     def pop(self, proposal_id: ProposalId) -> Proposal:
-        """Takes out a proposal whose slot is decided, or that is lost."""
+        """Remove and return a proposal that is decided or lost."""
         return self.in_flight.pop(proposal_id)
 
     def discard_decided(self, decided: Iterable[DecidedValue]) -> None:
-        """Takes out those that were proposed here, where nobody wants to know what became of them."""
+        """Remove decided proposals that will not be applied."""
         for item in decided:
             if item.proposal_id is not None:
                 self.pop(item.proposal_id)
 
     def discard_lost(self, lost: list[ProposalId]) -> None:
-        """Takes them out. Their entries wait again already: proposals are lost only after the leader has changed."""
+        """Remove lost proposals and clear `lost`. The preceding leader change has already requeued their entries."""
         for proposal_id in lost:
             self.pop(proposal_id)
         lost.clear()
 
     def requeue_all(self) -> None:
-        """The leader has changed, and what was in flight may be lost: its entries wait to be sent again.
-
-        The proposals themselves stay here until the core has said what became of each.
-        """
+        """Requeue all entries in flight after a leader change. Proposals stay until they are decided or lost."""
         self._writes.resend(self.in_flight.values())

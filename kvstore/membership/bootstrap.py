@@ -1,46 +1,41 @@
-"""How a cluster comes into being, once: every node hears from every other who it is, and that it heard the same.
+"""Cluster bootstrap: the initial peers agree on each other's storage ids, from which the cluster id is derived.
 
-Each node knows the nodes it was told of (``--peers``) by number and address. It asks each, again and again, for its
-birth id and for the births it has heard so far, and believes about a node only what that node says itself. It forms
-when its set is complete and every other node has answered with the same complete set. The cluster's id is a digest of
-that set.
+Each node polls the others in `--peers` with `Hello`, and learns a peer's storage id only from that peer. It finishes
+when its set of ids is complete and every peer has replied with the same set.
 
-No two nodes can form with different sets. Say 1 forms with S while 3 forms with T. 1 counts only answers to questions
-it asked after its set became S (``generation``), so 3 had S at some moment t while 1 had S and until 1 formed; for the
-same reason 1 had T at some moment u while 3 had T and until 3 formed. A formed node's set stays. So t lies before 3
-came to T, hence before u; and u lies before 1 came to S, hence before t: impossible. A node that crashes between
-deciding and storing has told nobody: it answers with a cluster id only once that is stored (``stored``).
+Two nodes cannot finish with different sets. Suppose A finishes with S and B with T. A counts only replies to queries
+sent after its set last became S (`generation`), so B held S at a time t after A's last change. Likewise, A held T at a
+time u after B's last change. But t precedes B's last change, and thus u; and u precedes A's last change, and thus t: a
+contradiction. A node announces the cluster id only after persisting it, so a crash before that is harmless.
 
-A node that has not formed and meets one that has adopts its set if it is in it under its own birth id. If the set has
-another birth id for its number, its disk was wiped or replaced, and it must not vote (L11).
+A node that reaches an already bootstrapped peer adopts its set if the set contains the node's own storage id. A
+different id means that its data directory was replaced, and it must not vote (the Log integrity invariant).
 """
 
+import asyncio
 import hashlib
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
+from random import Random
 from typing import Final
 
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
+from kvstore.transport.wire import call_hello
 
-__all__ = [
-    "STORAGE_ID_BYTES",
-    "BootstrapFailure",
-    "ClusterBootstrap",
-    "ClusterIdentity",
-    "HelloQuery",
-    "derive_cluster_id",
-    "normalize_peers",
-]
+logger = logging.getLogger(__name__)
 
 STORAGE_ID_BYTES: Final = 16
+_POLL_INTERVAL_S: Final = 0.1
+_REPORT_INTERVAL_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterIdentity:
-    """The cluster's identity: 8 bytes, as an unsigned number not zero, and who its first members are."""
+    """The non-zero 8-byte cluster id and the storage ids of the initial members."""
 
     cluster_id: bytes
     storage_ids: Mapping[NodeId, bytes]
@@ -48,21 +43,21 @@ class ClusterIdentity:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapFailure:
-    """This node can never be part of the cluster that it was told of, as things are. ``reason`` says what to do."""
+    """This node cannot join the configured cluster. `reason` is a message for the operator."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class HelloQuery:
-    """A request, and which state of our knowledge it carries: needed to judge its answer."""
+    """A `Hello` request, with the generation of the set of storage ids that it carries."""
 
     request: pb.HelloRequest
     generation: int
 
 
 def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
-    """8 bytes that every node derives alike from the same set, never all zero: etcd's clients take 0 for unknown."""
+    """Hash the storage ids to 8 bytes. The result is never zero, which etcd clients treat as unknown."""
     digest = hashlib.sha256()
     for node_id in sorted(storage_ids):
         digest.update(node_id.to_bytes(8, "big") + storage_ids[node_id])
@@ -71,14 +66,17 @@ def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
 
 
 def normalize_peers(peers: Mapping[NodeId, str]) -> str:
-    """``1=host:port,2=host:port``, by number: equal for equal sets, however they were written."""
+    """Return the canonical form of a peer list: `1=host:port,2=host:port`, sorted by node id."""
     return ",".join(f"{node_id}={peers[node_id]}" for node_id in sorted(peers))
 
 
 class ClusterBootstrap:
-    """Pure: hears answers, gives questions and answers. ``peers`` has this node too; ``formed`` is what was stored.
+    """The sans-I/O state machine of cluster bootstrap, driven by `bootstrap_cluster`.
 
-    ``settings`` are what else all must have been told alike, in words.
+    Args:
+        peers: Addresses of all initial members, including this node.
+        settings: Description of further settings that must be equal on all members.
+        identity: The persisted result of an earlier bootstrap, if any.
     """
 
     def __init__(
@@ -90,11 +88,12 @@ class ClusterBootstrap:
         settings: str = "",
         identity: ClusterIdentity | None = None,
     ) -> None:
-        assert len(storage_id) == STORAGE_ID_BYTES, f"a birth id of {len(storage_id)} bytes"
+        assert len(storage_id) == STORAGE_ID_BYTES, f"storage id has {len(storage_id)} bytes"
         assert node_id in peers or identity is not None, f"node {node_id} is not among the peers {sorted(peers)}"
         self.node_id = node_id
         self.peers = dict(sorted(peers.items()))
         self.outcome: ClusterIdentity | BootstrapFailure | None = identity
+        self.others = [peer for peer in self.peers if peer != node_id]
         self._storage_id = storage_id
         self._peers_text = normalize_peers(peers) + (f" with {settings}" if settings else "")
         self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
@@ -104,17 +103,14 @@ class ClusterBootstrap:
         self._finish_if_confirmed()
 
     @property
-    def others(self) -> dict[NodeId, str]:
-        return {node_id: address for node_id, address in self.peers.items() if node_id != self.node_id}
-
-    @property
     def waiting_for(self) -> tuple[NodeId, ...]:
-        """Those that have not said who they are or not confirmed the whole set yet."""
+        """The peers that have not yet confirmed the complete set of storage ids."""
         if self.outcome is not None:
             return ()
         return tuple(node_id for node_id in self.others if node_id not in self._confirmed)
 
     def make_query(self) -> HelloQuery:
+        """Build the next request to send to a peer."""
         request = pb.HelloRequest(
             protocol_version=PROTOCOL_VERSION,
             node_id=self.node_id,
@@ -125,7 +121,7 @@ class ClusterBootstrap:
         return HelloQuery(request, self._generation)
 
     def on_reply(self, node_id: NodeId, query: HelloQuery, reply: pb.HelloReply) -> None:
-        """What the node at ``node_id``'s address answered to ``question``."""
+        """Process the reply to `query` that came from the address of `node_id`. This may set `outcome`."""
         if self.outcome is not None:
             return
         if reply.error:
@@ -143,7 +139,7 @@ class ClusterBootstrap:
             self._record_peer(node_id, query.generation, reply)
 
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
-        """The answer for another node: who we are, what we know, and why it can never belong to us, if so."""
+        """Return this node's identity and known storage ids, with an error if the caller can never join it."""
         storage_ids = self._persisted.storage_ids if self._persisted else self._storage_ids
         return pb.HelloReply(
             node_id=self.node_id,
@@ -155,8 +151,8 @@ class ClusterBootstrap:
         )
 
     def on_persisted(self, identity: ClusterIdentity) -> None:
-        """The outcome is on the disk: from now on others may rely on it."""
-        assert identity == self.outcome, "only what was decided is stored"
+        """Start announcing the cluster identity, which is now durable."""
+        assert identity == self.outcome, "the persisted identity differs from the outcome"
         self._persisted = identity
 
     def _record_peer(self, node_id: NodeId, generation: int, reply: pb.HelloReply) -> None:
@@ -164,8 +160,8 @@ class ClusterBootstrap:
             duplicates = [other for other, storage_id in self._storage_ids.items() if storage_id == reply.storage_id]
             if duplicates:
                 self._fail(
-                    f"nodes {duplicates[0]} and {node_id} have one birth id, {reply.storage_id.hex()}: a directory was "
-                    "copied; give one of them an empty one"
+                    f"nodes {duplicates[0]} and {node_id} have the same storage id {reply.storage_id.hex()}: "
+                    "a data directory was copied; start one of them with an empty directory"
                 )
                 return
             self._storage_ids[node_id] = reply.storage_id
@@ -180,11 +176,13 @@ class ClusterBootstrap:
         storage_ids = _decode_storage_ids(reply)
         if derive_cluster_id(storage_ids) != reply.cluster_id:
             self._fail(
-                f"node {node_id} names cluster {reply.cluster_id.hex()}, "
-                f"but its members make {derive_cluster_id(storage_ids).hex()}"
+                f"node {node_id} reports cluster id {reply.cluster_id.hex()}, "
+                f"but its members' storage ids hash to {derive_cluster_id(storage_ids).hex()}"
             )
         elif storage_ids.get(self.node_id) != self._storage_id:
-            self._fail(_describe_non_member(self.node_id, self._storage_id, reply.cluster_id, storage_ids))
+            self._fail(
+                _describe_non_member(self.node_id, self._storage_id, ClusterIdentity(reply.cluster_id, storage_ids))
+            )
         elif sorted(storage_ids) != sorted(self.peers):
             self._fail(_describe_peers_mismatch(self.node_id, self._peers_text, node_id, reply.peers))
         else:
@@ -203,37 +201,33 @@ class ClusterBootstrap:
         if request.protocol_version != PROTOCOL_VERSION:
             return (
                 f"node {caller} speaks protocol version {request.protocol_version}, "
-                f"node {self.node_id} {PROTOCOL_VERSION}"
+                f"node {self.node_id} version {PROTOCOL_VERSION}"
             )
         if caller == self.node_id and request.storage_id != self._storage_id:
-            return f"node {caller} calls node {self.node_id}: two nodes run under one id"
+            return f"two nodes are running with node id {caller}"
         if self._persisted is not None:
             if self._persisted.storage_ids.get(caller) != request.storage_id:
-                return _describe_non_member(
-                    caller, request.storage_id, self._persisted.cluster_id, self._persisted.storage_ids
-                )
+                return _describe_non_member(caller, request.storage_id, self._persisted)
             return None
         if request.peers != self._peers_text:
             return _describe_peers_mismatch(caller, request.peers, self.node_id, self._peers_text)
         return None
 
 
-def _describe_non_member(
-    node_id: NodeId, storage_id: bytes, cluster_id: bytes, storage_ids: Mapping[NodeId, bytes]
-) -> str:
+def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterIdentity) -> str:
+    cluster, storage_ids = identity.cluster_id.hex(), identity.storage_ids
     if node_id not in storage_ids:
-        members = ", ".join(str(member) for member in sorted(storage_ids))
-        return f"cluster {cluster_id.hex()} was formed by nodes {members}: node {node_id} is not one of them"
+        return f"node {node_id} is not a member of cluster {cluster}, which has nodes {sorted(storage_ids)}"
     return (
-        f"this node's data directory was wiped or replaced: the cluster {cluster_id.hex()} knows node {node_id} by "
-        f"birth id {storage_ids[node_id].hex()}, this directory has {storage_id.hex()}; it may lack promises "
-        "and must not vote (L11). Start it with its former directory, be it an old copy; without one the others go on "
-        "alone, or make a new cluster from a backup"
+        f"this node's data directory was wiped or replaced: the cluster {cluster} knows node {node_id} by "
+        f"storage id {storage_ids[node_id].hex()}, but this directory has {storage_id.hex()}. The node may have lost "
+        "promises and must not vote. Start it with its original directory, even an old copy; otherwise run the "
+        "cluster without it, or restore a new cluster from a backup"
     )
 
 
-def _describe_peers_mismatch(one: NodeId, one_peers: str, other: NodeId, other_peers: str) -> str:
-    return f"--peers differ: node {one} was told {one_peers}, node {other} was told {other_peers}; give all the same"
+def _describe_peers_mismatch(node_id: NodeId, peers: str, other: NodeId, other_peers: str) -> str:
+    return f"--peers differ: node {node_id} has {peers}, node {other} has {other_peers}; use the same on all nodes"
 
 
 def _encode_storage_ids(storage_ids: Mapping[NodeId, bytes]) -> list[pb.MemberIdentity]:
@@ -241,6 +235,40 @@ def _encode_storage_ids(storage_ids: Mapping[NodeId, bytes]) -> list[pb.MemberId
 
 
 def _decode_storage_ids(reply: pb.HelloReply) -> dict[NodeId, bytes]:
-    return {
-        NodeId(member.node_id): member.storage_id for member in sorted(reply.known, key=lambda member: member.node_id)
-    }
+    members = sorted(reply.known, key=lambda member: member.node_id)
+    return {NodeId(member.node_id): member.storage_id for member in members}
+
+
+async def bootstrap_cluster(bootstrap: ClusterBootstrap, *, rng: Random) -> ClusterIdentity | BootstrapFailure:
+    """Poll all initial peers until the bootstrap succeeds or fails. The caller must serve `Hello` meanwhile."""
+    if bootstrap.outcome is not None:
+        return bootstrap.outcome
+    tasks = [asyncio.create_task(_poll_peer(bootstrap, node_id, rng)) for node_id in bootstrap.others]
+    tasks.append(asyncio.create_task(_report_progress(bootstrap)))
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done:
+            task.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    assert bootstrap.outcome is not None
+    return bootstrap.outcome
+
+
+async def _poll_peer(bootstrap: ClusterBootstrap, node_id: NodeId, rng: Random) -> None:
+    while True:
+        query = bootstrap.make_query()
+        if (reply := await call_hello(bootstrap.peers[node_id], query.request)) is not None:
+            bootstrap.on_reply(node_id, query, reply)
+        if bootstrap.outcome is not None:
+            return
+        await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
+
+
+async def _report_progress(bootstrap: ClusterBootstrap) -> None:
+    while True:
+        await asyncio.sleep(_REPORT_INTERVAL_S)
+        peers = normalize_peers({node_id: bootstrap.peers[node_id] for node_id in bootstrap.waiting_for})
+        logger.info("waiting for initial peers to bootstrap the cluster", extra={"peers": peers})

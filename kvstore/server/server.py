@@ -28,7 +28,7 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvstore.api import ApiError, all_methods
 from kvstore.bootstrap import SnapshotNeeded, mark_log_rolled_back, open_log, open_store, recover_replica
 from kvstore.frontend import Frontend
-from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity
+from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity, bootstrap_cluster
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
@@ -52,7 +52,6 @@ from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.interface import ClusterInfo
 from kvstore.storage.interface import ClusterInfo as StoredFormation
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
-from kvstore.transport.hello import bootstrap_cluster
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
 from kvstore.transport.transport import MessageFilter, PeerTransport, allow_all
 

@@ -1,1 +1,1 @@
-"""How nodes find each other and what carries their messages, which may be lost. Start at ``formation``."""
+"""Best-effort messaging and snapshot transfer between nodes, over gRPC. Start at `transport`."""

@@ -1,16 +1,15 @@
-"""The messages of ``kvstore.paxos`` and ``kvstore.replica`` as bytes, and back: each kind's two ways side by side.
+"""Conversion between the message dataclasses of `kvstore.paxos` and `kvstore.replica` and their protobuf form.
 
-The rooms inside speak frozen dataclasses, the wire speaks ``kvproto.paxos_pb2``; nobody else knows both. What comes in
-is *well formed*: beside what ``parts`` sees to, lists are ordered as the core may assume. So an assertion in the core
-means a wrong core, never a strange peer. Whether a message is *right* (its ballot, its sender) is the core's to judge.
+Decoding checks required fields, number ranges and the order of lists, so that a peer cannot trigger an assertion in the
+Paxos core. The core itself checks ballots and senders.
 
-Protobufs are filled in place: handing a finished message to another's constructor copies it, and an Accept may hold
-hundreds of kilobytes.
+Encoding fills protobufs in place, because constructors copy submessages and an Accept can be large.
 """
 
 import itertools
+import math
 from collections.abc import Callable
-from typing import Any, Final, get_args
+from typing import Any, Final, assert_never, get_args
 
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
@@ -18,8 +17,10 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
+    AcceptedEntry,
     CatchUp,
     Decided,
+    DecidedEntry,
     Heartbeat,
     HeartbeatReply,
     Message,
@@ -31,6 +32,7 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.replica.messages import (
     Forward,
     ForwardRejected,
@@ -41,334 +43,431 @@ from kvstore.replica.messages import (
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.transport.wire import (
-    MalformedMessage,
-    accepted_in,
-    decided_in,
-    decode_ballot,
-    decode_ballot_or_zero,
-    decode_seconds,
-    decode_slot,
-    decode_value,
-    decode_value_slot,
-    encode_ballot,
-    encode_entry,
-    encode_value,
-)
-
-__all__ = ["PeerMessage", "decode", "decode_messages", "encode"]
+from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
 
 PeerMessage = Message | ReplicaMessage
 
 
 def encode(message: PeerMessage) -> bytes:
-    """A serialized ``PeerMessage``. A number that its field cannot hold is a fault of ours: ValueError."""
-    field, put = _TO_WIRE[type(message)]
+    """Serialize a message. Raises `ValueError` if a number does not fit its field."""
+    field, fill = _TO_WIRE[type(message)]
     out = pb.PeerMessage()
-    put(getattr(out, field), message)
+    fill(getattr(out, field), message)
     return out.SerializeToString()
 
 
 def decode(raw: bytes) -> PeerMessage:
-    """What ``encode`` encoded; MalformedMessage for anything that it cannot have made."""
+    """Parse and validate one message. Raises `MalformedMessage`."""
     try:
         message = pb.PeerMessage.FromString(raw)
     except DecodeError as error:
-        raise MalformedMessage(f"{len(raw)} bytes are not a message: {error}") from error
+        raise MalformedMessage(f"cannot parse a message of {len(raw)} bytes: {error}") from error
     return _from_wire(message)
 
 
 def decode_messages(frame: pb.Frame) -> list[PeerMessage]:
-    """The frame's messages, in their order; MalformedMessage if any of them is malformed."""
-    return [_from_wire(message) for message in frame.messages[:]]  # a copy of the list is read faster than itself
+    """Validate and return a frame's messages. Raises `MalformedMessage` if any is invalid."""
+    return [_from_wire(message) for message in frame.messages[:]]  # a slice iterates faster than the container
 
 
 def _from_wire(message: pb.PeerMessage) -> PeerMessage:
     kind = message.WhichOneof("kind")
     if kind is None:
-        raise MalformedMessage("a message of no known kind")
+        raise MalformedMessage("unknown message kind")
     return _FROM_WIRE[kind](getattr(message, kind))
 
 
-# Each round
+# Replication
 
 
-def _put_accept(out: pb.Accept, message: Accept) -> None:
-    encode_ballot(out.ballot, message.ballot)
+def _encode_accept(out: pb.Accept, message: Accept) -> None:
+    _encode_ballot(out.ballot, message.ballot)
     out.slot = message.slot
-    encode_value(out.value, message.value)
+    _encode_value(out.value, message.value)
     out.decided_end = message.decided_end
 
 
-def _accept(wire: pb.Accept) -> Accept:
-    return Accept(decode_ballot(wire), decode_value_slot(wire), decode_value(wire), decode_slot(wire, "decided_end"))
+def _decode_accept(wire: pb.Accept) -> Accept:
+    return Accept(
+        _decode_ballot(wire), _decode_value_slot(wire), _decode_value(wire), _decode_slot(wire, "decided_end")
+    )
 
 
-def _put_accepted(out: pb.Accepted, message: Accepted) -> None:
-    encode_ballot(out.ballot, message.ballot)
+def _encode_accepted(out: pb.Accepted, message: Accepted) -> None:
+    _encode_ballot(out.ballot, message.ballot)
     out.start = message.start
     out.end = message.end
 
 
-def _accepted(wire: pb.Accepted) -> Accepted:
-    start, end = decode_slot(wire, "start"), decode_slot(wire, "end")
+def _decode_accepted(wire: pb.Accepted) -> Accepted:
+    start, end = _decode_slot(wire, "start"), _decode_slot(wire, "end")
     if start >= end:
-        raise MalformedMessage(f"a run of accepted slots that is empty: [{start}, {end})")
-    return Accepted(decode_ballot(wire), start, end)
+        raise MalformedMessage(f"Accepted has the empty slot range [{start}, {end})")
+    return Accepted(_decode_ballot(wire), start, end)
 
 
-def _put_nack(out: pb.Nack, message: Nack) -> None:
-    encode_ballot(out.promised, message.promised)
+def _encode_nack(out: pb.Nack, message: Nack) -> None:
+    _encode_ballot(out.promised, message.promised)
 
 
-def _nack(wire: pb.Nack) -> Nack:
-    return Nack(decode_ballot(wire, "promised"))
+def _decode_nack(wire: pb.Nack) -> Nack:
+    return Nack(_decode_ballot(wire, "promised"))
 
 
-def _put_heartbeat(out: pb.Heartbeat, message: Heartbeat) -> None:
-    encode_ballot(out.ballot, message.ballot)
+def _encode_heartbeat(out: pb.Heartbeat, message: Heartbeat) -> None:
+    _encode_ballot(out.ballot, message.ballot)
     out.decided_end = message.decided_end
     out.read_round = message.read_round
     out.sent_at = message.sent_at
     out.quorum_rto_s = message.quorum_rto_s
 
 
-def _heartbeat(wire: pb.Heartbeat) -> Heartbeat:
+def _decode_heartbeat(wire: pb.Heartbeat) -> Heartbeat:
     return Heartbeat(
-        decode_ballot(wire),
-        decode_slot(wire, "decided_end"),
+        _decode_ballot(wire),
+        _decode_slot(wire, "decided_end"),
         wire.read_round,
-        decode_seconds(wire, "sent_at"),
-        decode_seconds(wire, "quorum_rto_s"),
+        _decode_seconds(wire, "sent_at"),
+        _decode_seconds(wire, "quorum_rto_s"),
     )
 
 
-def _put_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> None:
-    encode_ballot(out.ballot, message.ballot)
+def _encode_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> None:
+    _encode_ballot(out.ballot, message.ballot)
     out.read_round = message.read_round
     out.sent_at = message.sent_at
     out.decided_end = message.decided_end
     out.lease_s = message.lease_s
 
 
-def _heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
+def _decode_heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
     return HeartbeatReply(
-        decode_ballot(wire),
+        _decode_ballot(wire),
         wire.read_round,
-        decode_seconds(wire, "sent_at"),
-        decode_slot(wire, "decided_end"),
-        decode_seconds(wire, "lease_s"),
+        _decode_seconds(wire, "sent_at"),
+        _decode_slot(wire, "decided_end"),
+        _decode_seconds(wire, "lease_s"),
     )
 
 
 # Elections
 
 
-def _put_pre_vote(out: pb.PreVote, message: PreVote) -> None:
+def _encode_pre_vote(out: pb.PreVote, message: PreVote) -> None:
     out.pre_vote_id = message.pre_vote_id
 
 
-def _pre_vote(wire: pb.PreVote) -> PreVote:
+def _decode_pre_vote(wire: pb.PreVote) -> PreVote:
     return PreVote(wire.pre_vote_id)
 
 
-def _put_pre_vote_reply(out: pb.PreVoteReply, message: PreVoteReply) -> None:
+def _encode_pre_vote_reply(out: pb.PreVoteReply, message: PreVoteReply) -> None:
     out.pre_vote_id = message.pre_vote_id
     out.has_live_leader = message.has_live_leader
-    encode_ballot(out.promised, message.promised)
+    _encode_ballot(out.promised, message.promised)
     out.decided_end = message.decided_end
 
 
-def _pre_vote_reply(wire: pb.PreVoteReply) -> PreVoteReply:
-    promised = decode_ballot_or_zero(wire, "promised")
-    return PreVoteReply(wire.pre_vote_id, wire.has_live_leader, promised, decode_slot(wire, "decided_end"))
+def _decode_pre_vote_reply(wire: pb.PreVoteReply) -> PreVoteReply:
+    promised = _decode_ballot_or_zero(wire, "promised")
+    return PreVoteReply(wire.pre_vote_id, wire.has_live_leader, promised, _decode_slot(wire, "decided_end"))
 
 
-def _put_prepare(out: pb.Prepare, message: Prepare) -> None:
-    encode_ballot(out.ballot, message.ballot)
+def _encode_prepare(out: pb.Prepare, message: Prepare) -> None:
+    _encode_ballot(out.ballot, message.ballot)
     out.from_slot = message.from_slot
     if message.transferred_from is not None:
-        encode_ballot(out.transferred_from, message.transferred_from)
+        _encode_ballot(out.transferred_from, message.transferred_from)
 
 
-def _prepare(wire: pb.Prepare) -> Prepare:
-    transferred_from = decode_ballot(wire, "transferred_from") if wire.HasField("transferred_from") else None
-    return Prepare(decode_ballot(wire), decode_slot(wire, "from_slot"), transferred_from)
+def _decode_prepare(wire: pb.Prepare) -> Prepare:
+    transferred_from = _decode_ballot(wire, "transferred_from") if wire.HasField("transferred_from") else None
+    return Prepare(_decode_ballot(wire), _decode_slot(wire, "from_slot"), transferred_from)
 
 
-def _put_promise(out: pb.Promise, message: Promise) -> None:
-    encode_ballot(out.ballot, message.ballot)
+def _encode_promise(out: pb.Promise, message: Promise) -> None:
+    _encode_ballot(out.ballot, message.ballot)
     out.from_slot = message.from_slot
     for entry in message.accepted:
-        encode_entry(out.accepted.add(), entry)
+        _encode_entry(out.accepted.add(), entry)
     out.last_page = message.next_slot is None
     out.next_slot = message.next_slot or 0
     out.decided_end = message.decided_end
     out.first_slot = message.first_slot
 
 
-def _promise(wire: pb.Promise) -> Promise:
-    from_slot = decode_slot(wire, "from_slot")
-    next_slot = None if wire.last_page else decode_slot(wire, "next_slot")
+def _decode_promise(wire: pb.Promise) -> Promise:
+    from_slot = _decode_slot(wire, "from_slot")
+    next_slot = None if wire.last_page else _decode_slot(wire, "next_slot")
     if next_slot is None and wire.next_slot:
-        raise MalformedMessage(f"a last page of a promise that goes on at slot {wire.next_slot}")
+        raise MalformedMessage(f"last Promise page has next_slot {wire.next_slot}")
     if next_slot is not None and next_slot <= from_slot:
-        raise MalformedMessage(f"a page of a promise from slot {from_slot} goes on at slot {next_slot}")
-    entries = accepted_in(wire.accepted)
+        raise MalformedMessage(f"Promise page from slot {from_slot} has next_slot {next_slot}")
+    entries = tuple(AcceptedEntry(*_decode_entry(entry)) for entry in wire.accepted)
     expected = int(from_slot)
     for entry in entries:
         if entry.slot < expected or (next_slot is not None and entry.slot >= next_slot):
             raise MalformedMessage(f"slot {entry.slot} is out of order in the page [{from_slot}, {next_slot})")
         expected = entry.slot + 1
     return Promise(
-        ballot=decode_ballot(wire),
+        ballot=_decode_ballot(wire),
         from_slot=from_slot,
         accepted=entries,
         next_slot=next_slot,
-        decided_end=decode_slot(wire, "decided_end"),
-        first_slot=decode_slot(wire, "first_slot"),
+        decided_end=_decode_slot(wire, "decided_end"),
+        first_slot=_decode_slot(wire, "first_slot"),
     )
 
 
-def _put_transfer(out: pb.Transfer, message: Transfer) -> None:
-    encode_ballot(out.ballot, message.ballot)
+def _encode_transfer(out: pb.Transfer, message: Transfer) -> None:
+    _encode_ballot(out.ballot, message.ballot)
 
 
-def _transfer(wire: pb.Transfer) -> Transfer:
-    return Transfer(decode_ballot(wire))
+def _decode_transfer(wire: pb.Transfer) -> Transfer:
+    return Transfer(_decode_ballot(wire))
 
 
-# Who is behind
+# Catch-up
 
 
-def _put_catch_up(out: pb.CatchUp, message: CatchUp) -> None:
+def _encode_catch_up(out: pb.CatchUp, message: CatchUp) -> None:
     out.from_slot = message.from_slot
 
 
-def _catch_up(wire: pb.CatchUp) -> CatchUp:
-    return CatchUp(decode_slot(wire, "from_slot"))
+def _decode_catch_up(wire: pb.CatchUp) -> CatchUp:
+    return CatchUp(_decode_slot(wire, "from_slot"))
 
 
-def _put_decided(out: pb.Decided, message: Decided) -> None:
+def _encode_decided(out: pb.Decided, message: Decided) -> None:
     for entry in message.entries:
-        encode_entry(out.values.add(), entry)
+        _encode_entry(out.values.add(), entry)
     out.decided_end = message.decided_end
 
 
-def _decided(wire: pb.Decided) -> Decided:
-    entries = decided_in(wire.values)
-    decided_end = decode_slot(wire, "decided_end")
-    for before, entry in itertools.pairwise(entries):
-        if entry.slot != before.slot + 1:
-            raise MalformedMessage(f"a gap between the decided slots {before.slot} and {entry.slot}")
+def _decode_decided(wire: pb.Decided) -> Decided:
+    entries = tuple(DecidedEntry(*_decode_entry(entry)) for entry in wire.values)
+    decided_end = _decode_slot(wire, "decided_end")
+    for previous, entry in itertools.pairwise(entries):
+        if entry.slot != previous.slot + 1:
+            raise MalformedMessage(f"gap between decided slots {previous.slot} and {entry.slot}")
     if entries and entries[-1].slot >= decided_end:
-        raise MalformedMessage(f"slot {entries[-1].slot} is sent as decided by a peer that decided up to {decided_end}")
+        raise MalformedMessage(f"decided slot {entries[-1].slot} is not below decided_end {decided_end}")
     return Decided(entries, decided_end)
 
 
-def _put_snapshot_offer(out: pb.SnapshotOffer, message: SnapshotOffer) -> None:
+def _encode_snapshot_offer(out: pb.SnapshotOffer, message: SnapshotOffer) -> None:
     out.first_slot = message.first_slot
     out.decided_end = message.decided_end
 
 
-def _snapshot_offer(wire: pb.SnapshotOffer) -> SnapshotOffer:
-    return SnapshotOffer(decode_slot(wire, "first_slot"), decode_slot(wire, "decided_end"))
+def _decode_snapshot_offer(wire: pb.SnapshotOffer) -> SnapshotOffer:
+    return SnapshotOffer(_decode_slot(wire, "first_slot"), _decode_slot(wire, "decided_end"))
 
 
-# Between replicas
+# Replica messages
 
 
-def _put_forward(out: pb.Forward, message: Forward) -> None:
+def _encode_forward(out: pb.Forward, message: Forward) -> None:
     out.number = message.number
     out.batch.CopyFrom(message.batch)
 
 
-def _forward(wire: pb.Forward) -> Forward:
+def _decode_forward(wire: pb.Forward) -> Forward:
     return Forward(wire.number, wire.batch)
 
 
-def _put_forward_rejected(out: pb.ForwardRejected, message: ForwardRejected) -> None:
+def _encode_forward_rejected(out: pb.ForwardRejected, message: ForwardRejected) -> None:
     out.number = message.number
 
 
-def _forward_rejected(wire: pb.ForwardRejected) -> ForwardRejected:
+def _decode_forward_rejected(wire: pb.ForwardRejected) -> ForwardRejected:
     return ForwardRejected(wire.number)
 
 
-def _put_read_index(out: pb.ReadIndex, message: ReadIndex) -> None:
+def _encode_read_index(out: pb.ReadIndex, message: ReadIndex) -> None:
     out.request = message.request
 
 
-def _read_index(wire: pb.ReadIndex) -> ReadIndex:
+def _decode_read_index(wire: pb.ReadIndex) -> ReadIndex:
     return ReadIndex(wire.request)
 
 
-def _put_read_index_reply(out: pb.ReadIndexReply, message: ReadIndexReply) -> None:
+def _encode_read_index_reply(out: pb.ReadIndexReply, message: ReadIndexReply) -> None:
     out.request = message.request
     out.confirmed = message.confirmed
     out.index = message.index
 
 
-def _read_index_reply(wire: pb.ReadIndexReply) -> ReadIndexReply:
-    return ReadIndexReply(wire.request, wire.confirmed, decode_slot(wire, "index"))
+def _decode_read_index_reply(wire: pb.ReadIndexReply) -> ReadIndexReply:
+    return ReadIndexReply(wire.request, wire.confirmed, _decode_slot(wire, "index"))
 
 
-def _put_lease_ttl(out: pb.LeaseTtl, message: LeaseTtl) -> None:
+def _encode_lease_ttl(out: pb.LeaseTtl, message: LeaseTtl) -> None:
     out.request = message.request
     out.renew = message.renew
     out.lease_ids.extend(message.lease_ids)
 
 
-def _lease_ttl(wire: pb.LeaseTtl) -> LeaseTtl:
+def _decode_lease_ttl(wire: pb.LeaseTtl) -> LeaseTtl:
     return LeaseTtl(wire.request, wire.renew, tuple(wire.lease_ids))
 
 
-def _put_lease_ttl_reply(out: pb.LeaseTtlReply, message: LeaseTtlReply) -> None:
+def _encode_lease_ttl_reply(out: pb.LeaseTtlReply, message: LeaseTtlReply) -> None:
     out.request = message.request
     out.lease_ids.extend(message.remaining_s)
     out.remaining_s.extend(message.remaining_s.values())
 
 
-def _lease_ttl_reply(wire: pb.LeaseTtlReply) -> LeaseTtlReply:
+def _decode_lease_ttl_reply(wire: pb.LeaseTtlReply) -> LeaseTtlReply:
     if len(wire.lease_ids) != len(wire.remaining_s):
-        raise MalformedMessage(f"{len(wire.remaining_s)} times for {len(wire.lease_ids)} leases")
+        raise MalformedMessage(f"{len(wire.remaining_s)} TTLs for {len(wire.lease_ids)} leases")
     return LeaseTtlReply(wire.request, dict(zip(wire.lease_ids, wire.remaining_s, strict=True)))
 
 
-def _put_state_digest(out: pb.StateDigest, message: StateDigest) -> None:
+def _encode_state_digest(out: pb.StateDigest, message: StateDigest) -> None:
     out.end = message.end
     out.digest = message.digest
     out.version = message.version
     out.start_slot = message.start_slot
 
 
-def _state_digest(wire: pb.StateDigest) -> StateDigest:
-    return StateDigest(decode_slot(wire, "end"), wire.digest, wire.version, decode_slot(wire, "start_slot"))
+def _decode_state_digest(wire: pb.StateDigest) -> StateDigest:
+    return StateDigest(_decode_slot(wire, "end"), wire.digest, wire.version, _decode_slot(wire, "start_slot"))
+
+
+# Fields
+
+
+def _encode_ballot(out: pb.Ballot, ballot: Ballot) -> None:
+    out.round, out.node_id = ballot
+
+
+def _encode_entry(out: pb.AcceptedValue | pb.DecidedValue, entry: AcceptedEntry | DecidedEntry) -> None:
+    out.slot = entry.slot
+    _encode_ballot(out.ballot, entry.ballot)
+    _encode_value(out.value, entry.value)
+
+
+def _encode_value(out: pb.Value, value: Value) -> None:
+    match value:
+        case Payload(data):
+            out.payload = data
+        case Noop():
+            out.noop.SetInParent()
+        case Configuration():
+            configuration = out.configuration
+            configuration.epoch = value.epoch
+            configuration.voters.extend(value.voters)
+            configuration.learners.extend(value.learners)
+            for node_id, address in value.addresses.items():
+                configuration.addresses[node_id] = address
+            configuration.lease_ms = value.lease_ms
+        case _:
+            assert_never(value)
+
+
+def _decode_slot(wire: Any, name: str) -> Slot:
+    number = getattr(wire, name)
+    if number > NUMBER_MAX:
+        raise MalformedMessage(f"{name} {number} exceeds {NUMBER_MAX}")
+    return Slot(number)
+
+
+def _decode_value_slot(wire: Any) -> Slot:
+    """Decode the slot of a value. The slot after it must be in range too."""
+    number = wire.slot
+    if number >= NUMBER_MAX:
+        raise MalformedMessage(f"slot {number} exceeds {NUMBER_MAX - 1}")
+    return Slot(number)
+
+
+def _decode_seconds(wire: Any, name: str) -> float:
+    seconds: float = getattr(wire, name)
+    if not math.isfinite(seconds):
+        raise MalformedMessage(f"{name} is {seconds}")
+    return seconds
+
+
+def _decode_ballot(wire: Any, name: str = "ballot") -> Ballot:
+    ballot = getattr(wire, name)
+    ballot_round, node_id = ballot.round, ballot.node_id
+    if 0 < ballot_round <= NUMBER_MAX and node_id:
+        return Ballot(ballot_round, node_id)
+    raise MalformedMessage(f"{wire.DESCRIPTOR.name} has the zero ballot {_decode_ballot_or_zero(wire, name)}")
+
+
+def _decode_ballot_or_zero(wire: Any, name: str) -> Ballot:
+    """Decode a promised ballot, which is zero on a node that has never promised."""
+    if not wire.HasField(name):
+        raise MalformedMessage(f"{wire.DESCRIPTOR.name} without {name}")
+    ballot = getattr(wire, name)
+    if ballot.round > NUMBER_MAX:
+        raise MalformedMessage(f"round {ballot.round} exceeds {NUMBER_MAX}")
+    if (ballot.round == 0) != (ballot.node_id == 0):
+        raise MalformedMessage(f"invalid ballot {ballot.round}.{ballot.node_id}")
+    return Ballot(ballot.round, NodeId(ballot.node_id))
+
+
+def _decode_value(wire: Any) -> Value:
+    value: pb.Value = wire.value
+    match value.WhichOneof("kind"):
+        case "payload":
+            return Payload(value.payload)
+        case "noop":
+            return Noop()
+        case "configuration":
+            return _decode_configuration(value.configuration)
+        case _:
+            raise MalformedMessage(f"{wire.DESCRIPTOR.name} in slot {wire.slot} without a value")
+
+
+def _decode_configuration(wire: pb.Configuration) -> Configuration:
+    voters, learners = tuple(wire.voters), tuple(wire.learners)
+    if not voters or list(voters) != sorted(set(voters)):
+        raise MalformedMessage(f"voters must be non-empty, sorted and distinct: {voters}")
+    if len(set(learners)) != len(learners) or set(voters) & set(learners):
+        raise MalformedMessage(f"learners must be distinct and not voters: learners {learners}, voters {voters}")
+    if 0 in voters or 0 in learners or 0 in wire.addresses:
+        raise MalformedMessage("configuration contains the invalid node id 0")
+    if wire.epoch > NUMBER_MAX:
+        raise MalformedMessage(f"epoch {wire.epoch} exceeds {NUMBER_MAX}")
+    return Configuration(
+        epoch=wire.epoch,
+        voters=tuple(NodeId(voter) for voter in voters),
+        learners=tuple(NodeId(learner) for learner in learners),
+        # Protobuf maps are unordered, but every replica must store the same encoding (the Determinism invariant).
+        addresses={NodeId(node_id): wire.addresses[node_id] for node_id in sorted(wire.addresses)},
+        lease_ms=wire.lease_ms,
+    )
+
+
+def _decode_entry(wire: pb.AcceptedValue | pb.DecidedValue) -> tuple[Slot, Ballot, Value]:
+    return _decode_value_slot(wire), _decode_ballot(wire), _decode_value(wire)
 
 
 _KINDS: Final[tuple[tuple[type[PeerMessage], str, Callable[[Any, Any], None], Callable[[Any], PeerMessage]], ...]] = (
-    (Accept, "accept", _put_accept, _accept),
-    (Accepted, "accepted", _put_accepted, _accepted),
-    (Nack, "nack", _put_nack, _nack),
-    (Heartbeat, "heartbeat", _put_heartbeat, _heartbeat),
-    (HeartbeatReply, "heartbeat_reply", _put_heartbeat_reply, _heartbeat_reply),
-    (PreVote, "pre_vote", _put_pre_vote, _pre_vote),
-    (PreVoteReply, "pre_vote_reply", _put_pre_vote_reply, _pre_vote_reply),
-    (Prepare, "prepare", _put_prepare, _prepare),
-    (Promise, "promise", _put_promise, _promise),
-    (Transfer, "transfer", _put_transfer, _transfer),
-    (CatchUp, "catch_up", _put_catch_up, _catch_up),
-    (Decided, "decided", _put_decided, _decided),
-    (SnapshotOffer, "snapshot_offer", _put_snapshot_offer, _snapshot_offer),
-    (Forward, "forward", _put_forward, _forward),
-    (ForwardRejected, "forward_rejected", _put_forward_rejected, _forward_rejected),
-    (ReadIndex, "read_index", _put_read_index, _read_index),
-    (ReadIndexReply, "read_index_reply", _put_read_index_reply, _read_index_reply),
-    (LeaseTtl, "lease_ttl", _put_lease_ttl, _lease_ttl),
-    (LeaseTtlReply, "lease_ttl_reply", _put_lease_ttl_reply, _lease_ttl_reply),
-    (StateDigest, "state_digest", _put_state_digest, _state_digest),
+    (Accept, "accept", _encode_accept, _decode_accept),
+    (Accepted, "accepted", _encode_accepted, _decode_accepted),
+    (Nack, "nack", _encode_nack, _decode_nack),
+    (Heartbeat, "heartbeat", _encode_heartbeat, _decode_heartbeat),
+    (HeartbeatReply, "heartbeat_reply", _encode_heartbeat_reply, _decode_heartbeat_reply),
+    (PreVote, "pre_vote", _encode_pre_vote, _decode_pre_vote),
+    (PreVoteReply, "pre_vote_reply", _encode_pre_vote_reply, _decode_pre_vote_reply),
+    (Prepare, "prepare", _encode_prepare, _decode_prepare),
+    (Promise, "promise", _encode_promise, _decode_promise),
+    (Transfer, "transfer", _encode_transfer, _decode_transfer),
+    (CatchUp, "catch_up", _encode_catch_up, _decode_catch_up),
+    (Decided, "decided", _encode_decided, _decode_decided),
+    (SnapshotOffer, "snapshot_offer", _encode_snapshot_offer, _decode_snapshot_offer),
+    (Forward, "forward", _encode_forward, _decode_forward),
+    (ForwardRejected, "forward_rejected", _encode_forward_rejected, _decode_forward_rejected),
+    (ReadIndex, "read_index", _encode_read_index, _decode_read_index),
+    (ReadIndexReply, "read_index_reply", _encode_read_index_reply, _decode_read_index_reply),
+    (LeaseTtl, "lease_ttl", _encode_lease_ttl, _decode_lease_ttl),
+    (LeaseTtlReply, "lease_ttl_reply", _encode_lease_ttl_reply, _decode_lease_ttl_reply),
+    (StateDigest, "state_digest", _encode_state_digest, _decode_state_digest),
 )
-_TO_WIRE: Final = {message: (field, put) for message, field, put, _ in _KINDS}
-_FROM_WIRE: Final = {field: take for _, field, _, take in _KINDS}
-assert set(_TO_WIRE) == set(get_args(PeerMessage)), "every kind can be encoded"
-assert set(_FROM_WIRE) == {field.name for field in pb.PeerMessage.DESCRIPTOR.fields}, "every kind can be decoded"
+_TO_WIRE: Final = {message: (field, encoder) for message, field, encoder, _ in _KINDS}
+_FROM_WIRE: Final = {field: decoder for _, field, _, decoder in _KINDS}
+assert set(_TO_WIRE) == set(get_args(PeerMessage)), "a message type has no encoder"
+assert set(_FROM_WIRE) == {field.name for field in pb.PeerMessage.DESCRIPTOR.fields}, "a message kind has no decoder"

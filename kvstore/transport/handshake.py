@@ -1,11 +1,8 @@
-"""Who is calling: the first frame of every stream, and whether to listen to it.
+"""The handshake that opens every peer stream, and its verification. Free of I/O, so that the simulator runs it too.
 
-Pure: building, reading and judging a handshake touch no socket and no clock. A refusal is a sentence that names both
-values, for it is all that an operator on the refused side gets to see.
-
-A node that was wiped (another birth id) or whose old directory was put back (a log that went back) may have forgotten
-promises, so nobody listens to it (L11). The log sequence is the only trace of the second case: every node remembers the
-highest that each peer has shown, and a peer shows it again while it runs.
+A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it (the
+Log integrity invariant). A wiped node has a new storage id. A restored node shows a lower log sequence than before:
+each node reports its sequence periodically, and its peers persist the highest value.
 """
 
 import enum
@@ -18,31 +15,23 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.types import NodeId
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
 
-__all__ = [
-    "PROTOCOL_VERSION",
-    "Channel",
-    "Handshake",
-    "HandshakeContext",
-    "HandshakeRejection",
-    "PeerHistory",
-    "handshake_from_wire",
-    "handshake_to_wire",
-    "verify_handshake",
-]
-
 PROTOCOL_VERSION: Final = 3
 
 
 class Channel(enum.Enum):
-    """A channel is a connection of its own: bulk never delays what keeps a leader alive."""
+    """A traffic class. Each has its own connection, so that bulk transfers never delay heartbeats."""
 
     PROTOCOL = "protocol"
     BULK = "bulk"
 
 
+_CHANNEL_TO_WIRE = {Channel.PROTOCOL: pb.CHANNEL_PROTOCOL, Channel.BULK: pb.CHANNEL_BULK}
+_CHANNEL_FROM_WIRE: dict[int, Channel] = {wire: channel for channel, wire in _CHANNEL_TO_WIRE.items()}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Handshake:
-    """What the dialer says of itself. ``log_sequence``: of its last durable record at this moment."""
+    """The dialing node's identity. `log_sequence` is the sequence number of its last durable log record."""
 
     cluster_id: bytes
     node_id: NodeId
@@ -57,11 +46,7 @@ class Handshake:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandshakeContext:
-    """What the answering node knows, of itself and of the caller.
-
-    ``members`` are those of its configuration, ``births`` those that the cluster formed with or learned since.
-    ``incarnation_seen`` and ``log_sequence_seen`` are the highest that the caller has shown, 0 where it has shown none.
-    """
+    """The listening node's view of the cluster. The `_seen` fields are the dialer's highest earlier values, or 0."""
 
     node_id: NodeId
     cluster_id: bytes
@@ -73,21 +58,16 @@ class HandshakeContext:
 
 @dataclass(frozen=True, slots=True)
 class HandshakeRejection:
-    """``log_sequence_seen``: where the caller's log went back, how far it was; otherwise 0. ``incarnation_seen``: where
-    a later one of the caller was here already, which; otherwise 0."""
+    """Why a handshake was rejected. Each optional field holds the rejecting node's value if that check failed."""
 
-    reason: str
+    reason: str  # names both values, because it is all that the rejected node's operator sees
     log_sequence_seen: int = 0
     incarnation_seen: int = 0
     cluster_id: bytes = b""
-    """The refusing node's cluster id if it differs from the caller's; otherwise empty."""
 
 
 class PeerHistory:
-    """What this node remembers of each peer: the highest incarnation and log sequence that it has shown (L11).
-
-    ``stored_sequence`` and ``store_sequence`` reach the disk; incarnations are remembered while the process runs.
-    """
+    """The highest incarnation (in memory) and log sequence (persisted by the callbacks) seen from each peer."""
 
     def __init__(
         self, *, load_sequence: Callable[[NodeId], int], store_sequence: Callable[[NodeId, int], None]
@@ -97,34 +77,36 @@ class PeerHistory:
         self._incarnations: dict[NodeId, int] = {}
 
     def incarnation(self, node_id: NodeId) -> int:
+        """Return the peer's highest incarnation, or 0."""
         return self._incarnations.get(node_id, 0)
 
     def log_sequence(self, node_id: NodeId) -> int:
+        """Return the peer's highest log sequence, or 0."""
         return self._load_sequence(node_id)
 
     def record(self, handshake: Handshake) -> None:
+        """Record an accepted handshake."""
         node_id = handshake.node_id
         self._incarnations[node_id] = max(self.incarnation(node_id), handshake.incarnation)
         self._store_sequence(node_id, handshake.log_sequence)
 
 
 def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:
-    """Why the answering node does not listen to this caller, None where it does."""
+    """Return the rejection of an unacceptable handshake, or None to accept it."""
     reason = _check_identity(handshake, context)
     if reason is not None:
-        return HandshakeRejection(
-            reason, cluster_id=b"" if handshake.cluster_id == context.cluster_id else context.cluster_id
-        )
+        cluster_id = b"" if handshake.cluster_id == context.cluster_id else context.cluster_id
+        return HandshakeRejection(reason, cluster_id=cluster_id)
     if handshake.incarnation < context.incarnation_seen:
         return HandshakeRejection(
-            f"node {handshake.node_id} comes with incarnation {handshake.incarnation}, but incarnation "
-            f"{context.incarnation_seen} of it was here already",
+            f"node {handshake.node_id} has incarnation {handshake.incarnation}, below the last seen, "
+            f"{context.incarnation_seen}; is it running twice, or on an old copy of its data directory?",
             incarnation_seen=context.incarnation_seen,
         )
     if handshake.log_sequence < context.log_sequence_seen:
         return HandshakeRejection(
-            f"node {handshake.node_id} cannot prove its log: its log went back: "
-            f"it had {context.log_sequence_seen}, now says {handshake.log_sequence} (L11)",
+            f"node {handshake.node_id} has log sequence {handshake.log_sequence}, below the last seen, "
+            f"{context.log_sequence_seen}; was its data directory restored from an old copy?",
             log_sequence_seen=context.log_sequence_seen,
         )
     return None
@@ -140,22 +122,23 @@ def _check_identity(handshake: Handshake, context: HandshakeContext) -> str | No
             f"this node to cluster {context.cluster_id.hex()}"
         )
     if handshake.to_node_id != context.node_id:
-        return f"node {peer} wants node {handshake.to_node_id}, but reached node {context.node_id}"
+        return f"node {peer} dialed node {handshake.to_node_id}, but reached node {context.node_id}"
     if peer == context.node_id:
-        return f"node {peer} calls node {context.node_id}: two nodes run under one id"
+        return f"two nodes are running with node id {peer}"
     if peer not in context.members or peer not in context.storage_ids:
         members = ", ".join(str(member) for member in context.members)
         return f"node {peer} is not a member: the configuration has nodes {members}"
     storage_id = context.storage_ids[peer]
     if handshake.storage_id != storage_id:
         return (
-            f"node {peer} has birth id {handshake.storage_id.hex()}, but the cluster knows it by {storage_id.hex()}: "
-            "its data directory was wiped or replaced (L11)"
+            f"node {peer} has storage id {handshake.storage_id.hex()}, but the cluster expects {storage_id.hex()}: "
+            "its data directory was wiped or replaced"
         )
     return None
 
 
 def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
+    """Convert a handshake to its protobuf form."""
     return pb.Handshake(
         protocol_version=handshake.protocol_version,
         cluster_id=handshake.cluster_id,
@@ -170,15 +153,15 @@ def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
 
 
 def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
-    """The handshake in ``frame``. MalformedMessage where there is none, or one that no node can have sent."""
+    """Extract the handshake from `frame`. Raises `MalformedMessage` if it is missing or invalid."""
     if not frame.HasField("handshake"):
-        raise MalformedMessage("a stream begins with a handshake, this one does not")
+        raise MalformedMessage("the stream does not start with a handshake")
     wire = frame.handshake
     channel = _CHANNEL_FROM_WIRE.get(wire.channel)
     if channel is None:
-        raise MalformedMessage(f"node {wire.node_id} asks for channel {wire.channel}, which does not exist")
+        raise MalformedMessage(f"node {wire.node_id} requested unknown channel {wire.channel}")
     if wire.node_id == 0:
-        raise MalformedMessage("a handshake from node 0, which is nobody")
+        raise MalformedMessage("handshake has the invalid node id 0")
     for name in ("incarnation", "configuration_epoch", "log_sequence"):
         if getattr(wire, name) > NUMBER_MAX:
             raise MalformedMessage(f"node {wire.node_id} has {name} {getattr(wire, name)}, above {NUMBER_MAX}")
@@ -193,7 +176,3 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
         to_node_id=NodeId(wire.to_node_id),
         channel=channel,
     )
-
-
-_CHANNEL_TO_WIRE = {Channel.PROTOCOL: pb.CHANNEL_PROTOCOL, Channel.BULK: pb.CHANNEL_BULK}
-_CHANNEL_FROM_WIRE: dict[int, Channel] = {wire: channel for channel, wire in _CHANNEL_TO_WIRE.items()}

@@ -1,7 +1,6 @@
-"""A connection that another node dialed, and the calls on it.
+"""The server side of a peer connection, which dispatches HTTP/2 events to per-call handlers.
 
-What comes is handed on as the bytes arrive, with neither a task nor a thread in between: a round of Paxos waits for
-this twice. Whoever opens a connection or a call must soon say why he comes; who has no call any more, leaves.
+Handlers run directly in the socket callback, without a task or thread, because every Paxos round takes this path twice.
 """
 
 import asyncio
@@ -25,34 +24,32 @@ from kvstore.net.http2 import (
 )
 from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
 
-__all__ = ["CallHandler", "InboundConnection", "OpenCall", "ReplyStream"]
-
-_REASON_CHARACTERS_MAX: Final = 1000  # a status travels in a header, which is small
+_REASON_CHARACTERS_MAX: Final = 1000  # the status text must fit into a header
 _ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
 
 
 class CallHandler(Protocol):
-    """What is done with a call. Any of these may end it by its ``Reply``."""
+    """The server side of one gRPC call. It ends the call through its `ReplyStream`."""
 
     def on_message(self, message: bytes) -> None:
-        """Raises CallRefused, which ends it."""
+        """Handle a request message. Raise `CallRejected` to end the call with an error."""
 
     def on_half_close(self) -> None:
-        """The caller has said all that it will say."""
+        """Handle the end of the request stream."""
 
     def on_end(self) -> None:
-        """By either side, or with its connection. Nothing comes after this."""
+        """Clean up after the call has ended for any reason. No further callbacks follow."""
 
 
 class ReplyStream(StreamWriter):
-    """The way back to the caller."""
+    """The response stream of one call."""
 
     def __init__(self, connection: "InboundConnection", stream_id: int) -> None:
         super().__init__(stream_id, connection.calls, connection.flush_soon)
         self.connection = connection
 
     def send_nowait(self, message: bytes) -> None:
-        """For small ones, which may wait here: ``send`` is for many or large ones."""
+        """Buffer a small message without waiting for flow control. Use `send` for bulk data."""
         self._calls.send(self._stream_id, message)
         self._flush_soon()
 
@@ -64,19 +61,23 @@ class ReplyStream(StreamWriter):
         self.connection.acknowledge_on(self._stream_id)
 
     def end(self, status: Code = Code.OK, text: str = "") -> None:
+        """End the call with a gRPC status."""
         self.connection.end(self._stream_id, status, text)
 
 
-OpenCall = Callable[[str, ReplyStream], CallHandler | None]
-"""What answers a call of this path; None where nothing does."""
-
-
 class InboundConnection(Http2Socket[ReplyStream]):
-    """``gone`` is called when it has ended."""
+    """One accepted connection on the peer port.
+
+    Args:
+        open_call: Returns the handler for a method path, or None for an unknown method.
+        buffers: Receive buffer quota shared by all peer connections.
+        handshake_timeout_s: Minimum time before an unused connection, or a call without a message, is closed.
+        on_closed: Called when the connection has closed.
+    """
 
     def __init__(
         self,
-        open_call: OpenCall,
+        open_call: Callable[[str, ReplyStream], CallHandler | None],
         *,
         buffers: BufferQuota,
         handshake_timeout_s: float,
@@ -91,14 +92,12 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._ack_stream_id = 0
         self._next_ack_at = inf
         self._last_checked_stream_id = 0
-        """The newest call of that moment."""
-        self._silent: set[int] = set()
+        self._unstarted: set[int] = set()
         self._idle_timer: asyncio.TimerHandle | None = None
 
     def __str__(self) -> str:
-        """Its address."""
         assert self._transport is not None
-        host, port, *_ = self._transport.get_extra_info("peername") or ("somewhere", 0)
+        host, port, *_ = self._transport.get_extra_info("peername") or ("unknown", 0)
         return f"{host}:{port}"
 
     def idle_since(self) -> float | None:
@@ -106,7 +105,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         return None if self._handlers else 0.0
 
     def disable_flood_protection(self) -> None:
-        """It is a node of this cluster: however small its frames are, they lead somewhere."""
+        """Exempt a verified peer from the HTTP/2 flood limit, which its many small frames would exceed."""
         self._connection.disable_flood_limit()
 
     def acknowledge_on(self, stream_id: int) -> None:
@@ -115,17 +114,18 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._next_ack_at = self._loop.time() + _ACK_INTERVAL_S
 
     def end(self, stream_id: int, status: Code, text: str) -> None:
+        """End a call with a gRPC status."""
         self._calls.end(stream_id, status, text[:_REASON_CHARACTERS_MAX])
         self._flush_soon()
         self._remove_call(stream_id)
 
-    # The socket
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Start the idle timer."""
         super().connection_made(transport)
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)
 
     def data_received(self, data: bytes) -> None:
+        """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
         now = self._loop.time()
         if now >= self._next_ack_at and self._ack_stream_id in self._handlers:
             self._next_ack_at = now + _ACK_INTERVAL_S
@@ -145,21 +145,20 @@ class InboundConnection(Http2Socket[ReplyStream]):
                 case Cancelled(stream_id):
                     self._remove_call(stream_id)
                 case Drained(stream_id):
-                    if (reply := self._streams.get(stream_id)) is not None:  # what came before may have ended it
+                    if (reply := self._streams.get(stream_id)) is not None:  # an earlier event may have ended it
                         reply.resume()
                 case _:
                     assert_never(event)
-        if self._connection.has_output:  # seldom: streams are heard in silence, and a pass of the loop has its price
+        if self._connection.has_output:  # rare, and a flush costs an event loop pass
             self._flush_soon()
 
     def connection_lost(self, error: Exception | None) -> None:
+        """End all open calls."""
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         for stream_id in list(self._handlers):
             self._remove_call(stream_id)
         super().connection_lost(error)
-
-    # Calls
 
     def _start_call(self, stream_id: int, path: str) -> None:
         reply = ReplyStream(self, stream_id)
@@ -191,13 +190,13 @@ class InboundConnection(Http2Socket[ReplyStream]):
             handler.on_end()
 
     def _check_idle(self) -> None:
-        """Ends a connection that is not used, and calls in which nothing was said, both since the last look."""
+        """Close the connection if unused since the last check, and end calls that have still sent no message."""
         if not self._calls.open and self._calls.last_id == self._last_checked_stream_id:
             self.close()
             return
         self._last_checked_stream_id = self._calls.last_id
-        silent = set(self._calls.unstarted())
-        for stream_id in sorted(silent & self._silent):
-            self.end(stream_id, Code.DEADLINE_EXCEEDED, "no handshake came")
-        self._silent = silent
+        unstarted = set(self._calls.unstarted())
+        for stream_id in sorted(unstarted & self._unstarted):
+            self.end(stream_id, Code.DEADLINE_EXCEEDED, "timed out waiting for the handshake")
+        self._unstarted = unstarted
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)

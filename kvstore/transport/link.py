@@ -1,19 +1,10 @@
-"""What waits for one peer on one channel, bounded in messages and in bytes (L13).
+"""The outbound connection to one peer on one channel: dialing, handshake, send queue and reconnection.
 
-Consensus tolerates loss, so a full queue drops and counts. On the protocol channel the newest message is worth most: a
-heartbeat or an Accept from a minute ago helps nobody, so the oldest goes. On the bulk channel the oldest has waited
-longest and others build on it (a catch-up page, a forward), so the newest is not taken in.
+One task owns the connection and writes all queued messages as one frame. Delivery is at most once: messages are lost
+when the queue overflows or the connection breaks, which Paxos tolerates. Every attempt uses a new gRPC channel, so that
+this module's backoff applies instead of gRPC's.
 
-One channel to one peer: dials, introduces itself, then sends whatever waits, one frame per wake-up.
-
-``send`` never blocks: it queues and wakes the one task that owns the connection, so all that goes to a peer in a turn
-of the loop is one frame, and all that comes while a frame is being written is the next one. What was queued for a peer
-that is down waits within the queue's bounds; nothing is sent twice, and a message that was being written when the
-connection broke is lost. Consensus tolerates that.
-
-A fresh channel per attempt: the pace of dialing is ours (jittered, exponential), not the channel's.
-
-An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a ``Watchdog`` replaces the
+An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
 """
 
@@ -38,11 +29,22 @@ from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, 
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
 from kvstore.transport.wire import EOF, FRAME_BYTES_MAX, GRPC_OPTIONS, LINK_METHOD, encode_frame
 
-__all__ = ["BACKOFF_MAX_S", "BACKOFF_MIN_S", "LinkStats", "OutboundQueue", "PeerLink", "backoff_s"]
+logger = logging.getLogger(__name__)
+
+BACKOFF_MIN_S: Final = 0.02
+BACKOFF_MAX_S: Final = 0.5
+_DIAL_TIMEOUT_S: Final = 3.0
+_FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
+_HANDSHAKE_REFRESH_S: Final = 1.0
+_OVERHEAD_BYTES: Final = 1 << 10  # tag, length and handshake in a frame with one message
 
 
 class OutboundQueue:
-    """``bytes_max`` bounds what waits behind the first message: one message always fits an empty queue."""
+    """A bounded queue of encoded messages. A message of any size fits into an empty queue.
+
+    When full, the protocol channel drops its oldest messages, because stale heartbeats and Accepts are useless. The
+    bulk channel drops the newest, because catch-up pages and forwards build on earlier ones.
+    """
 
     def __init__(self, channel: Channel, *, messages_max: int, bytes_max: int) -> None:
         assert messages_max >= 1, messages_max
@@ -50,60 +52,48 @@ class OutboundQueue:
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self._encoded: deque[bytes] = deque()
-        self._size_bytes = 0
+        self.size_bytes = 0
         self.dropped = 0
-        """Messages lost to the bounds since the start."""
 
     def __len__(self) -> int:
         return len(self._encoded)
 
-    @property
-    def size_bytes(self) -> int:
-        return self._size_bytes
-
     def push(self, encoded: bytes) -> None:
+        """Append a message, dropping messages as needed to stay within the limits."""
         if self._channel is Channel.BULK and self._is_full_for(encoded):
             self.dropped += 1
             return
         while self._is_full_for(encoded):
-            self._size_bytes -= len(self._encoded.popleft())
+            self.size_bytes -= len(self._encoded.popleft())
             self.dropped += 1
         self._encoded.append(encoded)
-        self._size_bytes += len(encoded)
+        self.size_bytes += len(encoded)
 
     def take(self, *, bytes_max: int) -> list[bytes]:
-        """The oldest messages, up to ``bytes_max`` in all, but at least one where there is one."""
+        """Dequeue the oldest messages up to `bytes_max` in total. The first may exceed that limit."""
         taken: list[bytes] = []
         size = 0
         while self._encoded and (not taken or size + len(self._encoded[0]) <= bytes_max):
             taken.append(self._encoded.popleft())
             size += len(taken[-1])
-        self._size_bytes -= size
+        self.size_bytes -= size
         return taken
 
     def _is_full_for(self, encoded: bytes) -> bool:
         if not self._encoded:
             return False
-        return len(self._encoded) >= self._messages_max or self._size_bytes + len(encoded) > self._bytes_max
-
-
-logger = logging.getLogger(__name__)
-
-BACKOFF_MIN_S: Final = 0.02
-BACKOFF_MAX_S: Final = 0.5
-_DIAL_TIMEOUT_S: Final = 3.0
-_FRAME_BATCH_BYTES: Final = 4 << 20  # what is sent while more comes: small enough that a heartbeat waits little
-_HANDSHAKE_REFRESH_S: Final = 1.0
-_OVERHEAD_BYTES: Final = 1 << 10  # of a frame around one message: tag, length, a handshake
+        return len(self._encoded) >= self._messages_max or self.size_bytes + len(encoded) > self._bytes_max
 
 
 def backoff_s(attempt: int, rng: Random) -> float:
-    """The wait before dialing again after ``attempt`` failures in a row: doubling, bounded, half of it jitter."""
+    """Return the jittered exponential delay before redialing after `attempt` consecutive failures."""
     return float(min(BACKOFF_MAX_S, BACKOFF_MIN_S * 2 ** min(attempt, 16)) * (0.5 + rng.random() / 2))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkStats:
+    """Current state and cumulative counters of a link."""
+
     up: bool
     queued_messages: int
     queued_bytes: int
@@ -114,9 +104,10 @@ class LinkStats:
 
 
 class PeerLink:
-    """``introduce`` builds a handshake from what is durable now. The callbacks run in the loop and must not raise.
+    """Keeps one stream to a peer open and sends queued messages on it.
 
-    ``on_refused`` is called when the peer's answer changes, not at every attempt.
+    The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state.
+    `on_rejected` is called when the rejection changes, not on every attempt.
     """
 
     def __init__(
@@ -135,51 +126,46 @@ class PeerLink:
         self.peer = peer
         self.address = address
         self._channel = channel
+        self._log_fields = {"peer": peer, "address": address, "channel": channel.value}
         self._make_handshake = make_handshake
         self._queue = queue
         self._rng = rng
         self._on_up = on_up
         self._on_lost = on_lost
         self._on_rejected = on_rejected
-        self._idle: asyncio.Future[None] | None = None
-        """Nothing is to be sent; done once there is. It is waited for and made in each round: an Event costs more."""
+        self._idle: asyncio.Future[None] | None = None  # wakes the send loop; cheaper than an Event
         self._watchdog = Watchdog(address, send_keepalive=self._send_keepalive)
         self._keepalive_due = False
         self._redial = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
-        self._up = False
+        self.up = False
         self._last_rejection: HandshakeRejection | None = None
         self._last_failure: str | None = None
         self._oversized = self._frames_sent = self._messages_sent = self._dials = 0
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
-        assert self._task is None, "a link starts once"
+        """Start dialing in a background task."""
+        assert self._task is None, "the link is already started"
         self._task = spawn(self._run(), name=f"{self._channel.value} link to {self.peer}")
 
     def send(self, encoded: bytes) -> None:
-        """Queues one message that ``codec.encode`` made; never blocks, may drop."""
+        """Queue a result of `codec.encode`. Never blocks, but may drop messages."""
         if len(encoded) > FRAME_BYTES_MAX - _OVERHEAD_BYTES:
             self._oversized += 1
-            logger.error("drops a message of %d bytes to node %s: no frame holds it", len(encoded), self.peer)
+            logger.error("dropped oversized peer message", extra={"peer": self.peer, "size_bytes": len(encoded)})
             return
         self._queue.push(encoded)
         self._wake()
 
     def redial_now(self) -> None:
-        """The peer has just called: it is there, so dial now rather than after the rest of the wait.
-
-        Heeded once in ``BACKOFF_MAX_S``.
-        """
+        """Skip the current backoff because the peer is known to be up. Takes effect once per `BACKOFF_MAX_S`."""
         self._redial.set()
 
-    @property
-    def up(self) -> bool:
-        return self._up
-
     def stats(self) -> LinkStats:
+        """Return the link's state and counters."""
         return LinkStats(
-            up=self._up,
+            up=self.up,
             queued_messages=len(self._queue),
             queued_bytes=self._queue.size_bytes,
             dropped_messages=self._queue.dropped + self._oversized,
@@ -189,12 +175,12 @@ class PeerLink:
         )
 
     async def close(self, grace_s: float) -> None:
-        """Sends what is queued if the link is up and ``grace_s`` lasts, then closes. No callback comes after this."""
+        """Flush the queue for up to `grace_s` if the link is up, then close it. No callbacks follow."""
         self._closing = True
         if self._task is None:
             return
         self._wake()
-        if self._up and grace_s > 0:
+        if self.up and grace_s > 0:
             await asyncio.wait([self._task], timeout=grace_s)
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
@@ -210,13 +196,13 @@ class PeerLink:
             if self._closing:
                 return
             if failure != self._last_failure:
-                logger.info("%s link to node %s at %s: %s", self._channel.value, self.peer, self.address, failure)
+                logger.info("peer link down", extra={**self._log_fields, "reason": failure})
             self._last_failure = failure
             # A connection that broke at once does not count as recovery.
             attempt = 0 if loop.time() - dialed_at > BACKOFF_MAX_S else attempt
             wait_s = backoff_s(attempt, self._rng)
             if loop.time() - redialed_at < BACKOFF_MAX_S:
-                # Two nodes that accept each other and then cut each other off must not nudge each other for ever.
+                # Two nodes that accept and then drop each other's streams must not redial in a tight loop.
                 await asyncio.sleep(wait_s)
             else:
                 with contextlib.suppress(TimeoutError):
@@ -226,7 +212,7 @@ class PeerLink:
             attempt += 1
 
     async def _connect(self) -> str:
-        """One connection from its dial to its end; returns why it ended."""
+        """Run one connection, and return why it ended."""
         self._dials += 1
         grpc_channel = grpc.aio.insecure_channel(self.address, options=GRPC_OPTIONS)
         try:
@@ -241,7 +227,7 @@ class PeerLink:
         except grpc.aio.AioRpcError as error:
             return f"{error.code().name}: {error.details()}"
         except (asyncio.InvalidStateError, grpc.aio.UsageError) as error:
-            # How grpc puts it when the stream ended between two operations.
+            # gRPC raises these when the stream ends between two operations.
             return f"the stream ended: {error}"
         except asyncio.CancelledError:
             task = asyncio.current_task()
@@ -249,26 +235,26 @@ class PeerLink:
                 raise
             return "grpc cancelled the stream"
         except Exception:
-            # A fault of ours; a link that gives up would be a worse one.
-            logger.exception("%s link to node %s failed", self._channel.value, self.peer)
-            return "it failed"
+            # Keep redialing even after a bug: a dead link would isolate the peer permanently.
+            logger.exception("unexpected error on peer link", extra=self._log_fields)
+            return "internal error"
         finally:
             await grpc_channel.close(None)
 
     async def _run_stream(self, call: Any) -> str:
-        last_handshake = self._make_handshake()
+        handshake = self._make_handshake()
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                await call.write(encode_frame((), handshake=handshake_to_wire(last_handshake)))
+                await call.write(encode_frame((), handshake=handshake_to_wire(handshake)))
                 raw = await call.read()
         except TimeoutError:
-            return f"no answer within {_DIAL_TIMEOUT_S:g} s"
+            return f"no handshake reply within {_DIAL_TIMEOUT_S:g} s"
         if raw is EOF:
-            return f"closed without an answer: {await _describe_status(call)}"
+            return f"closed without a handshake reply: {await _describe_status(call)}"
         try:
             reply = pb.HandshakeReply.FromString(raw)
         except DecodeError:
-            return f"what listens there is no node: it answered with {len(raw)} bytes that are no reply"
+            return f"malformed handshake reply of {len(raw)} bytes; check --peers"
         if not reply.accepted:
             return self._handle_rejection(
                 HandshakeRejection(reply.reason, reply.log_sequence_seen, reply.incarnation_seen, reply.cluster_id)
@@ -277,20 +263,20 @@ class PeerLink:
             return self._handle_rejection(
                 HandshakeRejection(f"{self.address} should be node {self.peer}, but is node {reply.node_id}")
             )
-        return await self._serve(call, last_handshake)
+        return await self._serve(call, handshake)
 
     def _handle_rejection(self, rejection: HandshakeRejection) -> str:
         if rejection != self._last_rejection:
             self._last_rejection = rejection
             self._on_rejected(self.peer, rejection)
-        return f"refused: {rejection.reason}"
+        return f"rejected: {rejection.reason}"
 
     async def _serve(self, call: Any, last_handshake: Handshake) -> str:
-        """Sends until the stream ends, or until all is sent and this link is closing."""
+        """Send until the stream ends, or until the link is closing and its queue is empty."""
         self._last_rejection = self._last_failure = None
-        self._up = True
+        self.up = True
         self._watchdog.progress()
-        logger.info("%s link to node %s at %s is up", self._channel.value, self.peer, self.address)
+        logger.info("peer link up", extra=self._log_fields)
         self._on_up(self.peer)
         reader = asyncio.get_running_loop().create_task(_read_acks(call, self._watchdog))
         reader.add_done_callback(lambda _: self._wake())
@@ -298,9 +284,9 @@ class PeerLink:
             await self._send_loop(call, last_handshake, reader)
             if not reader.done():
                 await call.done_writing()
-            return await reader  # when it comes after done_writing, the peer has read everything
+            return await reader  # after done_writing, this waits until the peer has read everything
         finally:
-            self._up = False
+            self.up = False
             if not reader.done():
                 reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
@@ -332,8 +318,8 @@ class PeerLink:
                 continue
             handshake = None
             if self._channel is Channel.PROTOCOL and loop.time() - refreshed_at >= _HANDSHAKE_REFRESH_S:
-                # The peer comes to remember how long our log is, and would notice if it went back (L11). It is told
-                # what was so a refresh ago: the bulk lane's handshake may be on its way, and must not come in behind.
+                # Report the log sequence so that the peer can detect a later rollback. Send the value from the previous
+                # refresh: a bulk handshake may be in flight, and must not look like a rollback when it arrives.
                 if next_handshake.log_sequence > last_handshake.log_sequence:
                     last_handshake, handshake = next_handshake, handshake_to_wire(next_handshake)
                 refreshed_at, next_handshake = loop.time(), self._make_handshake()
@@ -343,11 +329,11 @@ class PeerLink:
 
 
 async def _read_acks(call: Any, watchdog: Watchdog) -> str:
-    """Pass the peer's acknowledgements to ``watchdog`` until the stream ends, and return why it ended."""
+    """Pass the peer's acknowledgements to `watchdog` until the stream ends, and return why it ended."""
     try:
         while (raw := await call.read()) is not EOF:
             if raw:
-                return "the peer answered twice"
+                return "the peer sent a second handshake reply"
             watchdog.progress()
         return f"closed: {await _describe_status(call)}"
     except grpc.aio.AioRpcError as error:

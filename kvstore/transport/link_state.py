@@ -1,7 +1,7 @@
 """Connection state of a node's peers. Free of I/O, so that the simulator runs it too.
 
-Each node dials each peer once per lane, so a pair of nodes has four connections, which fail independently. The replica
-only needs to know whether a peer is usable. This module derives that from the individual connections.
+Each node dials each peer once per channel, so a pair of nodes has four connections, which fail independently. The
+replica only needs to know whether a peer is usable. This module derives that from the individual connections.
 """
 
 import enum
@@ -13,8 +13,6 @@ from kvstore.paxos.messages import CatchUp, Decided, SnapshotOffer
 from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.transport.handshake import Channel
-
-__all__ = ["BULK_MESSAGES", "Direction", "LinkState"]
 
 BULK_MESSAGES: Final = (Forward, ForwardRejected, CatchUp, Decided, SnapshotOffer)
 """Message types sent on the bulk channel. All others use the protocol channel."""

@@ -1,12 +1,7 @@
-"""Large transfers take no more than their share of a node's time, and of its client's disk.
+"""Snapshot transfer between nodes. `kvstore.snapshot` creates, verifies and installs the snapshots.
 
-A node's state on its way to another one, which lacks slots that no log has any more.
-
-It takes a connection of its own, so that it delays no heartbeat and no forward, and no more than its share of time: the
-sender rests between chunks. Each chunk has a checksum, the whole a digest. A transfer that breaks goes on where it was,
-as long as the sender still has the same snapshot; otherwise the next one begins anew.
-
-This room moves bytes. What they are, where they come from and whether they are a state is for others to know.
+A transfer is rate-limited and has its own connection, so that it delays neither heartbeats nor forwards. Each chunk has
+a CRC and the snapshot has a digest. An interrupted transfer resumes if the sender still has the same snapshot.
 """
 
 import asyncio
@@ -29,48 +24,32 @@ from kvstore.transport.inbound import ReplyStream
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
 from kvstore.transport.wire import EOF, GRPC_OPTIONS, KEEPALIVE_S, SNAPSHOT_METHOD, MalformedMessage
 
-__all__ = [
-    "BYTES_PER_S_MAX",
-    "DIGEST_BYTES",
-    "SnapshotDestination",
-    "SnapshotHeader",
-    "SnapshotProvider",
-    "SnapshotSender",
-    "SnapshotSource",
-    "SnapshotTransferError",
-    "Throttle",
-    "fetch_snapshot",
-]
+logger = logging.getLogger(__name__)
 
 BYTES_PER_S_MAX: Final = 64 << 20
+DIGEST_BYTES: Final = 32
+_CHUNK_BYTES: Final = 512 << 10
+_FIRST_CHUNK_BYTES: Final = 4 << 10
+"""Chunks start small and double, so that the receiver can estimate from each how long the next will take."""
+_CHUNK_WAIT_FACTOR: Final = 3
+_CHUNK_TIMEOUT_S: Final = 60.0  # includes creating the snapshot before the first chunk
 
 
 class Throttle:
-    """For one transfer, which begins now: on average it gets no faster than so many bytes a second."""
+    """Limits the average rate of a transfer, measured from construction."""
 
     def __init__(self, bytes_per_s_max: float = BYTES_PER_S_MAX) -> None:
         self._bytes_per_s_max = bytes_per_s_max
         self._due_at = asyncio.get_running_loop().time()
 
     async def consume(self, size_bytes: int) -> None:
-        """So many more bytes have gone; returns when the next may go."""
+        """Account for transferred bytes, and sleep until more may follow."""
         self._due_at += size_bytes / self._bytes_per_s_max
         await asyncio.sleep(self._due_at - asyncio.get_running_loop().time())
 
 
-logger = logging.getLogger(__name__)
-
-DIGEST_BYTES: Final = 32
-_CHUNK_BYTES: Final = 512 << 10
-_FIRST_CHUNK_BYTES: Final = 4 << 10
-"""Chunks start small and double. The receiver sees only whole chunks, and learns from each how long the next takes."""
-_CHUNK_WAIT_FACTOR: Final = 3
-_CHUNK_TIMEOUT_S: Final = 60.0
-"""A large state takes a while to copy before its first byte comes."""
-
-
 class SnapshotHeader(NamedTuple):
-    """``digest`` is the 32-byte BLAKE2b of all its bytes."""
+    """The identity of a snapshot. `digest` is the 32-byte BLAKE2b of its contents."""
 
     snapshot_id: bytes
     size_bytes: int
@@ -78,39 +57,44 @@ class SnapshotHeader(NamedTuple):
 
 
 class SnapshotSource(Protocol):
-    @property
-    def header(self) -> SnapshotHeader: ...
+    """A snapshot that is open for reading."""
 
-    def read(self, offset: int, size_bytes: int) -> bytes: ...
+    @property
+    def header(self) -> SnapshotHeader:
+        """The snapshot's identity."""
+
+    def read(self, offset: int, size_bytes: int) -> bytes:
+        """Return up to `size_bytes` from `offset`."""
 
 
 SnapshotProvider: TypeAlias = Callable[[bytes], AbstractAsyncContextManager[SnapshotSource]]
-"""The snapshot with this id, or another one where it is gone. What it raises ends the transfer."""
+"""Opens the snapshot with the given id, or another if that one is gone. An exception fails the transfer."""
 
 
 class SnapshotDestination(Protocol):
-    """Where the bytes go. It remembers what has come, for the next attempt."""
+    """Storage for an incoming snapshot. It keeps partial data between attempts."""
 
     @property
     def snapshot_id(self) -> bytes:
-        """Of what has come so far; empty before."""
+        """The id of the snapshot being received, or empty before the first chunk."""
 
     @property
     def offset(self) -> int:
-        """How much of it has come."""
+        """The number of bytes received."""
 
     def begin(self, header: SnapshotHeader) -> None:
-        """This is what comes now. Another id than before: from the first byte on."""
+        """Prepare for a chunk of this snapshot, restarting at offset 0 if its id is new."""
 
-    async def write(self, data: bytes) -> None: ...
+    async def write(self, data: bytes) -> None:
+        """Append a chunk."""
 
 
 class SnapshotTransferError(Exception):
-    """The transfer ended early. What has come stays where it is."""
+    """A transfer failed. The destination keeps the data received so far."""
 
 
 class SnapshotSender:
-    """``verify`` says why a caller is refused, None where it is welcome."""
+    """Streams snapshots to peers whose handshake `verify` accepts."""
 
     def __init__(
         self, open_snapshot: SnapshotProvider, *, verify: Callable[[Handshake], HandshakeRejection | None]
@@ -119,12 +103,8 @@ class SnapshotSender:
         self._verify = verify
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def open(self, reply: ReplyStream) -> "SnapshotHandler":
-        """A call of somebody who wants one."""
-        return SnapshotHandler(self, reply)
-
     def start_transfer(self, raw: bytes, reply: ReplyStream) -> "asyncio.Task[None]":
-        """Raises CallRefused."""
+        """Start serving a serialized `SnapshotRequest`. Raises `CallRejected` if it is malformed or unauthorized."""
         try:
             request = pb.SnapshotRequest.FromString(raw)
             peer = handshake_from_wire(request)
@@ -139,7 +119,7 @@ class SnapshotSender:
         return task
 
     async def close(self) -> None:
-        """Whoever is getting one is cut off."""
+        """Cancel all transfers."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -149,20 +129,16 @@ class SnapshotSender:
         try:
             async with self._open_snapshot(request.snapshot_id) as source:
                 keepalives.cancel()
-                resumes = source.header.snapshot_id == request.snapshot_id
-                logger.info(
-                    "sends node %s a snapshot of %d bytes%s",
-                    peer,
-                    source.header.size_bytes,
-                    f", from byte {request.offset} on" if resumes else "",
-                )
-                await self._send(source, reply, offset=request.offset if resumes else 0)
+                offset = request.offset if source.header.snapshot_id == request.snapshot_id else 0
+                fields = {"peer": peer, "size_bytes": source.header.size_bytes, "offset": offset}
+                logger.info("sending snapshot", extra=fields)
+                await self._send(source, reply, offset=offset)
         except TimeoutError:
             # Otherwise a black-holed transfer would pin the snapshot, and the log after it, for ever.
             logger.warning("snapshot receiver stopped reading", extra={"peer": peer, "timeout_s": _CHUNK_TIMEOUT_S})
             reply.connection.abort()
         except Exception as error:
-            logger.exception("node %s gets no snapshot", peer)
+            logger.exception("failed to send snapshot", extra={"peer": peer})
             reply.end(Code.UNKNOWN, str(error))
         else:
             reply.end()
@@ -198,7 +174,7 @@ async def _send_keepalives(reply: ReplyStream) -> None:
 
 
 class SnapshotHandler:
-    """One snapshot on its way out."""
+    """The `CallHandler` of one `Snapshot` call."""
 
     def __init__(self, sender: SnapshotSender, reply: ReplyStream) -> None:
         self._sender = sender
@@ -206,21 +182,28 @@ class SnapshotHandler:
         self._task: asyncio.Task[None] | None = None
 
     def on_message(self, message: bytes) -> None:
+        """Start the transfer."""
         if self._task is not None:
             raise CallRejected(Code.INVALID_ARGUMENT, "a second SnapshotRequest in one call")
         self._task = self._sender.start_transfer(message, self._reply)
 
     def on_half_close(self) -> None:
+        """Fail the call if it carried no request."""
         if self._task is None:
-            self._reply.end(Code.INVALID_ARGUMENT, "no SnapshotRequest came")
+            self._reply.end(Code.INVALID_ARGUMENT, "missing SnapshotRequest")
 
     def on_end(self) -> None:
+        """Cancel the transfer."""
         if self._task is not None:
             self._task.cancel()
 
 
 async def fetch_snapshot(address: str, handshake: Handshake, destination: SnapshotDestination) -> None:
-    """Returns when ``into`` has a whole snapshot, whose digest nobody has compared yet. Raises SnapshotBroken."""
+    """Download a snapshot, or the rest of one, into `destination`. The caller must verify its digest.
+
+    Raises:
+        SnapshotTransferError: If the peer rejects the request, the connection fails or a chunk is invalid.
+    """
     request = pb.SnapshotRequest(
         handshake=handshake_to_wire(handshake), snapshot_id=destination.snapshot_id, offset=destination.offset
     )
@@ -235,9 +218,9 @@ async def fetch_snapshot(address: str, handshake: Handshake, destination: Snapsh
         except grpc.aio.AioRpcError as error:
             raise SnapshotTransferError(f"{error.code().name}: {error.details()}") from error
         except DecodeError as error:
-            raise SnapshotTransferError("what came is no chunk") from error
+            raise SnapshotTransferError("malformed snapshot chunk") from error
         except TimeoutError as error:
-            raise SnapshotTransferError(f"nothing came for {_CHUNK_TIMEOUT_S:g} s") from error
+            raise SnapshotTransferError(f"no chunk received for {_CHUNK_TIMEOUT_S:g} s") from error
         finally:
             call.cancel()
 
@@ -253,7 +236,7 @@ async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchd
                 watchdog.progress()
                 received_at = loop.time()
         if raw is EOF:
-            raise SnapshotTransferError(f"it ended at byte {destination.offset} of {size_bytes}")
+            raise SnapshotTransferError(f"the stream ended at byte {destination.offset} of {size_bytes}")
         chunk_s, received_at = max(chunk_s * 0.75, loop.time() - received_at), loop.time()
         watchdog.progress(extra_s=inf)  # a slow local disk is no fault of the connection
         size_bytes = await _write_chunk(pb.SnapshotChunk.FromString(raw), destination)
@@ -261,13 +244,14 @@ async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchd
 
 
 async def _write_chunk(chunk: pb.SnapshotChunk, destination: SnapshotDestination) -> int:
-    """Returns how large the whole is."""
+    """Verify and store a chunk, and return the size of the whole snapshot."""
     if zlib.crc32(chunk.data) != chunk.crc32:
-        raise SnapshotTransferError(f"the chunk at byte {chunk.offset} came damaged")
+        raise SnapshotTransferError(f"checksum mismatch in the chunk at byte {chunk.offset}")
     destination.begin(SnapshotHeader(chunk.snapshot_id, chunk.size_bytes, chunk.digest))
     if chunk.offset != destination.offset or not chunk.data or chunk.offset + len(chunk.data) > chunk.size_bytes:
         raise SnapshotTransferError(
-            f"{len(chunk.data)} bytes at offset {chunk.offset} of {chunk.size_bytes}; expected {destination.offset}"
+            f"invalid chunk: {len(chunk.data)} bytes at offset {chunk.offset} of {chunk.size_bytes}, "
+            f"expected offset {destination.offset}"
         )
     await destination.write(chunk.data)
     return chunk.size_bytes

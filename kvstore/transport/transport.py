@@ -1,11 +1,4 @@
-"""All links of one node: two channels out to every peer, one listener for what they dial in.
-
-The rooms inside say ``send(to, message)`` and get ``on_messages``, ``on_up`` and ``on_lost``; lanes, handshakes, queues
-and dialing stay in here. A message for several peers is encoded once. Catch-up and forwarded writes take the bulk lane,
-so that they never delay what keeps a leader alive.
-
-Before the cluster has formed nobody may open a stream: the listener only answers ``Hello``.
-"""
+"""A node's peer transport: one listener, and an outbound link to every peer on each channel."""
 
 import asyncio
 import logging
@@ -31,34 +24,34 @@ from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotProvider, SnapshotTransferError, fetch_snapshot
 
-__all__ = ["MessageFilter", "PeerTransport", "allow_all"]
-
 logger = logging.getLogger(__name__)
 
 _QUEUE_MESSAGES_MAX: Final = 8192
 _QUEUE_BYTES_MAX: Final = 64 << 20
 
 MessageFilter: TypeAlias = Callable[[NodeId, NodeId], bool]
-"""Whether a message of the first node may reach the second now."""
+"""Returns whether a message from the first node may reach the second. Tests use it to simulate partitions."""
 
 
 def allow_all(_sender: NodeId, _receiver: NodeId) -> bool:
+    """Allow every message."""
     return True
 
 
 class PeerTransport:
-    """``introduce`` makes this node's handshake for a channel to a peer; the callbacks run in the loop, must not raise.
+    """Sends messages to peers and delivers theirs. The callbacks run on the event loop and must not raise.
 
-    ``on_up`` and ``on_lost`` report whether a peer is usable, as defined by ``LinkState``.
-    ``permits`` is asked for every message, out and in: one that it does not permit is lost, as on a network that
-    swallows packets, and the connections stay.
-
-    ``on_forgotten`` comes with the reason when a peer has seen more of this node's log than this process ever had: the
-    log is an old copy, put back (L11). ``on_outdated`` comes when it has seen a later process of this node: it is
-    the same, or that one runs elsewhere.
-
-    ``on_wrong_cluster`` is called with an error message when so many peers belong to another cluster that no quorum is
-    left. Peers that have accepted this process before do not count: in that case it is they that changed.
+    Args:
+        make_handshake: Builds this node's handshake for a peer and channel.
+        on_up: Called when a peer becomes usable, as defined by `LinkState`.
+        on_lost: Called when a peer stops being usable.
+        on_log_rollback: Called with the reason when a peer has seen a higher log sequence than this process has
+            reported, which means that the log was restored from an old copy.
+        on_stale_incarnation: Called with the reason when a peer has seen a later incarnation of this node: the log is
+            an old copy, or the node also runs elsewhere.
+        on_wrong_cluster: Called with the reason when so many peers belong to another cluster that no quorum is left.
+            Peers that have accepted this process before do not count, because they are the ones that changed.
+        message_filter: Drops inbound and outbound messages without closing connections.
     """
 
     def __init__(
@@ -91,15 +84,14 @@ class PeerTransport:
         self._on_stale_incarnation = on_stale_incarnation
         self._on_wrong_cluster = on_wrong_cluster
         self._same_cluster: dict[NodeId, bool] = {}
-        self._reported_sequence: dict[NodeId, int] = {}
-        """The highest log sequence that this process has told each peer."""
+        self._reported_sequence: dict[NodeId, int] = {}  # the highest log sequence sent to each peer
         self._allows = message_filter
         self._spawn = spawn
         self._cluster_id: bytes | None = None
         self._storage_ids: Mapping[NodeId, bytes] = {}
         self._addresses: Mapping[NodeId, str] = {}
         self._links: dict[NodeId, dict[Channel, PeerLink]] = {}
-        self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")
+        self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
         self._listener = PeerListener(
             node_id=node_id,
             incarnation=incarnation,
@@ -113,12 +105,12 @@ class PeerTransport:
         )
 
     async def listen(self) -> int:
-        """Answers ``Hello`` from now on, and streams once ``join`` was called. Raises OSError."""
+        """Open the peer port and return its number. Only `Hello` is served until `join`. Raises `OSError`."""
         return await self._listener.start(self._spawn)
 
     def join(self, *, cluster_id: bytes, storage_ids: Mapping[NodeId, bytes], addresses: Mapping[NodeId, str]) -> None:
-        """The cluster has formed: dial every other node of ``addresses``, and hear those that dial us."""
-        assert self._cluster_id is None, "a node joins one cluster, once"
+        """Start dialing the other members and accepting their streams, after cluster bootstrap."""
+        assert self._cluster_id is None, "already joined a cluster"
         self._cluster_id = cluster_id
         self._storage_ids = storage_ids
         self._addresses = addresses
@@ -131,7 +123,7 @@ class PeerTransport:
                 link.start(self._spawn)
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
-        """Never blocks; may drop. A message to a node without a link is dropped."""
+        """Queue a message without blocking. It may be lost, and is dropped if `to` is unknown."""
         channels = self._links.get(to)
         if channels is None or not self._allows(self._node_id, to):
             return
@@ -142,20 +134,17 @@ class PeerTransport:
         channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.PROTOCOL].send(encoded)
 
     async def fetch_snapshot(self, source: NodeId, destination: SnapshotDestination) -> None:
-        """Returns when ``into`` has a whole snapshot of ``source``. Raises SnapshotBroken."""
+        """Download a snapshot from the peer `source`. Raises `SnapshotTransferError`."""
         if source not in self._addresses or not self._allows(source, self._node_id):
             raise SnapshotTransferError(f"node {source} cannot be reached")
         await fetch_snapshot(self._addresses[source], self._handshake_for(source, Channel.BULK), destination)
 
     def stats(self) -> dict[tuple[NodeId, Channel], LinkStats]:
-        return {
-            (peer, channel): link.stats()
-            for peer, channels in self._links.items()
-            for channel, link in channels.items()
-        }
+        """Return the state and counters of every outbound link."""
+        return {(peer, channel): links[channel].stats() for peer, links in self._links.items() for channel in links}
 
     async def close(self, grace_s: float) -> None:
-        """What is queued may still leave within ``grace_s``."""
+        """Flush the links for up to `grace_s`, then close all connections."""
         links = [link.close(grace_s) for channels in self._links.values() for link in channels.values()]
         await asyncio.gather(*links)
         await self._listener.close(grace_s)
@@ -183,8 +172,8 @@ class PeerTransport:
         self._state.opened(peer, Direction.OUTBOUND, channel)
 
     def _handle_rejection(self, peer: NodeId, rejection: HandshakeRejection) -> None:
-        logger.warning("node %s refuses this node: %s", peer, rejection.reason)
-        # Two channels keep no order, so one may come in behind what the other has told; that is no proof.
+        logger.warning("handshake rejected by peer", extra={"peer": peer, "reason": rejection.reason})
+        # Handshakes on different channels can overtake each other, so only a sequence never sent proves a rollback.
         if rejection.log_sequence_seen > self._reported_sequence[peer]:
             self._on_log_rollback(rejection.reason)
         if rejection.incarnation_seen:
@@ -214,16 +203,14 @@ class PeerTransport:
             link.redial_now()
 
     def _verify(self, handshake: Handshake) -> HandshakeRejection | None:
-        assert self._cluster_id is not None, "it takes no streams before"
+        assert self._cluster_id is not None, "streams are accepted only after joining"
         peer = handshake.node_id
-        return verify_handshake(
-            handshake,
-            HandshakeContext(
-                node_id=self._node_id,
-                cluster_id=self._cluster_id,
-                members=tuple(sorted(self._storage_ids)),
-                storage_ids=self._storage_ids,
-                incarnation_seen=self._history.incarnation(peer),
-                log_sequence_seen=self._history.log_sequence(peer),
-            ),
+        context = HandshakeContext(
+            node_id=self._node_id,
+            cluster_id=self._cluster_id,
+            members=tuple(sorted(self._storage_ids)),
+            storage_ids=self._storage_ids,
+            incarnation_seen=self._history.incarnation(peer),
+            log_sequence_seen=self._history.log_sequence(peer),
         )
+        return verify_handshake(handshake, context)

@@ -2,7 +2,7 @@
 
 Silence alone is weak evidence: the peer may be busy or far away, and then redialing only loses the data in flight.
 After a short silence the watchdog therefore probes the peer on a new connection. If the probe is answered and the old
-connection stays silent, the connection is at fault and is abandoned. If neither answers, it is kept for ``SILENCE_S``.
+connection stays silent, the old one is abandoned. If neither responds, it is kept for `IDLE_TIMEOUT_S`.
 """
 
 import asyncio
@@ -13,13 +13,10 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.transport.handshake import PROTOCOL_VERSION
-from kvstore.transport.hello import HELLO_TIMEOUT_S, call_hello
-from kvstore.transport.wire import IDLE_TIMEOUT_S, KEEPALIVE_S
-
-__all__ = ["ConnectionStalled", "Watchdog"]
+from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S, call_hello
 
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
-"""Reached on the third tick. The verdict follows on the fourth, ahead of the default election timeout."""
+"""Reached on the third tick. A stall is reported on the fourth, before the default election timeout."""
 
 
 class ConnectionStalled(Exception):
@@ -31,7 +28,7 @@ class Watchdog:
 
     Args:
         address: The peer's address, for probes.
-        send_keepalive: Called every ``KEEPALIVE_S`` to make the peer respond.
+        send_keepalive: Called every `KEEPALIVE_S` to make the peer respond.
     """
 
     def __init__(self, address: str, *, send_keepalive: Callable[[], None] = lambda: None) -> None:
@@ -43,14 +40,14 @@ class Watchdog:
         self._progressed = False
 
     def progress(self, *, extra_s: float = 0.0) -> None:
-        """Record a response, and allow the next one to take ``extra_s`` longer than usual."""
+        """Record a response, and allow the next one to take `extra_s` longer than usual."""
         self._silent_s = -extra_s
         self._probe_answered = False
         self._progressed = True
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
-        """Interrupt the enclosed block if ``progress`` stops being called.
+        """Interrupt the enclosed block if `progress` stops being called.
 
         Raises:
             ConnectionStalled: If the block was interrupted.

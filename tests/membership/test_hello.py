@@ -12,10 +12,15 @@ import grpc.aio
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity, derive_cluster_id
+from kvstore.membership.bootstrap import (
+    BootstrapFailure,
+    ClusterBootstrap,
+    ClusterIdentity,
+    bootstrap_cluster,
+    derive_cluster_id,
+)
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import HandshakeRejection
-from kvstore.transport.hello import bootstrap_cluster
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import SERVICE
 from tests.transport.peers import DEADLINE_S, no_snapshot

@@ -248,9 +248,9 @@ def test_handshakes_of_this_cluster_that_are_wrong(peer_channel: tuple[int, grpc
         return reply.reason
 
     assert reason(protocol_version=99) == f"node {other} speaks protocol version 99, this node {PROTOCOL_VERSION}"
-    assert reason(to_node_id=9) == f"node {other} wants node 9, but reached node {node_id}"
+    assert reason(to_node_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
     assert reason(node_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
-    assert reason(node_id=node_id) == f"node {node_id} calls node {node_id}: two nodes run under one id"
+    assert reason(node_id=node_id) == f"two nodes are running with node id {node_id}"
     wiped = reason(storage_id=b"\x01" * 16)
     assert births[other].hex() in wiped
     assert (b"\x01" * 16).hex() in wiped

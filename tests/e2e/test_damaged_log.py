@@ -139,7 +139,7 @@ def test_an_old_copy_of_a_node_that_was_started_since_is_refused_and(how: str, t
         shutil.copytree(tmp_path / "older", cluster.node_dir(hurt))
         cluster.node_dir(hurt).chmod(0o700)
         cluster.restart(hurt)
-        wait(lambda: "refuses this node" in cluster.log_path(hurt).read_text())
+        wait(lambda: "handshake rejected by peer" in cluster.log_path(hurt).read_text())
         cluster.terminate(hurt)
         if how == "rebuilt":
             done = subprocess.run(

@@ -248,7 +248,7 @@ def test_a_wiped_node(tmp_path: Path) -> None:
         line = refusal(*command[len(KV_SERVER) :])
 
         assert line.startswith("this node's data directory was wiped or replaced: the cluster ")
-        assert "knows node 3 by birth id " in line
+        assert "knows node 3 by storage id " in line
         assert "this directory has " in line
         with Client(cluster.endpoint(1), timeout=WAIT_S) as client:
             client.put("key", "the others go on")

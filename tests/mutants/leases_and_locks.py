@@ -4,7 +4,7 @@ from typing import Final
 
 from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.lease_expiry import LeaseTimers
-from kvstore.replica.leases import LeaseManager, LeaseRequests, LeaseResponder
+from kvstore.replica.leases import LeaseManager, LeaseRequests
 from kvstore.state.apply import Executor
 from kvstore.state.leases import LeaseTable as StoredLeases
 from tests.mutants.mutant import Edit, Mutant
@@ -32,7 +32,7 @@ MUTANTS: Final = (
     Mutant(
         "renews a lease without confirming leadership",
         Edit(
-            LeaseResponder.add,
+            LeaseManager.receive,
             "self._reading[self._reads.add()] = opened",
             "self._open.append(opened)",
         ),

@@ -3,7 +3,7 @@
 from typing import Final
 
 from kvstore.replica.applier import Applier
-from kvstore.replica.leases import LeaseManager, LeaseResponder
+from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.node_session import NodeSession
 from kvstore.replica.router import Router
@@ -47,7 +47,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "delays renewals while a slot is suspended",
-        Edit(LeaseResponder.take_replies, "self._reading and self._applier.is_behind", "False"),
+        Edit(LeaseManager.send_replies, "self._reading and self._applier.is_behind", "False"),
         test="tests/replica/test_backlog.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
     Mutant(
@@ -57,7 +57,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "denies a lease whose grant is in a suspended slot",
-        Edit(LeaseResponder.take_replies, " if i in self._timers", ""),
+        Edit(LeaseManager.send_replies, " if i in self._timers", ""),
         test="tests/replica/test_backlog.py::test_renewal_waits_for_a_decided_grant",
     ),
     Mutant(

@@ -1,47 +1,26 @@
-"""A deterministic simulator: the production code on a simulated clock, network and disk, judged at every step.
+"""A deterministic simulator that runs production code under faults and checks invariants after every step.
 
-**What is real**: ``kvstore.paxos``, ``kvstore.replica`` (the same turn that the server's node loop performs),
-``kvstore.state`` on SQLite in memory, the hub of watches, the service for locks, the encoding of what is decided, the
-acceptor log's records and the proof that it is whole, and whom a node listens to. **What is simulated**: time, the
-network between nodes and clients, disks and what they do to a log, processes and their deaths.
+Consensus, the replica, the state machine (on in-memory SQLite), watches, locks, log verification and the peer handshake
+are production code. Time, the network, disks and processes are simulated. gRPC, the wire encoding and real files are
+not covered: messages travel as objects and snapshots arrive in one piece.
 
-**What is left out**: the wire's encoding between nodes (messages travel as objects), gRPC, files: what happens to their
-bytes is the business of ``tests/storage``. Logs are cut in half of the runs whose commits are inline, and states travel
-in one piece. Membership changes come from the simulator, as long as the
-API has none.
+`Simulation` draws a cluster, a workload and a fault plan from a seed. The same seed always gives the same trace:
 
-A run from a seed, with everything drawn from it::
-
-    simulation = Simulation(seed)                                   # nothing happens yet
     simulation = Simulation(seed, SimulationConfig.draw(seed, nodes=(5,), kinds=(FaultKind.CRASH,)))
-    report = simulation.run()                                       # or: while simulation.step(): ...
+    simulation.trace.subscribe(lambda event: print(format_event(event)))
+    report = simulation.run()
 
-``run`` and ``step`` raise ``LawBroken`` (``law``, ``detail``, ``seed``, ``at``, ``events``; its text tells the story).
-A ``Report`` has the counters: events, counts by kind of event, operations, faults fired by kind, checks by law,
-simulated seconds. ``simulation.config.plan`` is the list of faults; a run with fewer of them is
-``Simulation(seed, replace(simulation.config, plan=shorter))``: the rest of the run's chance is not disturbed.
+`World` is the same cluster without workload or faults, for scripted scenarios:
 
-Listening: ``simulation.trace.subscribe(listener)`` before the first step; ``listener`` gets every event
-(``kvstore.sim.engine.events``: messages sent, delivered, dropped, duplicated; commits started, persisted, lost;
-timers; slots decided and applied; leadership; processes started, crashed, paused; links; faults; clients' calls), in
-order. ``narrate(event)`` is its one line of text. The same seed gives the same lines, byte for byte, in every process.
-
-Looking: ``simulation.world`` is the ``World``: ``scheduler.now``, ``processes[node_id]`` (``condition``, ``status()``,
-``store``), ``leader()``, ``consensus`` (``chosen``, ``decided``, ``logs``), ``ledger.checked``, ``history()``.
-
-A story by hand::
-
-    world = World(seed, WorldConfig(nodes=3))                       # a world without faults
+    world = World(seed, WorldConfig(nodes=3))
     world.start()
-    assert world.run_until(lambda: world.leader() is not None, within_s=world.config.liveness_bound_s)
-    client = world.client("alice")
-    client.run(script)                                              # see ``kvstore.sim.workloads.clients``
-    world.crash(1); world.restart(1); world.pause(2); world.resume(2)
-    world.cut(1, 2); world.cut_both(1, 2); world.isolate(3); world.partition((1,), (2, 3)); world.connect_only(lanes)
-    world.heal()
-    world.run_for(seconds); world.check_histories()
+    assert world.run_until(lambda: world.leader() is not None, within_s=10)
+    world.client("alice").run(script)  # see kvstore.sim.workloads.clients
+    world.partition((1,), (2, 3))
+    world.run_for(5)
+    world.check_histories()
 
-``world.processes[1].inject(lambda replica, now: ...)`` makes any input of the replica happen at its next turn.
+Both raise `InvariantViolation` when a check fails.
 """
 
 from kvstore.sim.checkers.invariants import INVARIANTS, InvariantViolation

@@ -1,9 +1,7 @@
-"""Named points in a turn at which a process can be made to die, like the failpoints of the server.
+"""Fault kinds, failpoints and the random generation of fault plans, which `nemesis` executes.
 
-The faults there are, and the plan of a run: which happen when, to whom, for how long. All drawn from the seed.
-
-A plan is data. A run can be repeated with a part of it, to find out which faults a failure needs: each fault stands
-for itself and draws nothing from a shared stream of chance.
+A plan is plain data and its faults share no random generator. A failing run can therefore be repeated with a subset of
+the plan to find the faults that matter.
 """
 
 import enum
@@ -14,8 +12,6 @@ from random import Random
 from typing import Final
 
 from kvstore.paxos.types import NodeId
-
-__all__ = ["CORRUPTIONS", "FAILPOINTS", "Failpoint", "Fault", "FaultKind", "Links", "draw_corruptions", "draw_plan"]
 
 FAILPOINTS: Final = (
     "commit.before",
@@ -29,39 +25,13 @@ FAILPOINTS: Final = (
 )
 
 
-class Failpoint:
-    """Armed for one point at a time."""
-
-    def __init__(self) -> None:
-        self._point: str | None = None
-        self._hits_left = 0
-        self._then: Callable[[], None] = lambda: None
-
-    def arm(self, point: str, hits: int, then: Callable[[], None]) -> None:
-        """The ``passages``-th passage of ``point``, from 1, is the last; ``then`` is called after the death."""
-        assert point in FAILPOINTS, f"there is no point {point}"
-        assert hits >= 1, f"passages count from 1, not {hits}"
-        self._point, self._hits_left, self._then = point, hits, then
-
-    def disarm(self) -> None:
-        self._point = None
-
-    def hit(self, point: str) -> Callable[[], None] | None:
-        """The process passes ``point``: None where it lives on, else what is to be called after its death."""
-        if self._point != point:
-            return None
-        self._hits_left -= 1
-        if self._hits_left:
-            return None
-        self._point = None
-        return self._then
-
-
 Links = tuple[tuple[NodeId, NodeId], ...]
 
 
 class FaultKind(enum.Enum):
-    # Lanes
+    """The faults that the simulator can inject."""
+
+    # Links
     LOSS = "loss"
     DUPLICATION = "duplication"
     REORDERING = "reordering"
@@ -97,7 +67,7 @@ class FaultKind(enum.Enum):
     DISK_ERROR = "disk error"
     CLOCK_DRIFT = "clock drift"
     CLOCK_JUMP = "clock jump"
-    # Damaged logs
+    # Log corruption
     LOST_FILE = "lost file"
     BIT_FLIP = "bit flip"
     TRUNCATED_LOG = "truncated log"
@@ -114,7 +84,7 @@ CORRUPTIONS: Final = (
     FaultKind.LOG_ROLLBACK,
     FaultKind.DIRECTORY_ROLLBACK,
 )
-"""Whom one of them strikes cannot prove its log whole, or else its peers do not believe it (L11)."""
+"""Faults after which a node's log fails verification, either locally or in the peer handshake."""
 
 
 _LINK_FAULTS: Final = (
@@ -135,14 +105,21 @@ _WEIGHTS: Final = {
     FaultKind.STREAM_STALL: 0.5,
     FaultKind.BLACK_HOLE: 0.5,
 }
-"""How often a kind comes up against the others, where that is not 1."""
+"""Relative frequencies; the default is 1."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fault:
-    """``node`` is whom it strikes, unless it ``strikes_leader``, whoever that is then. ``lanes`` lists what a fault of
-    the network affects; where it is empty, the lanes from or to the node. ``amount`` is what the kind makes of it: a
-    chance, a factor, seconds. ``hint_s``: how long until a broken connection is noticed; None: it is not."""
+    """One entry of a fault plan.
+
+    Attributes:
+        at: Start time in simulated seconds; `until` is the end time.
+        node: The target, unless `targets_leader` is set and there is a leader.
+        links: The affected (sender, receiver) pairs. Empty means all links of the target.
+        amount: A probability, factor, duration or hit count, depending on `kind`.
+        point: The failpoint to arm.
+        detection_s: Time until a broken connection is detected, or None if it is not.
+    """
 
     number: int
     kind: FaultKind
@@ -165,6 +142,35 @@ class Fault:
         return f"{', '.join(parts)} until {self.until:.3f}"
 
 
+class Failpoint:
+    """Triggers a crash at one of `FAILPOINTS`, the named points in a node's loop iteration."""
+
+    def __init__(self) -> None:
+        self._point: str | None = None
+        self._hits_left = 0
+        self._then: Callable[[], None] = lambda: None
+
+    def arm(self, point: str, hits: int, then: Callable[[], None]) -> None:
+        """Trigger when `point` has been reached `hits` times. `then` runs after the crash."""
+        assert point in FAILPOINTS, f"unknown failpoint {point}"
+        assert hits >= 1, f"hits must be positive, got {hits}"
+        self._point, self._hits_left, self._then = point, hits, then
+
+    def disarm(self) -> None:
+        """Cancel `arm`."""
+        self._point = None
+
+    def hit(self, point: str) -> Callable[[], None] | None:
+        """Count a hit of `point`. Return the `then` callback if the process must crash, else None."""
+        if self._point != point:
+            return None
+        self._hits_left -= 1
+        if self._hits_left:
+            return None
+        self._point = None
+        return self._then
+
+
 def draw_plan(
     rng: Random,
     *,
@@ -174,11 +180,10 @@ def draw_plan(
     timeout_s: float,
     clock_drift: float = 0.0,
 ) -> tuple[Fault, ...]:
-    """A plan for the time from 0 to ``end_s``; ``timeout_s``, the election timeout, sets the scale.
+    """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout `timeout_s`.
 
-    ``clock_drift``: by what share two clocks' rates may differ at most; 0: by as much as you like.
-
-    Each plan has a mixture of its own: some faults show only where others are absent.
+    Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
+    bounds the relative difference between two clocks' rates.
     """
     if not kinds:
         return ()
@@ -191,7 +196,7 @@ def draw_plan(
     while at < end_s * 0.95:
         kind = rng.choices(mixture, weights)[0]
         until = min(at + length_s * rng.uniform(0.2, 2.0), end_s)
-        fault_rng = Random(rng.getrandbits(64))  # noqa: S311  a simulation's
+        fault_rng = Random(rng.getrandbits(64))  # noqa: S311
         fault = _draw(fault_rng, kind, nodes, number=len(plan) + 1, at=at, until=until, timeout_s=timeout_s)
         if kind is FaultKind.CLOCK_DRIFT and clock_drift:
             slowest, fastest = 1 - clock_drift / 2, 1 + clock_drift / 2
@@ -210,10 +215,9 @@ def draw_corruptions(
     end_s: float,
     timeout_s: float,
 ) -> tuple[Fault, ...]:
-    """Some that come on top of a plan, whose faults are numbered below ``first_number``.
+    """Draw log corruptions to append to a plan, numbered from `first_number`.
 
-    Each strikes a log while its node is down, and that starts again soon afterwards. Few nodes are struck, but these
-    again and again: as long as one is without a vote, the others are spared.
+    They concentrate on two nodes, because the nemesis skips a corruption while a different node is recovering.
     """
     targets = rng.sample(nodes, min(2, len(nodes)))
     times = sorted(rng.uniform(timeout_s, 0.95 * end_s) for _ in range(rng.randint(3, 9)))
@@ -231,14 +235,7 @@ def draw_corruptions(
 
 
 def _draw(
-    rng: Random,
-    kind: FaultKind,
-    nodes: tuple[NodeId, ...],
-    *,
-    number: int,
-    at: float,
-    until: float,
-    timeout_s: float,
+    rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...], *, number: int, at: float, until: float, timeout_s: float
 ) -> Fault:
     return Fault(
         number=number,
@@ -279,7 +276,6 @@ def _draw_amount(rng: Random, kind: FaultKind, timeout_s: float) -> float:
 
 
 def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Links:
-    """Empty: those of the node that the fault strikes."""
     pairs = [(a, b) for a in nodes for b in nodes if a != b]
     links = [(a, b) for a, b in pairs if a < b]
     if not links:
@@ -298,7 +294,7 @@ def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Link
             return tuple((a, b) for a, b in pairs if (a in left) != (b in left))
         case FaultKind.PARTIAL_PARTITION:
             return _both_ways(rng.sample(links, rng.randint(1, len(links))))
-        case FaultKind.QUORUM_LOSS:  # everybody reaches one hub, and nobody else
+        case FaultKind.QUORUM_LOSS:  # A star: each node reaches only the hub.
             return _both_ways([link for link in links if order[0] not in link])
         case FaultKind.CHAIN_PARTITION:
             neighbours = {frozenset(pair) for pair in itertools.pairwise(order)}

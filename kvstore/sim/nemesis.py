@@ -1,4 +1,4 @@
-"""What carries out a plan of faults, and takes everything back when their time is over."""
+"""The nemesis, which injects the faults of a plan into a `World` and reverts them when they end."""
 
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -13,7 +13,7 @@ from kvstore.sim.engine.process import Process, ProcessState
 from kvstore.sim.faults import Fault, FaultKind, Links
 from kvstore.sim.world import World
 
-__all__ = ["Nemesis"]
+_Undo = Callable[[], object]
 
 _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
     FaultKind.LOST_FILE: LogFiles.lose_file,
@@ -22,25 +22,26 @@ _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
     FaultKind.LOST_WRITE: LogFiles.lose_synced,
     FaultKind.LOG_ROLLBACK: LogFiles.roll_back_log,
 }
-"""What a damage does to a disk. An old directory is left out: what it may do depends on what others remember."""
+"""Directory rollback is missing because it needs a further argument; see `Nemesis._corrupt`."""
 
 
 class Nemesis:
-    """``fired`` counts by kind the faults that struck; one that found its node dead already did not."""
+    """Executes a fault plan. `fired` counts the faults that took effect; a crash of a stopped node does not."""
 
     def __init__(self, world: World, plan: tuple[Fault, ...]) -> None:
         self._world = world
         self._plan = plan
-        self._active: dict[int, tuple[Fault, Callable[[], None]]] = {}
+        self._active: dict[int, tuple[Fault, _Undo]] = {}
         self._stopped = False
         self.fired: dict[FaultKind, int] = dict.fromkeys(FaultKind, 0)
 
     def start(self) -> None:
+        """Schedule all faults of the plan."""
         for fault in self._plan:
-            self._world.scheduler.at(fault.at, lambda f=fault: self._fire(f))  # type: ignore[misc]
+            self._world.scheduler.at(fault.at, partial(self._fire, fault))
 
     def stop(self) -> None:
-        """Every fault is over at once, and what it left behind is put right: the world is whole."""
+        """End all faults, heal the network and bring every node back up."""
         self._stopped = True
         for number in list(self._active):
             self._end(number)
@@ -67,8 +68,8 @@ class Nemesis:
         undo()
         self._world.trace.emit(FaultEnded(self._world.scheduler.now, number, fault.kind.value))
 
-    def _inject(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
-        """Does it, and returns how to undo it; None where there is nothing to do it to."""
+    def _inject(self, fault: Fault, node: NodeId) -> _Undo | None:
+        """Inject a fault and return the function that reverts it, or None if the fault does not apply."""
         process = self._world.processes[node]
         amount = fault.amount
         match fault.kind:
@@ -99,7 +100,7 @@ class Nemesis:
                 return self._fail_connections(fault, node)
             case FaultKind.CLIENT_LOSS:
                 self._world.client_link.loss[fault.number] = amount
-                return lambda: self._forget(self._world.client_link.loss, fault.number)
+                return lambda: self._world.client_link.loss.pop(fault.number, None)
             case FaultKind.CRASH:
                 return self._kill(process, "SIGKILL")
             case FaultKind.POWER_LOSS:
@@ -133,7 +134,7 @@ class Nemesis:
                 return self._corrupt(fault, process)
             case FaultKind.SLOW_DISK:
                 process.disk.slowdowns[fault.number] = amount
-                return lambda: self._forget(process.disk.slowdowns, fault.number)
+                return lambda: process.disk.slowdowns.pop(fault.number, None)
             case FaultKind.DISK_STALL:
                 process.disk.next_write_stalls_s = amount
                 return _no_undo
@@ -158,7 +159,7 @@ class Nemesis:
             return fault.links
         return tuple(link for link in self._world.network.links if node in link)
 
-    def _degrade(self, fault: Fault, node: NodeId, link_fault: LinkFault) -> Callable[[], None] | None:
+    def _degrade(self, fault: Fault, node: NodeId, link_fault: LinkFault) -> _Undo | None:
         links = self._links(fault, node)
         if not links:
             return None
@@ -166,15 +167,15 @@ class Nemesis:
             self._world.network.add_fault(fault.number, sender, to, link_fault)
         return lambda: self._world.network.clear(fault.number)
 
-    def _cut(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
-        """The connections may break in time, seem intact all along, or break only at one end's say-so."""
+    def _cut(self, fault: Fault, node: NodeId) -> _Undo | None:
+        """Drop all messages on the links. Without `detection_s` the connections appear to stay open."""
         undo = self._degrade(fault, node, LinkFault(cut=True))
         if undo is not None and fault.detection_s is not None:
             for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, node)):
                 self._world.network.break_connection(one, other, detected_after_s=fault.detection_s)
         return undo
 
-    def _flap(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
+    def _flap(self, fault: Fault, node: NodeId) -> _Undo | None:
         if not self._links(fault, node):
             return None
 
@@ -190,15 +191,15 @@ class Nemesis:
         flap(cut=True)
         return lambda: self._world.network.clear(fault.number)
 
-    def _reset(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
+    def _reset(self, fault: Fault, node: NodeId) -> _Undo | None:
         pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, node))
         connected = [(a, b) for a, b in pairs if self._world.network.is_connected(a, b)]
         for one, other in connected:
             self._world.network.break_connection(one, other, detected_after_s=fault.detection_s)
         return _no_undo if connected else None
 
-    def _fail_connections(self, fault: Fault, node: NodeId) -> Callable[[], None] | None:
-        """Fail some of the four connections between ``node`` and one peer. The nodes must recover unaided."""
+    def _fail_connections(self, fault: Fault, node: NodeId) -> _Undo | None:
+        """Fail some of the four connections between `node` and one peer. The nodes must recover unaided."""
         network, rng, links = self._world.network, self._rng(fault), self._links(fault, node)
         if not links:
             return None
@@ -216,14 +217,14 @@ class Nemesis:
 
     # Processes
 
-    def _kill(self, process: Process, reason: str, *, power_lost: bool = False) -> Callable[[], None] | None:
+    def _kill(self, process: Process, reason: str, *, power_lost: bool = False) -> _Undo | None:
         if not process.is_up:
             return None
         process.kill(reason, power_lost=power_lost)
         return lambda: _ensure_started(process)
 
-    def _corrupt(self, fault: Fault, process: Process) -> Callable[[], None] | None:
-        """One at a time: two that have forgotten what they promised would wait for each other for ever."""
+    def _corrupt(self, fault: Fault, process: Process) -> _Undo | None:
+        """Corrupt a log, unless another node is recovering: two recovering nodes would wait for each other forever."""
         others = [other for other in self._world.processes.values() if other is not process]
         recovering = self._world.consensus.recovery.recovering
         if not process.is_up or not others or any(other.node_id in recovering for other in others):
@@ -233,10 +234,10 @@ class Nemesis:
         process.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
         if process.disk.corrupt(corruptor, self._rng(fault)):
             return lambda: _ensure_started(process)
-        process.start()  # nothing was there to strike: a crash like others
+        process.start()  # There was nothing to corrupt, so this was an ordinary crash.
         return None
 
-    def _restart_loop(self, fault: Fault, process: Process) -> Callable[[], None] | None:
+    def _restart_loop(self, fault: Fault, process: Process) -> _Undo | None:
         if not process.is_up:
             return None
         rng = self._rng(fault)
@@ -255,7 +256,7 @@ class Nemesis:
         kill()
         return lambda: _ensure_started(process)
 
-    def _arm_failpoint(self, fault: Fault, process: Process) -> Callable[[], None] | None:
+    def _arm_failpoint(self, fault: Fault, process: Process) -> _Undo | None:
         if not process.is_up:
             return None
         pause_s = self._world.config.election_timeout_s * self._rng(fault).uniform(0.01, 1.0)
@@ -266,8 +267,7 @@ class Nemesis:
         process.kill_at(fault.point, int(fault.amount), then=start_later)
         return process.disarm_failpoint
 
-    def _cut_all_power(self, fault: Fault) -> Callable[[], None] | None:
-        """All at once; they come back one after the other."""
+    def _cut_all_power(self, fault: Fault) -> _Undo | None:
         rng = self._rng(fault)
         for process in self._world.processes.values():
             process.kill("cluster power loss", power_lost=True)
@@ -275,11 +275,11 @@ class Nemesis:
         def restart_all() -> None:
             for process in self._world.processes.values():
                 wait_s = self._world.config.election_timeout_s * rng.uniform(0.0, 0.3)
-                self._world.scheduler.after(wait_s, lambda p=process: _ensure_started(p))  # type: ignore[misc]
+                self._world.scheduler.after(wait_s, partial(_ensure_started, process))
 
         return restart_all
 
-    def _reconfigure(self, fault: Fault) -> Callable[[], None] | None:
+    def _reconfigure(self, fault: Fault) -> _Undo | None:
         """Have the leader propose random voters and learners, and another read lease duration if leases are on."""
         leader = self._world.leader()
         if leader is None:
@@ -295,13 +295,9 @@ class Nemesis:
     def _rng(self, fault: Fault) -> Random:
         return self._world.rng(f"fault {fault.number}")
 
-    @staticmethod
-    def _forget(effects: dict[int, float], number: int) -> None:
-        effects.pop(number, None)
-
 
 def _no_undo() -> None:
-    """There is nothing to undo."""
+    """Do nothing, for faults that need no reverting."""
 
 
 def _ensure_started(process: Process) -> None:

@@ -1,16 +1,13 @@
-"""One run from one seed: safety while faults strike, then liveness once they have stopped.
+"""One randomized run, drawn from a seed: a safety phase with faults, then a liveness phase without.
 
-**Safety.** Clients work and a plan of faults is carried out, for a while. Every law is judged at every step.
+In the safety phase, clients run while the nemesis executes a fault plan. Invariants are checked at every step.
 
-**Liveness.** Then the faults end, in one of two forms, drawn from the seed. *Whole*: everything is put right, and every
-member must take part again. *Core*: a random majority becomes whole and well connected, while all others stay crashed,
-paused or cut off, in one direction or both; the core must go on without them. Within ``WorldConfig.liveness_bound_s``
-all nodes concerned must have applied all that is chosen, a new write through each of them must be answered, and all
-that clients ever asked of these processes must be settled. In half of the runs all leases must end then, since nobody
-renews them any more (``WorldConfig.lease_bound_s``). At last the clients' histories are checked.
+The liveness phase heals either all nodes or only a random majority, leaving the rest crashed, paused or partitioned.
+Within `WorldConfig.liveness_bound_s`, each healed member must apply all chosen slots, complete a new write and resolve
+all earlier requests. Half of the runs then wait for all leases to expire. Finally the client histories are checked.
 
-In a quarter of the runs the cluster reads by leases. Safety leans on clocks there (L14): none jumps, and all drift all
-the time, as far from each other as they may.
+A quarter of the runs use read leases. Their safety depends on clocks, so in these runs clocks never jump, and drift as
+far as the configured bound allows.
 """
 
 from collections.abc import Iterable, Sequence
@@ -30,26 +27,27 @@ from kvstore.sim.workloads.locks import TTL_S, LeaseHolder
 from kvstore.sim.world import World, WorldConfig
 from kvstore.state.validation import Limits
 
-__all__ = ["Report", "Simulation", "SimulationConfig"]
-
 _READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5
 _COMPACTIONS_CHANCE: Final = 0.5
 _LEASE_EXPIRY_CHANCE: Final = 0.5
 _CORRUPTION_CHANCE: Final = 0.6
 _CLOCK_DRIFT: Final = 0.1
-"""That of two clocks where leases are used: as much as the configuration of the nodes allows for."""
+"""Relative drift between two clocks in runs with read leases: the most that the nodes tolerate."""
 
 _LEASE_HOLDERS: Final = 2
-"""So many of the clients."""
+"""The number of clients that use leases and locks."""
 
 _MINORITY_FAULT: Final = -1
-"""The number of the weather that keeps a core apart."""
+"""The fault number of the link cuts around the unhealed minority."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulationConfig:
-    """What a run is made of besides its seed; ``draw`` makes one from a seed."""
+    """The cluster, faults and workload of a run.
+
+    `safety_s` is the length of the safety phase, and `think_s` a client's mean pause between operations.
+    """
 
     world: WorldConfig
     plan: tuple[Fault, ...]
@@ -59,16 +57,15 @@ class SimulationConfig:
     think_s: float
     heal_majority_only: bool = False
     await_lease_expiry: bool = True
-    """Whether the run goes on until all leases have ended."""
 
     @classmethod
     def draw(
         cls, seed: int, *, nodes: Sequence[int] = (3, 5, 5, 7), kinds: Iterable[FaultKind] = FaultKind
     ) -> "SimulationConfig":
-        """``nodes``: the sizes to choose from. ``kinds``: the faults there may be."""
-        rng = Random(f"{seed} configuration")  # noqa: S311  a simulation's dice
+        """Draw a configuration with one of the cluster sizes in `nodes` and only faults of the given `kinds`."""
+        rng = Random(f"{seed} configuration")  # noqa: S311
         allowed = tuple(kinds)
-        kinds = tuple(kind for kind in FaultKind if kind in allowed)  # in one order, however they were given
+        kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
         changes_members = FaultKind.MEMBERSHIP in kinds and (len(kinds) == 1 or rng.random() < 0.3)
         if not changes_members:
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.MEMBERSHIP)
@@ -105,7 +102,7 @@ class SimulationConfig:
             heal_majority_only=world.inline_commits and not changes_members and rng.random() < 0.3,
             await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
         )
-        option_rng = Random(f"{seed} damages")  # noqa: S311
+        option_rng = Random(f"{seed} damages")  # noqa: S311  the label is part of the seed
         if not corruptions or not (
             corruptions_only or (world.inline_commits and option_rng.random() < _CORRUPTION_CHANCE)
         ):
@@ -118,18 +115,28 @@ class SimulationConfig:
             end_s=safety_s,
             timeout_s=world.election_timeout_s,
         )
-        # Whose log was damaged needs every other node to vote again: none may stay away in the end.
+        # Acceptor recovery needs every other voter, so all nodes must be healed.
         return replace(config, world=replace(world, inline_commits=True), plan=plan, heal_majority_only=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """What a run that broke no law amounts to. ``events`` are deliveries, commits and timers."""
+    """Statistics of a run without violations.
+
+    Attributes:
+        events: Number of message deliveries, commits and timers.
+        counts: Number of trace events by type.
+        completed: Number of client operations that got a response.
+        decided: Number of decided slots.
+        checks: Number of checks by invariant.
+        lease_ms: Duration of the read lease; 0 if disabled.
+        lease_reads: Number of reads confirmed by a lease alone.
+        recovered_s: Time from healing until the liveness conditions held.
+    """
 
     seed: int
     nodes: int
     healed_nodes: tuple[NodeId, ...]
-    """Who had to go on after the heal: all nodes, or a core."""
     events: int
     counts: dict[str, int]
     operations: int
@@ -140,16 +147,13 @@ class Report:
     checks: dict[str, int]
     simulated_s: float
     lease_ms: int
-    """0: reads asked a quorum."""
     lease_reads: int
-    """Reads that were answered by a lease, without a quorum's confirmation."""
     recovered_s: float
-    """From the heal until everything was decided, applied and answered."""
 
 
 @dataclass(slots=True)
 class _LeaderHistory:
-    """Listens for ballots that come to lead; ``newest_at``: when the last one did."""
+    """The ballots that won an election, and the time of the latest win."""
 
     ballots: list[Ballot] = field(default_factory=lambda: [ZERO_BALLOT])
     newest_at: float = 0.0
@@ -165,15 +169,16 @@ class _LeaderHistory:
 
 
 class Simulation:
+    """A run that is determined by `seed` and `config`. By default `config` is drawn from the seed."""
+
     def __init__(self, seed: int, config: SimulationConfig | None = None) -> None:
-        """Everything is drawn from ``seed`` but what ``config`` fixes. Nothing happens before the first ``step``."""
         self.seed = seed
         self.config = config or SimulationConfig.draw(seed)
         self.world = World(seed, self.config.world)
         self.trace = self.world.trace
         self.nemesis = Nemesis(self.world, self.config.plan)
         self.healed_nodes: tuple[NodeId, ...] = ()
-        """Empty before the heal."""
+        """Empty during the safety phase."""
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
         self._probes: list[Client] = []
@@ -185,13 +190,13 @@ class Simulation:
         self._has_ended = False
 
     def run(self) -> Report:
-        """To the end. Raises LawBroken."""
+        """Run to the end and return the report. Raises `InvariantViolation` if a check fails."""
         while self.step():
             pass
         return self.report()
 
     def step(self) -> bool:
-        """The next happening takes place, or the next phase begins; False once the run has ended. Raises LawBroken."""
+        """Run one scheduled callback or phase change. Return False once the run has ended."""
         if not self._started:
             self._start()
             return True
@@ -224,7 +229,7 @@ class Simulation:
         return not (self.config.await_lease_expiry and self.world.states.leases.active)
 
     def _check_progress(self) -> None:
-        """Within its bound the core recovers, and then leases end: the newest leader has begun each anew, for once."""
+        """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs."""
         bounds, next_at = self.config.world, self._next_at()
         leases_until = self._healed_at
         if self._recovered_s is not None:
@@ -232,13 +237,13 @@ class Simulation:
             leases_until = since + bounds.lease_bound_s(TTL_S)
             if (active := self.world.states.leases.active) and next_at > leases_until:
                 self.world.tracker.fail(
-                    "Lease lifetime", f"since {since:.6f} s nobody has renewed leases {list(active)}"
+                    "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
                 )
         if next_at > leases_until + bounds.liveness_bound_s:
             self.world.tracker.fail("Liveness", self._describe_stall())
 
     def report(self) -> Report:
-        """Of a run that has ended."""
+        """Return the statistics of a finished run."""
         assert self._recovered_s is not None, "the run has not ended"
         counts = dict(self.trace.counts)
         workers = [client for client in self.world.clients if client not in self._probes]
@@ -304,7 +309,7 @@ class Simulation:
         nodes = self.world.node_ids
         if self.config.heal_majority_only:
             exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
-            leader = self.world.leader() if exclude_leader else None  # others may still be asking it
+            leader = self.world.leader() if exclude_leader else None  # Peers may still have requests pending there.
             candidates = [node_id for node_id in nodes if node_id != leader]
             size = self._rng.randint(len(nodes) // 2 + 1, len(candidates))
             self.healed_nodes = tuple(sorted(self._rng.sample(candidates, size)))
@@ -320,18 +325,17 @@ class Simulation:
                 client.run(probe(client, node_id, timeout_s=self.config.world.election_timeout_s))
 
     def _isolate_minority(self, minority: tuple[NodeId, ...]) -> None:
-        """Whoever does not belong to the core stays away from it, each in its own way."""
         for node_id in minority:
             process = self.world.processes[node_id]
-            mode = self._rng.choice(("down", "paused", "deaf", "mute", "cut off"))
+            mode = self._rng.choice(("down", "paused", "send only", "receive only", "isolated"))
             if mode == "down":
-                process.kill("outside the core", power_lost=self._rng.random() < 0.5)
+                process.kill("left unhealed", power_lost=self._rng.random() < 0.5)
             elif mode == "paused":
                 process.pause()
             for member in self.healed_nodes:
-                if mode != "mute":
+                if mode != "receive only":
                     self.world.network.add_fault(_MINORITY_FAULT, member, node_id, LinkFault(cut=True))
-                if mode != "deaf":
+                if mode != "send only":
                     self.world.network.add_fault(_MINORITY_FAULT, node_id, member, LinkFault(cut=True))
 
     def _has_recovered(self) -> bool:
@@ -353,7 +357,6 @@ class Simulation:
         return [watcher.name for watcher in self.world.watchers if watcher.revision < revision]
 
     def _healed_members(self) -> tuple[NodeId, ...]:
-        """Who must take part: who belongs to the core and, by now, to the cluster."""
         members = self.world.consensus.members()
         return tuple(node_id for node_id in self.healed_nodes if node_id in members)
 
@@ -371,9 +374,10 @@ class Simulation:
         }
         consensus = self.world.consensus
         return (
-            f"{self.config.world.liveness_bound_s:g} s after the heal: core {self.healed_nodes}, unanswered {waiting}, "
-            f"without a vote since their logs were damaged: {self.world.consensus.recovery.recovering}, "
-            f"requests that nobody settled: {pending}, watchers behind: {self._watchers_behind()}, "
+            f"{self.config.world.liveness_bound_s:g} s after healing nodes {self.healed_nodes}: "
+            f"unfinished probes: {waiting}, "
+            f"recovering acceptors: {self.world.consensus.recovery.recovering}, "
+            f"pending requests: {pending}, watchers behind: {self._watchers_behind()}, "
             f"chosen below {consensus.chosen_end}, decided below {consensus.decided_end}; {states}"
         )
 
@@ -383,7 +387,7 @@ class Simulation:
 
 
 def _lease_ms(world: WorldConfig) -> int:
-    """As the server chooses it."""
+    """Return the read lease duration that the server would choose."""
     return round(world.election_timeout_s * 1000) // 2
 
 
@@ -405,17 +409,17 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool) -> WorldConfi
         commit_s=rng.choice((0.0005, 0.002, 0.005)),
         inline_commits=rng.random() < 0.6,
         checkpoint_chance=rng.choice((0.01, 0.1)),
-        # Far longer than a run, or so short that sessions expire whose clients wait too long.
+        # Either far longer than a run, or short enough for idle sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
         limits=Limits(
-            # One for each node's own use and each client, or fewer: then they push each other out.
+            # The smallest limit may not cover all nodes and clients, which forces evictions.
             sessions_max=rng.choice((nodes + 4, nodes + 11, 10_000)),
             responses_per_session_max=rng.choice((2, 8, 4096)),
             response_bytes_per_session_max=rng.choice((100, 4 * 1024 * 1024)),
         ),
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):
-        # Where all states were lost, everything is found in phase 1 and proposed again: some two hundred slots, a round
-        # trip for each of them, twice. No protocol does that within the bound where the network is too slow for it.
+        # If every state is lost, some 200 slots are recovered and proposed again at two round trips each.
+        # On a slower network that cannot finish within the liveness bound.
         return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
     return world

@@ -1,13 +1,13 @@
-"""A cluster in a box: nodes, network, disks, clients and judges on one virtual clock, all from one seed.
+"""A simulated cluster: nodes, network, disks, clients and invariant checkers on one scheduler.
 
-Nothing goes wrong in it by itself. A story steers it by hand (``crash``, ``cut``, ``heal``, ``run_until``); the
-simulation lays a plan of faults over it (``kvstore.sim.simulation``). Either way every step is judged, and a
-broken law raises ``LawBroken``.
+A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and `simulation` applies a
+random fault plan.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import count, permutations, product
 from random import Random
 from typing import Final
 
@@ -32,19 +32,27 @@ from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.validation import Limits
 
-__all__ = ["World", "WorldConfig"]
-
 _MANUAL_FAULT: Final = 0
-"""The number under which weather made by hand is kept; faults of a plan count from 1."""
+"""The fault number of scripted link cuts. Faults of a plan are numbered from 1."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorldConfig:
-    """Times in seconds of virtual time. ``latency_s`` and ``commit_s`` are means."""
+    """Cluster settings. Most fields are passed to `PaxosConfig` or `ReplicaConfig`.
+
+    Attributes:
+        voters: Number of initial members; None for all nodes. The other nodes run and can be added later.
+        latency_s: Mean one-way network latency.
+        commit_s: Mean latency of a log write.
+        inline_commits: Whether nodes block on log writes.
+        lease_ms: Duration of the read lease; 0 disables it.
+        clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
+        clock_drift_max: The drift that the nodes are configured to tolerate.
+        history_s: MVCC compaction retention; None keeps all history.
+    """
 
     nodes: int = 3
     voters: int | None = None
-    """How many of the nodes, the first ones, form the cluster; None: all. The others run and belong to nothing yet."""
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
     alpha: int = 64
@@ -59,42 +67,36 @@ class WorldConfig:
     commit_s: float = 0.001
     inline_commits: bool = True
     lease_ms: int = 0
-    """How long a read lease lasts; 0: reads ask a quorum."""
     clock_drift: float = 0.0
-    """By what share two clocks' rates may differ: each wanders within half of it. 0: all are right."""
     clock_drift_max: float = 0.1
-    """What the nodes allow for."""
     checkpoint_chance: float = 0.05
     log_slots_max: int = 1_000_000
-    """How many decided slots a log keeps."""
     session_ttl_s: float = 600.0
     history_s: float | None = None
-    """How long the past can be read; None: for ever."""
     limits: Limits = field(default_factory=Limits)
 
     @property
     def liveness_bound_s(self) -> float:
-        """Four election timeouts, each counted as the longest randomized one, by the slowest clock.
+        """The time allowed for recovery: four maximal election timeouts and one read lease, on the slowest clock.
 
-        And one lease: what was granted to a leader that is gone, or held back since a restart, delays the first
-        election by no more. Later ones it does not: doubt begins after a silence that is longer than a lease.
+        A lease delays only the first election, because the election timeout is longer than a lease.
         """
         return (4 * 2 * self.election_timeout_s + self.lease_ms / 1000) / (1 - self.clock_drift / 2)
 
     def lease_lifetime_s(self, ttl_s: int) -> float:
-        """How long a leader lets a lease live that nobody renews, by its clock."""
+        """Return how long a leader keeps an unrenewed lease, on its own clock."""
         return ttl_s / (1 - self.clock_drift_max)
 
     def lease_bound_s(self, ttl_s: int) -> float:
-        """When it is gone at the latest, from the last renewal or election on: each new leader begins it anew.
+        """Return the longest true time from the last renewal or election until a lease is deleted.
 
-        By the slowest clock, and an election timeout for the slot that ends it.
+        This assumes the slowest clock, and allows one election timeout to decide the expiry.
         """
         return self.lease_lifetime_s(ttl_s) / (1 - self.clock_drift / 2) + self.election_timeout_s
 
 
 class World:
-    """``start`` it, then ``step``, ``run_for`` or ``run_until``. All of these raise ``LawBroken``."""
+    """A cluster determined by `seed`. Methods that run node code raise `InvariantViolation` if a check fails."""
 
     def __init__(self, seed: int, config: WorldConfig) -> None:
         self.seed = seed
@@ -153,7 +155,7 @@ class World:
                 state_checker=self.states,
                 trace=self.trace,
                 rng=self.rng(f"process {node_id}"),
-                watch_rng=self.rng(f"watch desk {node_id}"),
+                watch_rng=self.rng(f"watch desk {node_id}"),  # The label is part of the seed.
                 fetch_snapshot=self._fetch_snapshot,
             )
             for node_id in self.node_ids
@@ -164,18 +166,18 @@ class World:
         self.watchers: list[Watcher] = []
         self.lock = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
         self._snapshot_rng = self.rng("snapshots")
-        self._calls = 0
+        self._calls = count(1)
         self._epochs = initial.epoch
         self._addresses = addresses
 
     def rng(self, purpose: str) -> Random:
-        """A stream of chance of its own for each purpose, so that one does not disturb the others."""
-        return Random(f"{self.seed} {purpose}")  # noqa: S311  a simulation's dice
+        """Return an independent random generator. Changing the `purpose` label changes the run of every seed."""
+        return Random(f"{self.seed} {purpose}")  # noqa: S311
 
-    # Steering
+    # Control
 
     def start(self) -> None:
-        """All nodes start, in a world without faults."""
+        """Start all nodes."""
         drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
         with self.reporting_violations():
             for node_id, process in self.processes.items():
@@ -185,15 +187,16 @@ class World:
                     vary_clock_rate(self.scheduler, rng, process.set_clock_rate, drift=drift, period_s=period_s)
 
     def step(self) -> bool:
-        """The next happening; False where nothing is left to happen."""
+        """Run the next scheduled callback. Return False if there is none."""
         with self.reporting_violations():
             return self.scheduler.step()
 
     def run_for(self, seconds: float) -> None:
+        """Advance simulated time."""
         self.run_until(lambda: False, within_s=seconds)
 
     def run_until(self, done: Callable[[], bool], *, within_s: float) -> bool:
-        """Runs until ``done``, looked at after every happening; False where the time was over first."""
+        """Run until `done` holds, testing it after every step. Return False on timeout."""
         end = self.scheduler.now + within_s
         with self.reporting_violations():
             while not done():
@@ -205,17 +208,19 @@ class World:
         return True
 
     def crash(self, node_id: int, *, power_lost: bool = False) -> None:
+        """Kill a node. With `power_lost`, unsynced data may be lost too."""
         with self.reporting_violations():
             self.processes[NodeId(node_id)].kill("manual", power_lost=power_lost)
 
     def restart(self, node_id: int) -> None:
+        """Start a crashed node."""
         with self.reporting_violations():
             self.processes[NodeId(node_id)].start()
 
     def reconfigure(
         self, node_id: int, *, voters: Iterable[int], learners: Iterable[int] = (), lease_ms: int | None = None
     ) -> None:
-        """The node proposes another configuration, if it leads and has room for a proposal then."""
+        """Have a node propose a configuration, if it is the leader and its window is not full."""
         self._epochs += 1
         configuration = Configuration(
             epoch=self._epochs,
@@ -227,37 +232,37 @@ class World:
         self.processes[NodeId(node_id)].propose_configuration(configuration)
 
     def pause(self, node_id: int) -> None:
+        """Suspend a node's process."""
         self.processes[NodeId(node_id)].pause()
 
     def resume(self, node_id: int) -> None:
+        """Continue a suspended process."""
         with self.reporting_violations():
             self.processes[NodeId(node_id)].resume()
 
     def cut(self, sender: int, to: int) -> None:
-        """What ``sender`` sends no longer reaches ``to``; the other direction is another matter."""
+        """Drop messages from `sender` to `to`, in that direction only."""
         self.network.add_fault(_MANUAL_FAULT, NodeId(sender), NodeId(to), LinkFault(cut=True))
 
     def cut_both(self, one: int, other: int) -> None:
+        """Drop messages between two nodes in both directions."""
         self.cut(one, other)
         self.cut(other, one)
 
     def isolate(self, node_id: int) -> None:
+        """Cut all links of a node."""
         for other in self.node_ids:
             if other != node_id:
                 self.cut_both(node_id, other)
 
     def partition(self, *groups: Iterable[int]) -> None:
-        """Nodes of different groups no longer hear each other."""
-        parts = [tuple(group) for group in groups]
-        for part in parts:
-            for other in parts:
-                if other is not part:
-                    for sender in part:
-                        for to in other:
-                            self.cut(sender, to)
+        """Cut all links between different groups."""
+        for senders, receivers in permutations(map(tuple, groups), 2):
+            for sender, to in product(senders, receivers):
+                self.cut(sender, to)
 
     def connect_only(self, links: Iterable[tuple[int, int]]) -> None:
-        """Of all lanes (sender, to) exactly these are not cut by hand."""
+        """Replace all scripted cuts, leaving only the given (sender, receiver) links intact."""
         self.heal()
         connected = dict.fromkeys(links)
         for sender, to in self.network.links:
@@ -265,14 +270,14 @@ class World:
                 self.cut(sender, to)
 
     def heal(self) -> None:
-        """Takes back what was cut by hand."""
+        """Undo all scripted cuts."""
         with self.reporting_violations():
             self.network.clear(_MANUAL_FAULT)
 
     # Clients
 
     def client(self, name: str) -> Client:
-        """A client without a script yet: ``client.run(script)``."""
+        """Add a client, which is idle until `Client.run`."""
         client = Client(
             name=name,
             nodes=self.node_ids,
@@ -281,7 +286,7 @@ class World:
             trace=self.trace,
             recorder=self.recorder,
             link=self.client_link,
-            next_call=self._next_call,
+            next_call=lambda: next(self._calls),
             deliver=lambda call: self.processes[call.node].call(call),
             cancel=lambda call: self.processes[call.node].cancel(call),
             serializable=self.serializable,
@@ -290,7 +295,7 @@ class World:
         return client
 
     def watcher(self, name: str, key: bytes, range_end: bytes = b"", *, reconnect_s: float) -> Watcher:
-        """A client that watches, from its ``connect`` on."""
+        """Add a watcher, which is idle until `Watcher.connect`."""
         watcher = Watcher(
             name,
             key=key,
@@ -307,12 +312,8 @@ class World:
         self.watchers.append(watcher)
         return watcher
 
-    def _next_call(self) -> int:
-        self._calls += 1
-        return self._calls
-
     def _fetch_snapshot(self, to: NodeId, source: NodeId) -> None:
-        """It comes over in one piece, after a while, if the two are connected then and now."""
+        """Deliver a snapshot after a delay, if the nodes are connected both now and on arrival."""
 
         def arrive() -> None:
             if self.network.is_connected(source, to):
@@ -325,19 +326,20 @@ class World:
             self.scheduler.after(self._snapshot_rng.uniform(1, 50) * self.config.latency_s, arrive)
 
     def _read_clocks(self) -> dict[NodeId, float]:
-        """By which leases last: those of the nodes, or the true one where theirs keep within a bound."""
+        """Return the clocks on which lease TTLs are guaranteed: true time if drift is bounded, else each node's own."""
         if self.config.clock_drift:
             return dict.fromkeys(self.node_ids, self.scheduler.now)
         return {node_id: process.clock.elapsed_with_jumps_s for node_id, process in self.processes.items()}
 
-    # Looking
+    # Inspection
 
     @property
     def up(self) -> list[NodeId]:
+        """The nodes that are running or paused."""
         return [node_id for node_id, process in self.processes.items() if process.is_up]
 
     def leaders(self) -> list[NodeId]:
-        """Who runs and believes to lead."""
+        """Return the running nodes that consider themselves leader."""
         return [
             node_id
             for node_id, process in self.processes.items()
@@ -345,24 +347,25 @@ class World:
         ]
 
     def leader(self) -> NodeId | None:
-        """The leader of the highest ballot, if anyone leads."""
+        """Return the leader with the highest ballot, if any."""
         return max(self.leaders(), key=lambda n: self.processes[n].status().ballot, default=None)
 
     def caught_up(self, nodes: Iterable[NodeId]) -> bool:
-        """Whether each of ``nodes`` runs and has applied all that is chosen anywhere."""
+        """Return whether all `nodes` are running and have applied every chosen slot."""
         end = self.consensus.chosen_end
         return end == self.consensus.decided_end and all(
             self.processes[node_id].state is ProcessState.RUNNING and self.states.applied_end(node_id) == end
             for node_id in nodes
         )
 
-    # The clients' histories
+    # Checks
 
     def history(self) -> History:
+        """Return the client operations recorded so far."""
         return self.recorder.history()
 
     def check_histories(self) -> None:
-        """What shows only in the end (``kvstore.sim.checkers.post_run``). Raises LawBroken."""
+        """Run the end-of-run checks of linearizability, watches and locks."""
         with self.reporting_violations():
             checker = PostRunChecker(self.tracker, self.consensus, self.states)
             checker.check_history(self.history())
@@ -372,29 +375,29 @@ class World:
 
     @contextmanager
     def reporting_violations(self) -> Iterator[None]:
-        """What is broken within becomes a LawBroken, with the seed and the last events."""
+        """Convert any exception in the block to an `InvariantViolation` with the seed and recent events."""
         try:
             yield
         except CheckFailed as failure:
             raise self._violation(failure.invariant, failure.detail) from failure
         except InvariantViolation:
             raise
-        except Exception as error:  # whatever it is, it would have ended the process
+        except Exception as error:  # Any exception would be fatal in production.
             raise self._violation("Assertions", f"{type(error).__name__}: {error}") from error
 
     def end(self) -> None:
-        """Nothing happens in it any more. Coroutines that were simply left would complain."""
+        """Cancel background tasks, which would otherwise emit warnings when garbage collected."""
         for process in self.processes.values():
             process.cancel_tasks()
 
     def _violation(self, invariant: str, detail: str) -> InvariantViolation:
-        with suppress(Exception):  # whatever is wrong is known already
+        with suppress(Exception):  # Do not mask the original failure.
             self.end()
         return InvariantViolation(invariant, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.recent)
 
 
 def _settings(config: WorldConfig) -> ProcessSettings:
-    placeholder_id = NodeId(1)  # each process fills its own number in
+    placeholder_id = NodeId(1)  # Replaced at start-up.
     return ProcessSettings(
         paxos=PaxosConfig(
             node_id=placeholder_id,

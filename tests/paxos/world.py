@@ -17,7 +17,7 @@ from kvstore.paxos.messages import Decided, Message, SnapshotOffer
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.state_file import InstrumentedPaxos
+from kvstore.sim.engine.instrumented import InstrumentedPaxos
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 
 __all__ = ["TIMEOUT_S", "InFlight", "World", "cluster"]

@@ -179,7 +179,7 @@ class Member(Process):
 
     @property
     def log(self) -> MemoryAcceptorLog:
-        return self._current.booted.log
+        return self._current.log
 
     @property
     def connection(self) -> sqlite3.Connection:

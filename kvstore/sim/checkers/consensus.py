@@ -1,14 +1,7 @@
-"""What acceptors told a candidate, as a judge writes it down.
+"""Checks of the consensus invariants against an independent model of the cluster.
 
-The judge of those whose logs were damaged: they answer nobody before everybody has told them everything (L11).
-
-It is told of all damage when that is done, and by nobody what a node made of it.
-
-The judge of consensus: keeps its own books and never asks a core what it believes.
-
-It knows what became durable on which disk, which messages left which node and which promises reached whom. From these
-it computes what is chosen, and holds against it everything that a node lets out (L1 to L7, L13). Reads by a lease are
-the business of ``lease_judge`` (L14), lost logs that of ``amnesia_judge`` (L11).
+The checker observes durable writes and the messages that nodes send and receive. From these alone, never from a node's
+internal state, it computes which values are chosen, and validates each message, decision and read index.
 """
 
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
@@ -40,24 +33,22 @@ from kvstore.sim.checkers.read_leases import ReadLeaseChecker
 from kvstore.sim.engine.event_text import describe_value
 from kvstore.sim.engine.events import AnyMessage
 
-__all__ = ["ConsensusChecker", "RecoveryChecker", "_PromisePages"]
-
 
 @dataclass(slots=True)
 class _PromisePages:
-    """What one acceptor's promise of one ballot has told its candidate so far, page by page."""
+    """The pages of one acceptor's promise that its candidate has received."""
 
     next_slot: Slot | None
     accepted: dict[Slot, AcceptedEntry] = field(default_factory=dict)
     start_slot: Slot = Slot(0)
-    """Below it, so the acceptor says, the proposer has nothing to propose."""
+    """The acceptor reported all lower slots as decided or truncated."""
 
     @property
     def is_complete(self) -> bool:
         return self.next_slot is None
 
     def add_page(self, page: Promise) -> bool:
-        """Repeated and unasked pages count for nothing; True with the last one."""
+        """Return whether `page` completes the promise. Duplicate and out-of-order pages are ignored."""
         if self.next_slot != page.from_slot:
             return False
         self.next_slot = page.next_slot
@@ -67,34 +58,41 @@ class _PromisePages:
 
 
 class RecoveryChecker:
+    """Checks the Log integrity invariant: a node with a corrupt log does not vote until it has recovered.
+
+    The simulated disk reports corruption when it is injected, so the check does not rely on the node detecting it.
+    """
+
     def __init__(self, tracker: InvariantTracker) -> None:
-        self._tracker = tracker
+        self._fail = tracker.fail
+        self._checks = tracker.checks
         self._recovering: dict[NodeId, None] = {}
         self._undetected: dict[NodeId, None] = {}
 
     def on_corruption(self, node_id: NodeId) -> None:
-        """What lies on its disk is not all that it promised and voted."""
+        """Record that the node's log lost promises or votes."""
         self._recovering[node_id] = self._undetected[node_id] = None
 
     def on_log_reset(self, node_id: NodeId) -> None:
-        """It has noticed."""
+        """Record that the node detected the corruption."""
         del self._undetected[node_id]
 
     def has_undetected_corruption(self, node_id: NodeId) -> bool:
-        """Whether its log was damaged, and it has not given that up yet."""
+        """Return whether the node's log is corrupt and has not been reset yet."""
         return node_id in self._undetected
 
     @property
     def recovering(self) -> tuple[NodeId, ...]:
-        """Who may not vote."""
+        """The nodes that must not vote."""
         return tuple(self._recovering)
 
     def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
+        """Check that a recovering node sends no promise, vote or heartbeat acknowledgement."""
         if node_id not in self._recovering:
             return
-        self._tracker.checks["Log integrity"] += 1
+        self._checks["Log integrity"] += 1
         if isinstance(message, Promise | Accepted | HeartbeatReply):
-            self._tracker.fail("Log integrity", f"node {node_id} has forgotten its promises and says {message}")
+            self._fail("Log integrity", f"recovering node {node_id} sends {message}")
 
     def on_durable(
         self,
@@ -106,37 +104,37 @@ class RecoveryChecker:
         decided_end: Slot,
         logged_slots: Container[Slot],
     ) -> None:
-        """``reports``: what was promised to whom; ``others``: all other voters; ``known``: what it has learned."""
+        """Check that a recovering node logs no vote, and ends recovery only when that is safe.
+
+        It needs complete `promises` from all `others` (the other voters), must have decided as far as they have, and
+        must cover each slot that they report with a vote in `write` or an entry in `logged_slots`.
+        """
         if node_id not in self._recovering:
             return
         votes = {record.slot: record for record in write.records if isinstance(record, AcceptRecord)}
         recovery = next((record for record in write.records if isinstance(record, RecoveryDoneRecord)), None)
         if recovery is None:
             if votes:
-                self._tracker.fail("Log integrity", f"node {node_id} has forgotten its promises and votes: {votes}")
+                self._fail("Log integrity", f"recovering node {node_id} votes: {votes}")
             return
-        self._tracker.checks["Log integrity"] += 1
+        self._checks["Log integrity"] += 1
         for other in others:
             promise = promises.get(recovery.ballot, {}).get(other)
             if promise is None or not promise.is_complete:
-                self._tracker.fail(
-                    "Log integrity", f"node {node_id} votes again, and {other} has not promised {recovery.ballot}"
-                )
+                self._fail("Log integrity", f"node {node_id} recovered without a promise from node {other}")
             if promise.start_slot > decided_end:
-                self._tracker.fail(
+                self._fail(
                     "Log integrity",
                     f"node {node_id} recovered at decided_end {decided_end}; {other} reported {promise.start_slot}",
                 )
             for slot in promise.accepted:
                 if slot >= decided_end and slot not in votes and slot not in logged_slots:
-                    self._tracker.fail(
-                        "Log integrity", f"node {node_id} votes again, and not in slot {slot} as {other} did"
-                    )
+                    self._fail("Log integrity", f"node {node_id} recovered without node {other}'s vote in slot {slot}")
         del self._recovering[node_id]
 
 
 def _is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
-    """The judge's own arithmetic: more than half of the voters."""
+    """Deliberately independent of the production quorum code."""
     return 2 * sum(voter in nodes for voter in configuration.voters) > len(configuration.voters)
 
 
@@ -146,7 +144,7 @@ def _describe(value: Value | None) -> str:
 
 @dataclass(slots=True)
 class _Node:
-    """``promised``, ``votes``, ``newest`` and ``learned`` are durable; the rest is what one process let out."""
+    """The model of one node. The first four fields are durable state."""
 
     promised: Ballot = ZERO_BALLOT
     votes: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
@@ -155,14 +153,25 @@ class _Node:
     recovered_ballot: Ballot = ZERO_BALLOT
     decided_end: Slot = Slot(0)
     acked_rounds: dict[NodeId, tuple[Ballot, int]] = field(default_factory=dict)
-    """The newest read round of this node that each other has answered to it."""
+    """This node's latest heartbeat round that each peer has acknowledged."""
     reads: dict[ReadId, tuple[tuple[Ballot, int], Slot]] = field(default_factory=dict)
     """Pending reads: the newest heartbeat round and the cluster-wide decided end when each arrived."""
     newest_round: tuple[Ballot, int] = (ZERO_BALLOT, 0)
-    """Of the heartbeats that left this node."""
+    """The latest heartbeat round that this node has sent."""
 
 
 class ConsensusChecker:
+    """Models a cluster's consensus state. Each `on_*` method raises `CheckFailed` on a violation.
+
+    Args:
+        tracker: Counts the checks.
+        nodes: All nodes, including those that are not members yet.
+        initial: The configuration at slot 0.
+        alpha: Number of slots after which a chosen configuration takes effect.
+        inflight_slots_max: The leader's proposal window.
+        elapsed_s: Returns the seconds that a node's clock has counted since the run began.
+    """
+
     def __init__(
         self,
         tracker: InvariantTracker,
@@ -173,8 +182,7 @@ class ConsensusChecker:
         inflight_slots_max: int,
         elapsed_s: Callable[[NodeId], float],
     ) -> None:
-        """``ran_s``: how long a node's clock has run, as the node itself counts seconds."""
-        self._tracker = tracker
+        self._fail = tracker.fail
         self._checks = tracker.checks
         self._alpha = alpha
         self._inflight_slots_max = inflight_slots_max
@@ -184,20 +192,21 @@ class ConsensusChecker:
         self._voters: dict[tuple[Slot, Ballot], dict[NodeId, None]] = {}
         self._promises: dict[Ballot, dict[NodeId, _PromisePages]] = {}
         self._promised_by: dict[Ballot, list[NodeId]] = {}
-        """Whose promise of a ballot has come whole, in that order."""
+        """The senders of complete promises for each ballot, in order of completion."""
         self.configurations = [EffectiveConfiguration(Slot(0), initial)]
         self.chosen: dict[Slot, Value] = {}
         self.chosen_end = Slot(0)
-        """Every slot below is chosen."""
+        """All lower slots are chosen."""
         self.decided: dict[Slot, Value] = {}
         self.decided_end = Slot(0)
-        """The furthest that any node ever decided."""
+        """The highest decided end that any node has reached."""
         self.logs: dict[NodeId, dict[Slot, Value]] = {node_id: {} for node_id in self._nodes}
-        """What each node ever gave out as decided."""
+        """The values that each node has decided, across restarts."""
         self.leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
         self.recovery = RecoveryChecker(tracker)
 
     def decided_end_of(self, node_id: NodeId) -> Slot:
+        """Return the first slot that the node has not decided."""
         return self._nodes[node_id].decided_end
 
     def durable_promise(self, node_id: NodeId) -> Ballot:
@@ -205,24 +214,21 @@ class ConsensusChecker:
         return self._nodes[node_id].promised
 
     def configuration_at(self, slot: Slot) -> Configuration:
+        """Return the configuration in effect for `slot`."""
         return next(g.configuration for g in reversed(self.configurations) if g.from_slot <= slot)
 
     def members(self) -> tuple[NodeId, ...]:
-        """Everyone in a configuration that governs a slot in which nothing is chosen yet, or will."""
+        """Return the members of the current and all pending configurations."""
         end = self.chosen_end
         later = (g.configuration for g in self.configurations if g.from_slot > end)
         return tuple(sorted(dict.fromkeys(m for c in (self.configuration_at(end), *later) for m in c.members)))
 
-    # What happens to a node
-
     def on_start(self, node_id: NodeId, *, promised: Ballot, decided_end: Slot) -> None:
-        """A process recovered this from its disk."""
+        """Check that a starting process recovered its durable promise."""
         node = self._nodes[node_id]
         self._checks["Persist before send"] += 1
         if promised != node.promised and not self.recovery.has_undetected_corruption(node_id):
-            self._fail(
-                "Persist before send", f"node {node_id} recovered the promise {promised}; {node.promised} was durable"
-            )
+            self._fail("Persist before send", f"node {node_id} recovered promise {promised}, not {node.promised}")
         node.recovered_ballot = promised
         node.decided_end = decided_end
         node.acked_rounds.clear()
@@ -232,10 +238,10 @@ class ConsensusChecker:
             self.leases.shorten_grants(node_id, lease_s=lease_ms / 1000)
 
     def on_log_reset(self, node_id: NodeId) -> None:
-        """A node gives up what it found. The votes that were in there count all the same: others rely on them."""
+        """Check that a discarded log was corrupt. Its votes still count toward chosen values."""
         self._checks["Persist before send"] += 1
         if not self.recovery.has_undetected_corruption(node_id):
-            self._fail("Persist before send", f"node {node_id} gives up its log, and all that was durable is in there")
+            self._fail("Persist before send", f"node {node_id} reset an intact log")
         self.recovery.on_log_reset(node_id)
         node = self._nodes[node_id]
         node.promised = ZERO_BALLOT
@@ -243,7 +249,7 @@ class ConsensusChecker:
             table.clear()
 
     def on_durable(self, node_id: NodeId, write: Write) -> None:
-        """``write`` is on the disk: its votes count from now on, whether or not anyone hears of them."""
+        """Check a durable write. Its votes count from now on, even if they are never reported."""
         node = self._nodes[node_id]
         self.recovery.on_durable(
             node_id,
@@ -276,7 +282,7 @@ class ConsensusChecker:
                     if chosen != value:
                         self._fail(
                             "Agreement",
-                            f"node {node_id} learned {_describe(value)} in slot {slot}; chosen is {_describe(chosen)}",
+                            f"node {node_id} learned {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}",
                         )
                     self._check_overwrite(node_id, node, slot, value)
                 case RecoveryDoneRecord():
@@ -291,7 +297,7 @@ class ConsensusChecker:
             )
 
     def on_decide(self, node_id: NodeId, decided: DecidedValue) -> None:
-        """A node gave ``decided`` out."""
+        """Check that a node decides the chosen value, in slot order."""
         node = self._nodes[node_id]
         slot, value = decided.slot, decided.value
         self._checks["Apply order"] += 1
@@ -309,8 +315,7 @@ class ConsensusChecker:
             )
         if self.decided.setdefault(slot, value) != value:
             self._fail(
-                "Agreement",
-                f"slot {slot} is decided twice: {_describe(self.decided[slot])} and {_describe(value)}",
+                "Agreement", f"slot {slot} is decided twice: {_describe(self.decided[slot])} and {_describe(value)}"
             )
         record = node.records.get(slot)
         if record is not None and record.value != value:
@@ -321,39 +326,34 @@ class ConsensusChecker:
         before = self.logs[node_id].setdefault(slot, value)
         if before != value:
             self._fail(
-                "Agreement",
-                f"node {node_id} decides {_describe(value)} in slot {slot}, and before it {_describe(before)}",
+                "Agreement", f"node {node_id} decides {_describe(value)} in slot {slot}, earlier {_describe(before)}"
             )
         node.decided_end = Slot(slot + 1)
         self.decided_end = max(self.decided_end, node.decided_end)
 
     def on_snapshot_installed(self, node_id: NodeId, end: Slot) -> None:
-        """The state of another node took the place of this one's: all that is decided below ``end`` is in it."""
+        """Record that a snapshot gave the node all slots below `end`."""
         node = self._nodes[node_id]
         for slot in map(Slot, range(node.decided_end, end)):
             self.logs[node_id].setdefault(slot, self.decided[slot])
         node.decided_end = end
 
     def on_confirm_requested(self, node_id: NodeId, read_id: ReadId) -> None:
-        """A linearizable read reached the leader."""
+        """Record the arrival of a linearizable read at the leader."""
         node = self._nodes[node_id]
         node.reads[read_id] = (node.newest_round, self.decided_end)
 
     def on_read_ready(self, node_id: NodeId, ready: ReadReady, *, decided_before: Slot) -> None:
-        """The leader says that it led after the read came: a quorum answered a round begun after that (L7), or a
-        quorum's lease runs (L14).
+        """Check a read index, and that a heartbeat round begun after the read or a read lease confirms it.
 
-        A quorum where the node stands, at any moment since it had decided below ``decided_before`` only. Its own
-        acceptor counts as long as it has promised nobody else.
+        A quorum of any configuration in effect between `decided_before` and the node's decided end suffices. The
+        leader's own acceptor counts unless it has promised another node's ballot.
         """
         node = self._nodes[node_id]
         arrival_round, required = node.reads.pop(ready.read_id)
         self._checks["Linearizable reads"] += 1
         if ready.index < required:
-            self._fail(
-                "Linearizable reads",
-                f"node {node_id} returns read index {ready.index}; slots below {required} were decided",
-            )
+            self._fail("Linearizable reads", f"node {node_id} returns read index {ready.index}, below {required}")
         intermediate = (
             g.configuration for g in self.configurations if decided_before < g.from_slot <= node.decided_end
         )
@@ -369,14 +369,11 @@ class ConsensusChecker:
             return
         ballot, _ = node.newest_round
         if not self.leases.has_grants(ballot):
-            self._fail(
-                "Linearizable reads",
-                f"node {node_id} confirms a read that came after round {arrival_round} by {sorted(confirmed_by)} only",
-            )
+            self._fail("Linearizable reads", f"node {node_id} confirms a read with only {sorted(confirmed_by)}")
         self.leases.on_read_ready(node_id, ballot, is_quorum=is_quorum)
 
     def on_receive(self, node_id: NodeId, sender: NodeId, message: AnyMessage) -> None:
-        """A node takes ``message`` out of its inbox. Repeated and unasked pages of a promise count for nothing."""
+        """Record a promise or heartbeat acknowledgement that a node takes from its inbox."""
         if isinstance(message, HeartbeatReply):
             node = self._nodes[node_id]
             acked_round = (message.ballot, message.read_round)
@@ -390,7 +387,7 @@ class ConsensusChecker:
             self._promised_by.setdefault(message.ballot, []).append(sender)
 
     def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
-        """``message`` leaves the node."""
+        """Check a message as it leaves a node."""
         node = self._nodes[node_id]
         self.leases.on_send(node_id, message)
         self.recovery.on_send(node_id, message)
@@ -402,8 +399,7 @@ class ConsensusChecker:
                 for slot in range(start, end):
                     if (Slot(slot), ballot) not in node.votes:
                         self._fail(
-                            "Persist before send",
-                            f"node {node_id} says it accepted slot {slot} at {ballot}; it is not durable",
+                            "Persist before send", f"node {node_id} sends an unsynced vote: slot {slot}, {ballot}"
                         )
             case Heartbeat(ballot=ballot):
                 self._check_ballot(node_id, node, ballot)
@@ -432,28 +428,26 @@ class ConsensusChecker:
     def _check_ballot(self, node_id: NodeId, node: _Node, ballot: Ballot) -> None:
         self._checks["Unique ballots"] += 1
         if ballot.node_id != node_id:
-            self._fail("Unique ballots", f"node {node_id} speaks in the ballot {ballot} of another")
+            self._fail("Unique ballots", f"node {node_id} uses another node's ballot {ballot}")
         if ballot <= node.recovered_ballot:
-            self._fail(
-                "Unique ballots", f"node {node_id} speaks in the ballot {ballot}; it recovered {node.recovered_ballot}"
-            )
+            self._fail("Unique ballots", f"node {node_id} uses ballot {ballot}; it recovered {node.recovered_ballot}")
         self._checks["Persist before send"] += 1
         if node.promised < ballot:
             self._fail(
-                "Persist before send", f"node {node_id} speaks in the ballot {ballot}; durable is {node.promised}"
+                "Persist before send", f"node {node_id} uses ballot {ballot}; durable promise is {node.promised}"
             )
 
     def _check_decided_end(self, node_id: NodeId, decided_end: Slot) -> None:
         self._checks["Agreement"] += 1
         if decided_end > self.chosen_end:
-            self._fail(
-                "Agreement", f"node {node_id} says all below {decided_end} is decided; chosen is {self.chosen_end}"
-            )
+            self._fail("Agreement", f"node {node_id} claims decided_end {decided_end}; chosen_end is {self.chosen_end}")
 
     def _check_promise(self, node_id: NodeId, node: _Node, promise: Promise) -> None:
         self._checks["Persist before send"] += 1
         if node.promised < promise.ballot:
-            self._fail("Persist before send", f"node {node_id} promises {promise.ballot}; durable is {node.promised}")
+            self._fail(
+                "Persist before send", f"node {node_id} promises {promise.ballot}; durable promise is {node.promised}"
+            )
         for entry in promise.accepted:
             if (
                 node.votes.get((entry.slot, entry.ballot)) != entry.value
@@ -480,25 +474,21 @@ class ConsensusChecker:
             return
         self._checks["Bounded resources"] += 1
         if slot >= node.decided_end + self._inflight_slots_max:
-            self._fail(
-                "Bounded resources", f"node {node_id} proposes in slot {slot}, and has decided below {node.decided_end}"
-            )
+            self._fail("Bounded resources", f"node {node_id} proposes in slot {slot} at decided_end {node.decided_end}")
         self._check_value_selection(node_id, node, accept)
         self.proposals[slot, ballot] = value
         self._check_lower_ballots(accept)
 
-    # What it computes
-
     def _check_value_selection(self, node_id: NodeId, node: _Node, accept: Accept) -> None:
-        """Some quorum's whole promises allow it: nothing below their ends, the value of the highest ballot (L4).
+        """Check that a quorum of complete promises permits this slot and value.
 
-        Promises count in the order in which they became whole: the leader may have proposed before the last of them.
+        Every prefix of the promises is tried, because the leader may have proposed before the later ones arrived.
         """
         self._checks["Value selection"] += 1
         slot, ballot, value = accept.slot, accept.ballot, accept.value
         own = node.records.get(slot)
         if isinstance(own, LearnRecord):
-            return  # it may know by now that another value is chosen; this ballot has lost then
+            return  # The node may have learned another chosen value, in which case this ballot has lost.
         highest = AcceptedEntry(slot, own.ballot, own.value) if own is not None and own.ballot < ballot else None
         start_slot = Slot(0)
         promised_by = self._promised_by.get(ballot, [])
@@ -516,12 +506,12 @@ class ConsensusChecker:
         reported = "nothing" if highest is None else f"{_describe(highest.value)} at {highest.ballot}"
         self._fail(
             "Value selection",
-            f"{ballot} proposes {_describe(value)} in slot {slot}; it has whole promises of {promised_by} and its own, "
-            f"was told that all below {start_slot} is over, and in this slot of {reported}",
+            f"{ballot} proposes {_describe(value)} in slot {slot}; its own promise and those of {promised_by} "
+            f"permit slots from {start_slot} and report {reported}",
         )
 
     def _check_lower_ballots(self, accept: Accept) -> None:
-        """No other value can be or become chosen in a lower ballot ("Paxos Made Simple", P2b)."""
+        """Check that no other value can be chosen at a lower ballot ("Paxos Made Simple", P2b)."""
         slot, ballot = accept.slot, accept.ballot
         ballots = self._ballots_of.setdefault(slot, [])
         for other in ballots:
@@ -550,7 +540,7 @@ class ConsensusChecker:
                 self._fail(
                     "Unique ballots",
                     f"node {node_id} accepted {_describe(value)} in slot {slot} at {ballot}; "
-                    f"proposed was {_describe(proposed)}",
+                    f"proposed: {_describe(proposed)}",
                 )
         voters = self._voters.setdefault((slot, ballot), {})
         voters[node_id] = None
@@ -568,6 +558,3 @@ class ConsensusChecker:
             if effective not in self.configurations:
                 self.configurations.append(effective)
                 self.configurations.sort(key=lambda g: g.from_slot)
-
-    def _fail(self, invariant: str, detail: str) -> None:
-        self._tracker.fail(invariant, detail)

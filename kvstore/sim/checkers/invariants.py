@@ -1,4 +1,4 @@
-"""The laws that a run is held to, by the numbers of ``docs/protocol.md``, and what is raised when one is broken."""
+"""The invariants that the simulator checks, by name, and the errors that report a violation."""
 
 from collections.abc import Iterable
 from typing import Final, NoReturn
@@ -6,34 +6,32 @@ from typing import Final, NoReturn
 from kvstore.sim.engine.event_text import format_event
 from kvstore.sim.engine.events import Event
 
-__all__ = ["INVARIANTS", "CheckFailed", "InvariantTracker", "InvariantViolation"]
-
 INVARIANTS: Final = {
     "Promise": "an acceptor neither promises nor accepts below its promise",
     "Persist before send": "promises, votes and new ballots leave a node only after they are durable",
-    "Unique ballots": "one ballot, one proposer, one value; never a recovered ballot",
-    "Value selection": "a leader proposes what a quorum of promises reports, and only where it may",
+    "Unique ballots": "a ballot has one proposer and one value per slot, and is not reused after a restart",
+    "Value selection": "a leader proposes the highest-ballot value that a quorum of promises reports",
     "Agreement": "no two replicas decide different values for one slot",
     "Apply order": "slots are applied in order, once, without gaps",
-    "Linearizable reads": "a linearizable read sees everything decided before it came",
-    "Determinism": "equal slots give equal states",
-    "Atomic apply": "a turn is in the state whole or not at all",
+    "Linearizable reads": "a linearizable read sees everything decided before it arrived",
+    "Determinism": "replicas that applied the same slots have the same state",
+    "Atomic apply": "data, sessions and the applied index are committed together",
     "Safe truncation": "a slot leaves the log only when a durable state contains it",
-    "Log integrity": "who has lost its log votes again only when every other voter has told it everything",
-    "Exactly once": "a retried request gets the first answer and is never applied twice",
-    "Bounded resources": "windows are bounded",
+    "Log integrity": "a node that lost its log votes again only after recovering from every other voter",
+    "Exactly once": "a retried request gets the first response and is never applied twice",
+    "Bounded resources": "the proposal window and the session tables stay within their limits",
     "Clock independence": "a read lease blocks higher ballots; a lease read needs a quorum of unexpired grants",
-    "Assertions": "what the code asserts about itself, and that nothing else goes wrong in it",
-    "Linearizability": "the clients' histories have an order that explains them",
-    "Watch delivery": "a watcher sees each event once, in order, wherever it goes on",
-    "Lease lifetime": "a lease lasts for its TTL after its holder's last renewal, and then ends; its keys go at once",
-    "Mutual exclusion": "a lock is one client's at a time, and its fencing token grows",
-    "Liveness": "after the faults everything is decided, applied and answered in time",
+    "Assertions": "production code fails no assertion and raises no unexpected exception",
+    "Linearizability": "the history of client operations is linearizable",
+    "Watch delivery": "a watcher sees each event once, in order, across reconnects",
+    "Lease lifetime": "a lease lasts for its TTL after the last renewal, and then expires",
+    "Mutual exclusion": "a lock has one holder at a time, and its fencing token increases",
+    "Liveness": "once faults stop, all replicas catch up and all requests complete in bounded time",
 }
 
 
 class CheckFailed(Exception):
-    """A law is broken. Whoever runs the simulation adds the seed and the last events: ``LawBroken``."""
+    """Raised by a checker. `World` adds the seed and recent events and re-raises it as `InvariantViolation`."""
 
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(f"{invariant}: {detail}")
@@ -42,7 +40,15 @@ class CheckFailed(Exception):
 
 
 class InvariantViolation(Exception):
-    """``law`` is a key of ``LAWS``, ``seed`` replays the run, ``events`` are the last ones before ``at``."""
+    """A simulation violated an invariant.
+
+    Attributes:
+        invariant: A key of `INVARIANTS`.
+        detail: Description of the violation.
+        seed: The seed that replays the run.
+        at: Simulated time of the violation, in seconds.
+        events: The events that preceded it.
+    """
 
     def __init__(self, invariant: str, detail: str, *, seed: int, at: float, events: Iterable[Event]) -> None:
         self.invariant = invariant
@@ -61,11 +67,12 @@ class InvariantViolation(Exception):
 
 
 class InvariantTracker:
-    """Counts how often each law was looked at; a law that nobody looks at proves nothing."""
+    """Counts the checks of each invariant, so that tests can detect an invariant that is never exercised."""
 
     def __init__(self) -> None:
         self.checks: dict[str, int] = dict.fromkeys(INVARIANTS, 0)
 
     def fail(self, invariant: str, detail: str) -> NoReturn:
-        assert invariant in INVARIANTS, f"nobody knows the law {invariant}"
+        """Raise `CheckFailed`."""
+        assert invariant in INVARIANTS, f"unknown invariant {invariant}"
         raise CheckFailed(invariant, detail)

@@ -1,19 +1,4 @@
-"""Books of leases: what their holders may count on, and whether it holds.
-
-Whoever was told that its lease was granted or renewed may count on it for the TTL, from when it asked. The books count
-from when the question reached a node, which is later, and from the first replica that applies the lease's end: nobody
-sees it before. They know nothing of how leaders keep time.
-
-Seconds are those of the node that ended the lease: nobody promises more where clocks run as they like. Where they keep
-within their bound, the books are given true seconds instead, which are the holder's.
-
-Books of a lock: who believes to hold it, and whose it was by the log.
-
-A holder may believe so from when it is told until it lets go, or until its lease may have ended: its TTL after it asked
-for the newest renewal that was answered. No two may believe it at once, and each later one has a higher fencing token.
-That leans on clocks, so nobody is held to it where they run wild. What the log says does not: whoever was told that it
-holds the lock had the oldest key in the line, at the revision that it was told.
-"""
+"""Checks of client leases and of the lock built on them. See `read_leases` for the leader's read lease."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -29,8 +14,6 @@ from kvstore.sim.engine.events import LOCK_NAME
 from kvstore.sim.linearizability.model import KeyValue, Model, prefix_end
 from kvstore.state.results import CommandResult, LeasesExpired
 
-__all__ = ["LeaseChecker", "LockChecker"]
-
 _ROUNDING_S = 1e-6
 
 ClockReadings = Mapping[NodeId, float]
@@ -38,7 +21,7 @@ ClockReadings = Mapping[NodeId, float]
 
 @dataclass(slots=True)
 class _Lease:
-    """``asked``: when its holder asked for what it was told, each time. ``ended``: when and by whom, if by a leader."""
+    """`renewals` holds the request time of each successful grant or renewal; `expiry` the leader and time of expiry."""
 
     ttl_s: int
     renewals: list[ClockReadings] = field(default_factory=list)
@@ -46,20 +29,26 @@ class _Lease:
 
 
 class LeaseChecker:
-    """``read_clocks``: what each node's clock has counted since the world began."""
+    """Checks that a lease lasts for its TTL after each successful grant or renewal.
+
+    Time is measured from the request's arrival at a node until the first replica applies the expiry, on the clock of
+    the leader that proposed the expiry.
+
+    Args:
+        tracker: Counts the checks.
+        read_clocks: Returns each node's elapsed seconds, or true time for all if clock drift is bounded.
+    """
 
     def __init__(self, tracker: InvariantTracker, read_clocks: Callable[[], ClockReadings]) -> None:
         self._tracker = tracker
         self._read_clocks = read_clocks
         self._leases: dict[int, _Lease] = {}
-        """The newest of each id, whether it has ended or not."""
+        """The latest lease with each id, including expired ones."""
         self.active: dict[int, None] = {}
         self._requests: dict[int, tuple[int, ClockReadings, _Lease | None]] = {}
 
-    # What the log says
-
     def on_apply(self, node_id: NodeId, entry: Entry, result: CommandResult) -> None:
-        """The first replica has applied this. ``node_id``: who proposed it."""
+        """Record the first application of an entry proposed by `node_id`."""
         match result:
             case LeaseGrantResponse():
                 self._leases[result.ID] = _Lease(result.TTL)
@@ -75,15 +64,13 @@ class LeaseChecker:
                     for requested_at in lease.renewals:
                         self._check(lease_id, lease, requested_at)
 
-    # What holders ask and are told
-
     def on_request(self, call: int, lease_id: int) -> None:
-        """To grant or to renew it."""
+        """Record the arrival of a grant or renewal."""
         known = self._leases.get(lease_id) if lease_id in self.active else None
         self._requests[call] = lease_id, self._read_clocks(), known
 
     def on_success(self, call: int) -> None:
-        """The answer leaves a node."""
+        """Check a successful response, which may leave a node after the lease has expired."""
         lease_id, requested_at, _ = self._requests.pop(call)
         lease = self._leases.get(lease_id)
         if lease is not None:  # else it was revoked meanwhile
@@ -91,10 +78,11 @@ class LeaseChecker:
             self._check(lease_id, lease, requested_at)
 
     def on_not_found(self, call: int) -> None:
+        """Check that a lease reported as missing was not active throughout the call."""
         lease_id, _, known = self._requests.pop(call)
         self._tracker.checks["Lease lifetime"] += 1
         if known is not None and lease_id in self.active and self._leases[lease_id] is known:
-            self._tracker.fail("Lease lifetime", f"the holder of lease {lease_id} is told that it is gone; it lives")
+            self._tracker.fail("Lease lifetime", f"active lease {lease_id} was reported as not found")
 
     def _check(self, lease_id: int, lease: _Lease, requested_at: ClockReadings) -> None:
         self._tracker.checks["Lease lifetime"] += 1
@@ -105,8 +93,7 @@ class LeaseChecker:
         if lasted_s < lease.ttl_s - _ROUNDING_S:
             self._tracker.fail(
                 "Lease lifetime",
-                f"node {leader} ended lease {lease_id} {lasted_s:.6f} s after its holder had asked, "
-                f"who may count on {lease.ttl_s} s",
+                f"node {leader} expired lease {lease_id} {lasted_s:.6f} s after a renewal; TTL is {lease.ttl_s} s",
             )
 
 
@@ -116,7 +103,12 @@ class _Acquisition(NamedTuple):
 
 
 class LockChecker:
-    """``trusts_clocks``: whether the clocks of the run keep within their bound."""
+    """Checks that the lock has one holder at a time and that fencing tokens increase.
+
+    A client holds the lock from the response until it unlocks or its lease may have expired. That depends on clocks, so
+    it is checked only with `bounded_drift`. The check against the log always applies: the holder's key must be the
+    oldest in the wait queue at the revision of the response.
+    """
 
     def __init__(self, tracker: InvariantTracker, *, bounded_drift: bool) -> None:
         self._tracker = tracker
@@ -124,10 +116,10 @@ class LockChecker:
         self._held_until: dict[str, float] = {}
         self._newest_token = 0
         self._acquisitions: dict[int, list[_Acquisition]] = {}
-        """By the revision at which it was so."""
+        """Keyed by the revision of the response."""
 
     def on_acquire(self, holder: str, response: LockResponse, *, now: float, until: float) -> None:
-        """The holder hears that it has the lock, and may believe it until its lease may have ended."""
+        """Check an acquisition. `until` is the earliest time at which the holder's lease can expire."""
         token = response.header.revision
         self._acquisitions.setdefault(token, []).append(_Acquisition(holder, response.key))
         if not self._bounded_drift or now >= until:
@@ -141,33 +133,31 @@ class LockChecker:
         self._newest_token = token
 
     def on_renew(self, holder: str, *, now: float, until: float) -> None:
-        """So is its belief, if it holds the lock."""
+        """Extend the client's ownership if it holds the lock."""
         if holder in self._held_until:
             self._held_until[holder] = until
             self._check(now)
 
     def on_release(self, holder: str) -> None:
+        """Record that the client no longer relies on the lock."""
         self._held_until.pop(holder, None)
 
     def check(self, model: Model) -> None:
-        """``model`` is at a revision of the decided log."""
+        """Check the acquisitions made at the model's revision."""
         for holder, key in self._acquisitions.pop(model.revision, ()):
             self._tracker.checks["Mutual exclusion"] += 1
             oldest = min(_wait_queue(model), key=lambda entry: entry.create_revision, default=None)
             if oldest is None or oldest.key != key:
-                whose = "nobody's" if oldest is None else f"that of {oldest.key!r}"
+                owner = oldest and oldest.key
                 self._tracker.fail(
-                    "Mutual exclusion",
-                    f"{holder} was given the lock by {key!r} at revision {model.revision}; it was {whose}",
+                    "Mutual exclusion", f"{holder} locked {key!r} at revision {model.revision}; owner: {owner!r}"
                 )
 
     def check_end(self, model: Model) -> None:
-        """All leases have ended: the dead have left the line."""
+        """Check that the wait queue is empty once all leases have expired."""
         self._tracker.checks["Mutual exclusion"] += 1
         if waiters := _wait_queue(model):
-            self._tracker.fail(
-                "Mutual exclusion", f"the leases of all who wanted the lock have ended; these still wait: {waiters}"
-            )
+            self._tracker.fail("Mutual exclusion", f"lock keys outlived their leases: {waiters}")
 
     def _check(self, now: float) -> None:
         self._tracker.checks["Mutual exclusion"] += 1

@@ -1,6 +1,6 @@
-"""What is judged when a run is over: whether what clients were told fits what was decided, all of it.
+"""End-of-run checks of everything that clients observed against the decided log.
 
-The decided logs are replayed by the checkers' model, which shares nothing with the store.
+The log is replayed on the reference model, which shares no code with the store.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
@@ -18,11 +18,9 @@ from kvstore.sim.workloads.actions import commands_of
 from kvstore.sim.workloads.clients import SerializableRead
 from kvstore.sim.workloads.watchers import Watcher, WatchEvent
 
-__all__ = ["PostRunChecker"]
-
 
 class PostRunChecker:
-    """Knows what the judges were told until now."""
+    """Checks client observations against the slots decided before its construction."""
 
     def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, states: StateChecker) -> None:
         self._tracker = tracker
@@ -30,14 +28,14 @@ class PostRunChecker:
         self._logs = self._decided_logs(consensus)
 
     def check_history(self, history: History) -> None:
-        """Whether it is linearizable."""
+        """Check that the history is linearizable."""
         verdict = check(history, self._logs)
         self._tracker.checks["Linearizability"] += len(history.operations)
         if not verdict.ok:
             self._tracker.fail("Linearizability", str(verdict))
 
     def check_serializable(self, reads: Sequence[SerializableRead]) -> None:
-        """Whether each tells the whole truth at its revision."""
+        """Check that each serializable read matches the model at the revision that it returned."""
         revisions = {read.response.revision: None for read in reads}
         found: dict[tuple[int, Range], Response] = {}
         actions = dict.fromkeys(read.action for read in reads)
@@ -52,25 +50,24 @@ class PostRunChecker:
                 self._tracker.fail("Linearizability", f"a serializable read got {read}; at that revision: {expected}")
 
     def check_watchers(self, watchers: Iterable[Watcher]) -> None:
-        """Whether they have seen what happened, and each event once."""
+        """Check that each watcher received every event exactly once, in order."""
         events = []
         for model, changes in self._replay():
             for key, before in changes:
                 after = model.get(key)
-                values = (one and one.value for one in (after, before))
+                values = (kv and kv.value for kv in (after, before))
                 events.append(WatchEvent(model.revision, key, *values))
         for watcher in watchers:
             watcher.check(events)
 
     def check_lock(self, lock: LockChecker) -> None:
-        """Whether it was given to whom it belonged."""
+        """Check that the lock was always granted to the head of its wait queue."""
         for model, _ in self._replay():
             lock.check(model)
         if not self._states.leases.active:
             lock.check_end(model)
 
     def _decided_logs(self, consensus: ConsensusChecker) -> dict[Hashable, list[LoggedSlot]]:
-        """What each replica ever decided, slot by slot."""
         logged: dict[Slot, list[tuple[Value, LoggedSlot]]] = {}
         applied_end = max(map(self._states.applied_end, consensus.logs))
         logs: dict[Hashable, list[LoggedSlot]] = {}
@@ -78,9 +75,9 @@ class PostRunChecker:
             logs[node_id] = log = []
             for slot in sorted(decided):
                 if slot >= applied_end and slot not in self._states.results:
-                    continue  # decided in the last moment, and applied by nobody yet
+                    continue  # Decided but not yet applied anywhere.
                 same_slot = logged.setdefault(slot, [])
-                found = next((one for value, one in same_slot if value == decided[slot]), None)
+                found = next((cached for value, cached in same_slot if value == decided[slot]), None)
                 if found is None:
                     found = (slot, self._commands_of(slot, decided[slot]))
                     same_slot.append((decided[slot], found))
@@ -96,7 +93,7 @@ class PostRunChecker:
         )
 
     def _replay(self) -> Iterator[tuple[Model, tuple[tuple[bytes, KeyValue | None], ...]]]:
-        """The model at its beginning and after each command, and what that changed."""
+        """Yield the model and its changes, initially and after each command."""
         model = Model()
         yield model, ()
         slots = {slot: commands for log in self._logs.values() for slot, commands in log}

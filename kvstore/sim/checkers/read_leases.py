@@ -1,15 +1,11 @@
-"""The judge of read leases (L14): whether they run is told by the clocks of those who granted them, in true time.
+"""Checks of read leases, the one exception to the Clock independence invariant.
 
-A grant begins when its HeartbeatReply leaves the acceptor. It runs for the seconds that it names, as that acceptor's
-clock counts them, whatever becomes of the process. Two things are held against it:
+A grant starts when its HeartbeatReply leaves the acceptor, runs on that acceptor's clock, and survives restarts.
 
-- **Who granted** a lease to a leader neither promises nor stands in a higher ballot while the grant runs, unless that
-  leader has asked somebody to take over. To accept in a higher ballot is no such promise: its leader needed those of
-  others, and tells nobody.
-- **Who reads** without a quorum's confirmation has taken grants of a quorum that run at that moment, each by itself,
-  and has not begun to hand over.
-
-Neither asks what a core believes about its leases.
+- During a grant, the grantor neither promises nor campaigns in a higher ballot, unless the holder has begun a
+  leadership transfer. It may accept in a higher ballot, because that leader was elected by other nodes' promises.
+- A leader that reads without a quorum round trip has received unexpired grants from a quorum, and has not begun a
+  leadership transfer.
 """
 
 from collections.abc import Callable, Collection
@@ -20,31 +16,26 @@ from kvstore.paxos.types import Ballot, NodeId
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import AnyMessage
 
-__all__ = ["ReadLeaseChecker"]
-
 _ROUNDING_S: Final = 1e-9
-"""Of two sums of seconds that should be equal."""
 
 
 class ReadLeaseChecker:
-    """``ran_s``: how many seconds a node's clock has counted since the world began. Grants end at a reading of it."""
+    """Tracks grants. `elapsed_s` returns the seconds that a node's clock has counted since the run began."""
 
     def __init__(self, tracker: InvariantTracker, *, elapsed_s: Callable[[NodeId], float]) -> None:
         self._tracker = tracker
         self._elapsed_s = elapsed_s
         self._grants: dict[NodeId, dict[Ballot, float]] = {}
-        """To which leaders' ballots each node granted a lease, and until when."""
+        """Expiry times by grantor and ballot."""
         self._replies: dict[tuple[NodeId, Ballot, int], float] = {}
-        """Until when a node granted by its first reply to a round."""
+        """Expiry time of the grant in a node's first reply to each heartbeat round."""
         self._received_grants: dict[Ballot, dict[NodeId, float]] = {}
-        """What the leader of a ballot has been granted, as far as it knows."""
         self._transferred: dict[Ballot, None] = {}
         self.reads = 0
-        """How many were answered by a lease alone."""
-
-    # What leaves a node, and what it takes
+        """Number of reads confirmed by a lease alone."""
 
     def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
+        """Record a grant or leadership transfer, or check that no grant forbids a Prepare or Promise."""
         match message:
             case HeartbeatReply(ballot=ballot, read_round=read_round, lease_s=lease_s) if lease_s > 0:
                 until = self._elapsed_s(node_id) + lease_s
@@ -58,7 +49,7 @@ class ReadLeaseChecker:
                 pass
 
     def on_receive(self, sender: NodeId, reply: HeartbeatReply) -> None:
-        """The leader takes a reply out of its inbox."""
+        """Record that the leader received a heartbeat reply."""
         until = self._replies.get((sender, reply.ballot, reply.read_round))
         if until is not None:
             grants = self._received_grants.setdefault(reply.ballot, {})
@@ -69,8 +60,6 @@ class ReadLeaseChecker:
         limit = self._elapsed_s(node_id) + lease_s
         self._grants[node_id] = {holder: min(until, limit) for holder, until in self._grants.get(node_id, {}).items()}
 
-    # What they may do
-
     def _check_no_active_grant(self, node_id: NodeId, ballot: Ballot) -> None:
         for holder, until in self._grants.get(node_id, {}).items():
             if holder >= ballot or holder in self._transferred:
@@ -80,27 +69,22 @@ class ReadLeaseChecker:
             if left_s > _ROUNDING_S:
                 self._tracker.fail(
                     "Clock independence",
-                    f"node {node_id} hears the candidate of {ballot}; its lease to {holder} has {left_s:g} s left",
+                    f"node {node_id} promises {ballot}; its grant to {holder} has {left_s:g} s left",
                 )
 
     def has_grants(self, ballot: Ballot) -> bool:
-        """Whether any lease ever came to the leader of ``ballot``."""
+        """Return whether the leader of `ballot` ever received a grant."""
         return ballot in self._received_grants
 
     def on_read_ready(
         self, node_id: NodeId, ballot: Ballot, *, is_quorum: Callable[[Collection[NodeId]], bool]
     ) -> None:
-        """The leader of ``ballot`` answers a read that no quorum confirmed."""
+        """Check a read that the leader of `ballot` served without a quorum round trip."""
         self.reads += 1
         self._tracker.checks["Clock independence"] += 1
         left_s = {grantor: until - self._elapsed_s(grantor) for grantor, until in self._received_grants[ballot].items()}
         unexpired = [grantor for grantor, left in left_s.items() if left > -_ROUNDING_S]
         if ballot in self._transferred:
-            self._tracker.fail(
-                "Clock independence", f"node {node_id} reads by the lease of {ballot}, which it is handing over"
-            )
+            self._tracker.fail("Clock independence", f"node {node_id} serves a lease read during a leadership transfer")
         if not is_quorum((node_id, *unexpired)):
-            self._tracker.fail(
-                "Clock independence",
-                f"node {node_id} reads by leases of {sorted(unexpired)} alone; seconds left of all: {left_s}",
-            )
+            self._tracker.fail("Clock independence", f"node {node_id} lacks a quorum of grants; seconds left: {left_s}")

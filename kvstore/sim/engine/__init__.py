@@ -1,0 +1,1 @@
+"""The simulated environment: scheduler, clocks, network, disks and processes."""

@@ -1,18 +1,11 @@
-"""What lies on a node's disk of its log, and how that comes to be something else than was written.
+"""The simulated disk under a node's acceptor log: write latency, crashes and corruption.
 
-Records lie in a database, the newest commits in its WAL until a checkpoint, and the witness's marks in a file of their
-own. SQLite reads a WAL up to the first commit that is not whole, and says nothing of the rest: damage in there costs
-all commits behind it, damage in the database itself stays where it is. Nothing here judges what can still be vouched
-for: that is what production code does when a process starts.
+The model follows SQLite. Recent commits stay in the WAL until a checkpoint. Corruption in the WAL silently loses all
+later commits, while corruption in the database affects only the record itself. The high-water mark is a separate file.
+Detecting corruption is left to the production code that opens the log.
 
-**What nobody on that machine could notice** is left out: losses that the witness has not heard of. Its marks are synced
-some milliseconds late, so a drive that lied about the newest commits and lost these marks too would get away with it.
-
-A node's disk as its processes know it: how long a write takes, and whether it was heard of.
-
-Writes become durable one after the other, after a delay. A process that starts gets what production code makes of what
-lies there (``kvstore.sim.engine.disk``): the log, or another one where that is damaged (L11). It hears of a write
-only after it became durable, if it still lives.
+Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
+milliseconds late, so a real drive that lost both the latest synced commits and their marks would go unnoticed.
 """
 
 from collections import deque
@@ -32,21 +25,20 @@ from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHigh
 from kvstore.storage.meta import Meta
 from kvstore.storage.records import Row, build_rows
 
-__all__ = ["LogFiles", "SimulatedDisk"]
-
+_CLUSTER_ID: Final = b"simulated clust."
 _CHECKPOINT_COMMITS: Final = 64
 _BACKUPS_MAX: Final = 4
 _MARKS_SYNCED_WITHIN_S: Final = 0.01
 
 
 class _HighWaterFile(MemoryHighWater):
-    """A mark is written at once and durable a little later: until then a loss of power may leave an older one."""
+    """A high-water mark that becomes durable after a delay. Until then a power loss may restore an older mark."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__()
         self._scheduler = scheduler
         self._marks: deque[tuple[float, HighWaterMark]] = deque()
-        """The newest durable mark and those behind it, with their times."""
+        """The latest durable mark and all later ones, with their write times."""
 
     @property
     def durable_sequence(self) -> int:
@@ -79,12 +71,14 @@ class _Backup(NamedTuple):
 
     @property
     def version(self) -> tuple[int, int]:
-        """Its incarnation and its last sequence: an older one has less."""
         return self.mark.incarnation, self.mark.sequence
 
 
 class LogFiles:
-    """Damage is done while no process has the log. Each kind returns False where it finds nothing to strike."""
+    """The files of one acceptor log.
+
+    The corruption methods require the log to be closed, and return False if there is nothing to corrupt.
+    """
 
     def __init__(self, node_id: NodeId, scheduler: Scheduler) -> None:
         self._node_id = node_id
@@ -92,56 +86,57 @@ class LogFiles:
         self._high_water = _HighWaterFile(scheduler)
         self._disk = MemoryDisk(high_water=self._high_water)
         self._wal: list[int] = []
-        """Where each commit since the last checkpoint begins."""
+        """The first sequence of each commit since the last checkpoint."""
         self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
-        """One was made whenever a process had started."""
+        """Taken at each start, for rollback faults."""
 
     @property
     def first_slot(self) -> Slot:
-        """Where the log begins."""
+        """The first slot that the log retains."""
         return self._meta.anchor.first_slot
 
     def peer_sequence(self, node_id: NodeId) -> int:
-        """The highest that another node has shown, as far as that is durable."""
+        """Return the highest log sequence durably recorded for a peer."""
         return self._meta.peer_sequences.get(node_id, 0)
 
-    # What processes do
-
     def open(self, rng: Random) -> MemoryAcceptorLog:
-        """Raises StorageError where what lies here cannot be vouched for (L11)."""
+        """Open the log. Raises `StorageError` if verification fails."""
         log = MemoryAcceptorLog.open(self._disk, node_id=self._node_id, rng=rng)
         self._wal.clear()
         self._backups.append(self._back_up())
         return log
 
     def reset(self) -> None:
-        """Nodes live fast here: what is a second elsewhere is a millisecond."""
+        """Discard the log. Milliseconds are passed as seconds, because simulated resets come in quick succession."""
         self._disk.reset_log(self._node_id, now_s=int(1000 * self._scheduler.now))
 
     def append(self, log: MemoryAcceptorLog, write: Write) -> None:
+        """Commit a write to the WAL, and checkpoint if it is full."""
         self._wal.append(log.sequence + 1)
         log.append(write)
         if len(self._wal) >= _CHECKPOINT_COMMITS:
             self._wal.clear()
 
     def truncate(self, log: MemoryAcceptorLog, first_slot: Slot) -> None:
+        """Durably discard the slots below `first_slot`."""
         log.truncate(first_slot=first_slot)
         self._wal.clear()
 
     def append_without_mark(self, write: Write) -> None:
-        """The process has died, and its witness has not heard of this one."""
+        """Commit a write whose process crashed before it could advance the high-water mark."""
         end = next(reversed(self._disk.records.values()), self._meta.anchor)
         self._wal.append(end.sequence + 1)
         rows = build_rows(write.records, sequence=end.sequence, chain=end.chain)
         self._disk.records.update({row.sequence: row for row in rows})
 
     def lose_power(self, rng: Random) -> None:
+        """Possibly lose the high-water marks that are not synced yet."""
         self._high_water.lose_power(rng)
 
-    # Damage
+    # Corruption
 
     def lose_file(self, rng: Random) -> bool:
-        """The database or the witness is gone."""
+        """Delete the database or the high-water mark file."""
         if rng.random() < 0.5:
             self._high_water.mark = None
         else:
@@ -150,7 +145,7 @@ class LogFiles:
         return True
 
     def flip_bit(self, rng: Random) -> bool:
-        """Of a record."""
+        """Flip one bit of a record."""
         if not (sequences := self._marked_sequences()):
             return False
         sequence = rng.choice(sequences)
@@ -161,14 +156,14 @@ class LogFiles:
         return True
 
     def lose_tail(self, rng: Random) -> bool:
-        """The log's file is shorter than it was."""
+        """Drop the end of the log."""
         if not (sequences := self._marked_sequences()):
             return False
         self._lose_from(rng.choice(sequences))
         return True
 
     def lose_synced(self, rng: Random) -> bool:
-        """The drive had said that something was durable, and it is not, though what came later may be."""
+        """Drop records that the drive reported as synced, possibly keeping later ones."""
         if not (sequences := self._marked_sequences()):
             return False
         start = rng.randrange(len(sequences))
@@ -180,7 +175,7 @@ class LogFiles:
         return True
 
     def roll_back_log(self, rng: Random) -> bool:
-        """An older copy takes the place of the database; the witness is the newest."""
+        """Restore the database from an older backup, keeping the current high-water mark."""
         now = self._back_up().version
         if not (older := [backup for backup in self._backups if backup.version < now]):
             return False
@@ -188,8 +183,7 @@ class LogFiles:
         return True
 
     def roll_back_directory(self, rng: Random, *, peer_sequence: int) -> bool:
-        """An older copy takes the place of database and witness. All others remember the sequence ``seen``: where one
-        does not remember more than the copy has, nobody can tell."""
+        """Restore both files from a backup older than `peer_sequence`, so that every peer can detect it."""
         if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_sequence]):
             return False
         backup = rng.choice(older)
@@ -201,20 +195,19 @@ class LogFiles:
         self._disk.meta, self._disk.records = backup.meta, dict(backup.records)
 
     def _back_up(self) -> _Backup:
-        assert self._high_water.mark is not None, f"node {self._node_id} has no witness"
+        assert self._high_water.mark is not None, f"node {self._node_id} has no high-water mark"
         return _Backup(self._meta, dict(self._disk.records), self._high_water.mark)
 
     def _is_in_wal(self, sequence: int) -> bool:
         return bool(self._wal) and sequence >= self._wal[0]
 
     def _lose_from(self, sequence: int) -> None:
-        """Nobody reads the record any more, nor the rest of its commit, nor what is behind that."""
+        """Drop the commit that contains `sequence` and all later ones."""
         first = max((begin for begin in self._wal if begin <= sequence), default=sequence)
         for lost in [known for known in self._disk.records if known >= first]:
             del self._disk.records[lost]
 
     def _marked_sequences(self) -> list[int]:
-        """The records whose loss somebody could notice."""
         mark = self._high_water.mark
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 
@@ -225,7 +218,7 @@ class LogFiles:
 
 
 def _flip_bit(row: Row, rng: Random) -> Row:
-    """One bit of what the checksum covers, or of the hash; not of the sequence, by which the row is found."""
+    """Flip a bit in any column except the sequence, which is the row's key."""
     columns = [number for number, value in enumerate(row) if value is not None][1:]
     column = rng.choice(columns[-1:] if rng.random() < 0.5 else columns[:-1])
     value = row[column]
@@ -238,11 +231,11 @@ def _flip_bit(row: Row, rng: Random) -> Row:
     return Row._make([*row[:column], changed, *row[column + 1 :]])
 
 
-_CLUSTER_ID = b"simulated clust."
-
-
 class SimulatedDisk:
-    """``judge`` hears of every write that becomes durable, whether or not the process lives to hear of it."""
+    """Makes log writes durable in order, each after `commit_s` seconds on average.
+
+    `checker` is notified of every durable write, even if the process crashes before the write returns.
+    """
 
     def __init__(
         self,
@@ -269,14 +262,14 @@ class SimulatedDisk:
         self._pending: deque[tuple[Write, Callable[[], None]]] = deque()
         self._busy_until = 0.0
         self.slowdowns: dict[int, float] = {}
-        """Faults at work, and by which factor each slows every write down; the strongest counts."""
+        """Latency factors by fault number; the largest applies."""
         self.next_write_fails = False
         self.next_write_stalls_s = 0.0
         self._stale_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
-        """What a process finds when it starts, as the server opens it (``kvstore.bootstrap``)."""
-        assert self._log is None, "the last process still has the log"
+        """Open the log for a starting process. Reset it if it is corrupt or stale, as `kvstore.bootstrap` does."""
+        assert self._log is None, "the log is already open"
         stale_reason, self._stale_reason = self._stale_reason, ""
         try:
             if stale_reason:
@@ -299,8 +292,7 @@ class SimulatedDisk:
         return log
 
     def commit(self, write: Write, *, then: Callable[[], None]) -> bool:
-        """Begins to make ``write`` durable; ``then`` is called when it is. False where the disk refuses with an error:
-        nobody knows what it holds then, and the process must end."""
+        """Start a write and call `then` once it is durable. Return False on an I/O error, which is fatal."""
         now = self._scheduler.now
         self._trace.emit(CommitStarted(now, self._node_id, write))
         self._pending.append((write, then))
@@ -317,12 +309,12 @@ class SimulatedDisk:
 
     @property
     def first_slot(self) -> Slot:
-        """Where the log begins."""
+        """The first slot that the log retains."""
         return self._files.first_slot
 
     def truncate(self, first_slot: Slot) -> None:
-        """The log begins at ``first_slot`` now, durably."""
-        assert self._log is not None, "no process has the log"
+        """Durably discard the slots below `first_slot`."""
+        assert self._log is not None, "the log is closed"
         self._files.truncate(self._log, first_slot)
 
     @property
@@ -335,8 +327,7 @@ class SimulatedDisk:
         self._pending.clear()
 
     def crash(self, *, power_lost: bool = False) -> None:
-        """The process ends. Of the writes under way any part may have reached the disk, in any order: those before the
-        first that is not whole are in the log."""
+        """Close the log. A random subset of pending writes reached the disk; those before the first gap survive."""
         now, has_gap = self._scheduler.now, False
         for write, _ in self._pending:
             reached_disk = self._rng.random() < 0.5
@@ -354,27 +345,27 @@ class SimulatedDisk:
         self._log = None
 
     def corrupt(self, corruptor: Callable[[LogFiles, Random], bool], rng: Random) -> bool:
-        """No process has the log, and what lies here is no longer what was written. False where that did not happen."""
-        assert self._log is None, "a process has the log"
+        """Apply a `LogFiles` corruption method to the closed log, and return whether it had an effect."""
+        assert self._log is None, "the log is open"
         corrupted = corruptor(self._files, rng)
         if corrupted:
             self._checker.recovery.on_corruption(self._node_id)
         return corrupted
 
     def mark_stale(self, reason: str) -> None:
-        """Other nodes have seen more of the log than is here: the next process begins another one."""
+        """Make the next start reset the log, because a peer has detected a rollback."""
         self._stale_reason = reason
 
     def peer_sequence(self, node_id: NodeId) -> int:
-        """The highest that another node has shown, as far as that is durable."""
+        """Return the highest log sequence durably recorded for a peer."""
         return self._files.peer_sequence(node_id)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: Write) -> None:
         if log is not self._log or not self._pending:
-            return  # that process is gone
+            return  # The process has crashed since.
         assert log is not None
         durable, then = self._pending.popleft()
-        assert durable is write, "writes become durable in their order"
+        assert durable is write, "writes must complete in order"
         self._files.append(log, write)
         self._trace.emit(CommitPersisted(self._scheduler.now, self._node_id, write, reported=True))
         self._checker.on_durable(self._node_id, write)

@@ -1,4 +1,4 @@
-"""Events in words: one line each, the same for the same run, on every machine."""
+"""Formats trace events as single lines of text that are identical on every machine."""
 
 from collections.abc import Sequence
 from typing import assert_never
@@ -15,195 +15,142 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeResponse,
 )
 
+from kvstore.paxos import messages as paxos
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, RecoveryDoneRecord
-from kvstore.paxos.messages import (
-    Accept,
-    Accepted,
-    AcceptedEntry,
-    CatchUp,
-    DecidedEntry,
-    Heartbeat,
-    HeartbeatReply,
-    Nack,
-    Prepare,
-    PreVote,
-    PreVoteReply,
-    Promise,
-    SnapshotOffer,
-    Transfer,
-)
-from kvstore.paxos.messages import Decided as DecidedMessage
 from kvstore.paxos.types import Configuration, Noop, Payload, Value
-from kvstore.replica.messages import (
-    Forward,
-    ForwardRejected,
-    LeaseTtl,
-    LeaseTtlReply,
-    ReadIndex,
-    ReadIndexReply,
-    StateDigest,
-)
-from kvstore.sim.engine.events import (
-    AnyMessage,
-    ClientCalled,
-    ClientReturned,
-    CommitLost,
-    CommitPersisted,
-    CommitStarted,
-    Decided,
-    Event,
-    FaultBegan,
-    FaultEnded,
-    LeadershipChanged,
-    LeaseOrLockRequest,
-    LinkLost,
-    LinkUp,
-    LogReset,
-    MessageDelivered,
-    MessageDropped,
-    MessageDuplicated,
-    MessageSent,
-    PhaseBegan,
-    ProcessCrashed,
-    ProcessPaused,
-    ProcessResumed,
-    ProcessStarted,
-    SlotsApplied,
-    SnapshotInstalled,
-    TimerFired,
-)
+from kvstore.replica import messages as replica
+from kvstore.sim.engine import events
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response
 
-__all__ = ["describe_action", "describe_message", "describe_value", "format_event"]
 
-
-def format_event(event: Event) -> str:
-    """The event as one line that begins with its time."""
+def format_event(event: events.Event) -> str:
+    """Format an event, starting with its simulated time."""
     return f"{event.at:11.6f} {_describe_event(event)}"
 
 
-def _describe_event(event: Event) -> str:
+def _describe_event(event: events.Event) -> str:
     match event:
-        case MessageSent():
+        case events.MessageSent():
             causes = f" after {' '.join(f'#{cause}' for cause in event.causes)}" if event.causes else ""
             return f"{event.sender} → {event.to} #{event.number} {describe_message(event.message)}{causes}"
-        case MessageDelivered():
+        case events.MessageDelivered():
             return f"{event.to} ← {event.sender} #{event.number} {describe_message(event.message)}"
-        case MessageDropped():
+        case events.MessageDropped():
             return f"{event.sender} ↛ {event.to} #{event.number} {describe_message(event.message)}: {event.cause.value}"
-        case MessageDuplicated():
+        case events.MessageDuplicated():
             return f"{event.sender} ⇉ {event.to} #{event.copy} is a copy of #{event.number}"
-        case CommitStarted():
+        case events.CommitStarted():
             return f"{event.node} writes {_write(event.write.records)} (write {event.write.write_id})"
-        case CommitPersisted():
-            unreported = "" if event.reported else ", which nobody hears of"
+        case events.CommitPersisted():
+            unreported = "" if event.reported else " (unacknowledged)"
             return f"{event.node} has write {event.write.write_id} on disk{unreported}"
-        case CommitLost():
-            behind = ", which an earlier one did not reach the disk before" if event.reached_disk else ""
-            return f"{event.node} loses write {event.write.write_id}{behind}: {_write(event.write.records)}"
-        case LogReset():
-            return f"{event.node} begins another log: {event.reason}"
-        case TimerFired():
+        case events.CommitLost():
+            note = " (after a lost write)" if event.reached_disk else ""
+            return f"{event.node} loses write {event.write.write_id}{note}: {_write(event.write.records)}"
+        case events.LogReset():
+            return f"{event.node} resets its log: {event.reason}"
+        case events.TimerFired():
             return f"{event.node} timer"
-        case Decided():
+        case events.Decided():
             return f"{event.node} decides slot {event.slot}: {describe_value(event.value)}"
-        case SlotsApplied():
+        case events.SlotsApplied():
             return f"{event.node} has applied slots [{event.start}, {event.end}), state {event.state_hash.hex()[:12]}"
-        case SnapshotInstalled():
-            return f"{event.node} goes on from slot {event.end} with the state of node {event.source}"
-        case LeadershipChanged():
-            leader = "nobody" if event.leader is None else f"node {event.leader}"
+        case events.SnapshotInstalled():
+            return f"{event.node} installs a snapshot at slot {event.end} from node {event.source}"
+        case events.LeadershipChanged():
+            leader = "unknown" if event.leader is None else f"node {event.leader}"
             return f"{event.node} is {event.role.value} in ballot {event.ballot}, leader is {leader}"
-        case ProcessStarted():
+        case events.ProcessStarted():
             return (
                 f"{event.node} starts, incarnation {event.incarnation}: promised {event.promised}, "
                 f"decided below {event.decided_end}"
             )
-        case ProcessCrashed():
+        case events.ProcessCrashed():
             return f"{event.node} crashes ({event.reason}); its state is at {event.applied_end}"
-        case ProcessPaused():
+        case events.ProcessPaused():
             return f"{event.node} is paused"
-        case ProcessResumed():
-            return f"{event.node} goes on"
-        case LinkUp():
+        case events.ProcessResumed():
+            return f"{event.node} resumes"
+        case events.LinkUp():
             return f"{event.node} is connected to {event.peer}"
-        case LinkLost():
-            return f"{event.node} hears that its connection to {event.peer} broke"
-        case FaultBegan():
+        case events.LinkLost():
+            return f"{event.node} lost its connection to {event.peer}"
+        case events.FaultBegan():
             return f"fault {event.number} {event.kind}: {event.text}"
-        case FaultEnded():
-            return f"fault {event.number} {event.kind} is over"
-        case ClientCalled():
+        case events.FaultEnded():
+            return f"fault {event.number} {event.kind} ends"
+        case events.ClientCalled():
             action = "open a session" if event.action is None else describe_action(event.action)
             session = f" ({event.session}, {event.sequence})" if event.session else ""
             return f"{event.client} → {event.node} call {event.call}{session} {action} {event.consistency.value}"
-        case ClientReturned():
+        case events.ClientReturned():
             return f"{event.client} ← {event.node} call {event.call} {_outcome(event.outcome)}"
-        case PhaseBegan():
-            return f"phase of {event.phase}"
+        case events.PhaseBegan():
+            return f"{event.phase} phase begins"
         case _:
             assert_never(event)
 
 
-def describe_message(message: AnyMessage) -> str:
-    """A message with its ballot and slots."""
+def describe_message(message: events.AnyMessage) -> str:
+    """Format a peer message with its ballot and slots."""
     match message:
-        case PreVote(suspicion):
-            return f"Suspect {suspicion}"
-        case PreVoteReply():
-            status = "hears a leader" if message.has_live_leader else "hears no leader"
-            return f"SuspectReply {message.pre_vote_id}: {status}, promised {message.promised}"
-        case Prepare(ballot, from_slot):
+        case paxos.PreVote(pre_vote_id):
+            return f"PreVote {pre_vote_id}"
+        case paxos.PreVoteReply():
+            status = "has a live leader" if message.has_live_leader else "has no live leader"
+            return f"PreVoteReply {message.pre_vote_id}: {status}, promised {message.promised}"
+        case paxos.Prepare(ballot, from_slot):
             return f"Prepare {ballot} from slot {from_slot}"
-        case Promise():
+        case paxos.Promise():
             more = "" if message.next_slot is None else f", more from {message.next_slot}"
             return (
                 f"Promise {message.ballot} from slot {message.from_slot}: {_entries(message.accepted)}{more}, "
                 f"decided below {message.decided_end}"
             )
-        case Accept():
+        case paxos.Accept():
             return (
                 f"Accept {message.ballot} slot {message.slot} {describe_value(message.value)}, "
                 f"decided below {message.decided_end}"
             )
-        case Accepted(ballot, start, end):
+        case paxos.Accepted(ballot, start, end):
             return f"Accepted {ballot} slots [{start}, {end})"
-        case Nack(promised):
+        case paxos.Nack(promised):
             return f"Nack, promised {promised}"
-        case Heartbeat():
+        case paxos.Heartbeat():
             return f"Heartbeat {message.ballot} round {message.read_round}, decided below {message.decided_end}"
-        case HeartbeatReply():
+        case paxos.HeartbeatReply():
             reply = f"HeartbeatReply {message.ballot} round {message.read_round}, decided below {message.decided_end}"
             return reply + (f", lease of {message.lease_s * 1000:g} ms" if message.lease_s else "")
-        case CatchUp(from_slot):
+        case paxos.CatchUp(from_slot):
             return f"CatchUp from slot {from_slot}"
-        case DecidedMessage(entries, decided_end):
+        case paxos.Decided(entries, decided_end):
             return f"Decided {_entries(entries)}, decided below {decided_end}"
-        case SnapshotOffer(first_slot, decided_end):
+        case paxos.SnapshotOffer(first_slot, decided_end):
             return f"SnapshotOffer from slot {first_slot}, decided below {decided_end}"
-        case Transfer(ballot):
+        case paxos.Transfer(ballot):
             return f"Transfer {ballot}"
-        case Forward(number, batch):
+        case replica.Forward(number, batch):
             return f"Forward {number}: {', '.join(map(_entry, batch.entries))}"
-        case ForwardRejected(number):
-            return f"ForwardRefused {number}"
-        case ReadIndex(request):
+        case replica.ForwardRejected(number):
+            return f"ForwardRejected {number}"
+        case replica.ReadIndex(request):
             return f"ReadIndex {request}"
-        case StateDigest(end=end, digest=digest):
+        case replica.StateDigest(end=end, digest=digest):
             return f"StateDigest at slot {end}: {digest.hex()[:12]}"
-        case ReadIndexReply(request, confirmed, index):
+        case replica.ReadIndexReply(request, confirmed, index):
             return f"ReadIndexReply {request}: " + (f"read at {index}" if confirmed else "not confirmed")
-        case LeaseTtl(request, renew, lease_ids):
-            return f"LeaseTimes {request}: {'renew' if renew else 'look at'} {' '.join(map(str, lease_ids))}"
-        case LeaseTtlReply(request, left_s):
+        case replica.LeaseTtl(request, renew, lease_ids):
+            return f"LeaseTtl {request}: {'renew' if renew else 'query'} {' '.join(map(str, lease_ids))}"
+        case replica.LeaseTtlReply(request, left_s):
             times = ", ".join(f"{lease_id} has {left} s" for lease_id, left in left_s.items())
-            return f"LeaseTimesReply {request}: {times or 'refused'}"
+            return f"LeaseTtlReply {request}: {times or 'rejected'}"
         case _:
             assert_never(message)
 
 
 def describe_value(value: Value) -> str:
+    """Format the value of a slot."""
     match value:
         case Noop():
             return "no-op"
@@ -221,7 +168,8 @@ def describe_value(value: Value) -> str:
             assert_never(value)
 
 
-def describe_action(action: Action | LeaseOrLockRequest) -> str:
+def describe_action(action: Action | events.LeaseOrLockRequest) -> str:
+    """Format a client request."""
     match action:
         case Put(key, value, lease):
             return f"put {key!r} {value!r}" + _with_lease(lease)
@@ -245,7 +193,7 @@ def describe_action(action: Action | LeaseOrLockRequest) -> str:
             assert_never(action)
 
 
-def _entries(entries: Sequence[AcceptedEntry | DecidedEntry]) -> str:
+def _entries(entries: Sequence[paxos.AcceptedEntry | paxos.DecidedEntry]) -> str:
     if not entries:
         return "nothing"
     return ", ".join(f"slot {e.slot} {e.ballot} {describe_value(e.value)}" for e in entries)
@@ -266,7 +214,7 @@ def _entry(entry: Entry) -> str:
         case "lease_revoke":
             return f"{session}{describe_action(entry.lease_revoke)}"
         case "expire_leases":
-            return f"end leases {' '.join(map(str, entry.expire_leases.ids)) or 'of nobody'}"
+            return f"expire leases {' '.join(map(str, entry.expire_leases.ids)) or '(none)'}"
         case _:
             return f"{session}{kind}"
 
@@ -288,7 +236,7 @@ def _record(record: Record) -> str:
         case LearnRecord(slot, ballot):
             return f"learn slot {slot} {ballot}"
         case RecoveryDoneRecord(ballot):
-            return f"healed {ballot}"
+            return f"recovery complete {ballot}"
         case _:
             assert_never(record)
 
@@ -298,7 +246,7 @@ def _outcome(outcome: object) -> str:
         case Response():
             parts = [f"revision {outcome.revision}"]
             if outcome.succeeded is not None:
-                parts.append("succeeded" if outcome.succeeded else "did not compare")
+                parts.append("succeeded" if outcome.succeeded else "comparison failed")
             if outcome.count is not None:
                 parts.append(f"{outcome.count} entries")
             return ", ".join(parts)
@@ -309,12 +257,12 @@ def _outcome(outcome: object) -> str:
         case LeaseGrantResponse():
             return f"lease {outcome.ID} is granted for {outcome.TTL} s"
         case LeaseKeepAliveResponse():
-            return f"lease {outcome.ID} " + (f"has {outcome.TTL} s" if outcome.TTL else "is gone")
+            return f"lease {outcome.ID} " + (f"has {outcome.TTL} s" if outcome.TTL else "not found")
         case LeaseRevokeResponse():
             return "the lease is revoked"
         case LockResponse():
-            return f"has the lock by {outcome.key!r} at revision {outcome.header.revision}"
+            return f"locked {outcome.key!r} at revision {outcome.header.revision}"
         case UnlockResponse():
-            return f"let go at revision {outcome.header.revision}"
+            return f"unlocked at revision {outcome.header.revision}"
         case _:
             return str(outcome)

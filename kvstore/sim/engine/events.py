@@ -1,18 +1,7 @@
-"""One attempt of a client at one node, and how it may end.
+"""Trace events, the `Trace` that publishes them, and the client calls that they describe.
 
-What the checkers' model has an action for, clients ask by that; about leases and locks they ask in the API's own
-messages.
-
-What happens in a run, as typed events: a trace is made of these, and diagrams, stories and counters of traces.
-
-Every event has ``at``, the virtual time in seconds. A message has a number for its whole way; a copy that the network
-makes has a number of its own. ``causes`` are the numbers of the messages that the sender had taken in the turn in which
-it sent this one: none where a timer, a client or a disk was the reason.
-
-Events on their way to whoever listens: counters, a memory of the last ones, and any subscriber.
-
-Without a subscriber an event costs its construction and no more: text is made only where it is wanted
-(``kvstore.sim.engine.event_text``).
+In every event, `at` is the simulated time in seconds. A message keeps its `number` from sending to delivery. Events are
+formatted only on demand, by `event_text`.
 """
 
 import enum
@@ -41,54 +30,21 @@ from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action
 from kvstore.state.results import Result
 
-__all__ = [
-    "LOCK_NAME",
-    "AnyMessage",
-    "Call",
-    "ClientCalled",
-    "ClientReturned",
-    "CommitLost",
-    "CommitPersisted",
-    "CommitStarted",
-    "Consistency",
-    "Decided",
-    "DropCause",
-    "Event",
-    "FaultBegan",
-    "FaultEnded",
-    "LeadershipChanged",
-    "LeaseOrLockRequest",
-    "LinkLost",
-    "LinkUp",
-    "LogReset",
-    "MessageDelivered",
-    "MessageDropped",
-    "MessageDuplicated",
-    "MessageSent",
-    "PhaseBegan",
-    "ProcessCrashed",
-    "ProcessPaused",
-    "ProcessResumed",
-    "ProcessStarted",
-    "Reply",
-    "SlotsApplied",
-    "SnapshotInstalled",
-    "TimerFired",
-    "Trace",
-]
-
 LOCK_NAME: Final = b"lock"
-"""The name of the one lock that clients compete for."""
+"""The one lock that simulated clients compete for."""
 
+_RECENT_EVENTS_MAX: Final = 60
+
+AnyMessage = Message | ReplicaMessage
 LeaseOrLockRequest = LeaseGrantRequest | LeaseKeepAliveRequest | LeaseRevokeRequest | LockRequest | UnlockRequest
 
 Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockResponse | Failed | Unknown
-"""``Failed``: certainly not applied and never will be. ``Unknown``: whatever was asked may yet happen."""
+"""`Failed` means that the request will never take effect; `Unknown` that it may have, or still may."""
 
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """``request`` is an entry to be decided, or one for the replica or a service. ``answer`` is called once at most."""
+    """One attempt of a client request at one node. `respond` is called at most once."""
 
     number: int
     client: str
@@ -97,10 +53,9 @@ class Call:
     respond: Callable[[Reply], None]
 
 
-AnyMessage = Message | ReplicaMessage
-
-
 class DropCause(enum.Enum):
+    """The reason why a message was not delivered."""
+
     LOSS = "lost"
     CUT = "the link is cut"
     RESET = "the connection broke"
@@ -110,12 +65,16 @@ class DropCause(enum.Enum):
 
 
 class Consistency(enum.Enum):
+    """The consistency level of a read, as in etcd."""
+
     LINEARIZABLE = "linearizable"
     SERIALIZABLE = "serializable"
 
 
 @dataclass(frozen=True, slots=True)
 class MessageSent:
+    """A message left a node. `causes` lists the messages that the node received in the same iteration."""
+
     at: float
     number: int
     sender: NodeId
@@ -126,7 +85,7 @@ class MessageSent:
 
 @dataclass(frozen=True, slots=True)
 class MessageDelivered:
-    """It reached the receiver's inbox; ``sent_at`` is when it left."""
+    """A message reached the receiver's inbox."""
 
     at: float
     number: int
@@ -138,6 +97,8 @@ class MessageDelivered:
 
 @dataclass(frozen=True, slots=True)
 class MessageDropped:
+    """A message was lost."""
+
     at: float
     number: int
     sender: NodeId
@@ -149,7 +110,7 @@ class MessageDropped:
 
 @dataclass(frozen=True, slots=True)
 class MessageDuplicated:
-    """The network will also deliver a copy, under the number ``copy``."""
+    """The network will also deliver a duplicate, numbered `copy`."""
 
     at: float
     number: int
@@ -161,6 +122,8 @@ class MessageDuplicated:
 
 @dataclass(frozen=True, slots=True)
 class CommitStarted:
+    """A node began a write to its acceptor log."""
+
     at: float
     node: NodeId
     write: Write
@@ -168,7 +131,7 @@ class CommitStarted:
 
 @dataclass(frozen=True, slots=True)
 class CommitPersisted:
-    """All of ``write`` is durable. ``reported``: the process lives to hear of it."""
+    """A write became durable. `reported` is False if the process crashed before the write returned."""
 
     at: float
     node: NodeId
@@ -178,8 +141,7 @@ class CommitPersisted:
 
 @dataclass(frozen=True, slots=True)
 class CommitLost:
-    """The process ended and nothing of ``write`` is in the log. ``is_whole``: all of it had reached the disk, but not
-    all that came before it."""
+    """A crash lost a write. With `reached_disk`, the write was complete but an earlier one was not."""
 
     at: float
     node: NodeId
@@ -189,7 +151,7 @@ class CommitLost:
 
 @dataclass(frozen=True, slots=True)
 class LogReset:
-    """What the node found of its log cannot be vouched for, for the reason ``why``: it begins another one (L11)."""
+    """A node discarded a corrupt or stale acceptor log."""
 
     at: float
     node: NodeId
@@ -198,13 +160,15 @@ class LogReset:
 
 @dataclass(frozen=True, slots=True)
 class TimerFired:
+    """A node ran an iteration with an empty inbox."""
+
     at: float
     node: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """The node knows that ``value`` is chosen in ``slot``."""
+    """A node learned that `value` is chosen in `slot`."""
 
     at: float
     node: NodeId
@@ -214,7 +178,7 @@ class Decided:
 
 @dataclass(frozen=True, slots=True)
 class SlotsApplied:
-    """The slots [start, end) are in the node's state, in one transaction; ``state_hash`` is that at ``end``."""
+    """A node applied the slots [start, end), resulting in `state_hash`."""
 
     at: float
     node: NodeId
@@ -225,7 +189,7 @@ class SlotsApplied:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotInstalled:
-    """The node has the state of ``source`` in place of its own, with all slots below ``end``."""
+    """A node installed a snapshot from `source` that contains all slots below `end`."""
 
     at: float
     node: NodeId
@@ -235,7 +199,7 @@ class SnapshotInstalled:
 
 @dataclass(frozen=True, slots=True)
 class LeadershipChanged:
-    """Whom the node now believes to lead, and in which role it is itself."""
+    """A node's role or its view of the leader changed."""
 
     at: float
     node: NodeId
@@ -246,7 +210,7 @@ class LeadershipChanged:
 
 @dataclass(frozen=True, slots=True)
 class ProcessStarted:
-    """``promised`` and ``decided_end`` as recovered from the disk."""
+    """A process started and recovered `promised` and `decided_end` from disk."""
 
     at: float
     node: NodeId
@@ -257,7 +221,7 @@ class ProcessStarted:
 
 @dataclass(frozen=True, slots=True)
 class ProcessCrashed:
-    """``applied_end`` is that of the state that the disk keeps: after a power loss an older one may be found."""
+    """A process crashed. `applied_end` describes the state that survived on disk."""
 
     at: float
     node: NodeId
@@ -267,19 +231,23 @@ class ProcessCrashed:
 
 @dataclass(frozen=True, slots=True)
 class ProcessPaused:
+    """A process was suspended."""
+
     at: float
     node: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessResumed:
+    """A suspended process continued."""
+
     at: float
     node: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class LinkUp:
-    """``node`` was told that it is connected to ``peer``."""
+    """A node was notified that it is connected to `peer`."""
 
     at: float
     node: NodeId
@@ -288,6 +256,8 @@ class LinkUp:
 
 @dataclass(frozen=True, slots=True)
 class LinkLost:
+    """A node was notified that its connection to `peer` broke."""
+
     at: float
     node: NodeId
     peer: NodeId
@@ -295,7 +265,7 @@ class LinkLost:
 
 @dataclass(frozen=True, slots=True)
 class FaultBegan:
-    """``number`` is its place in the run's plan; ``kind`` and ``text`` say what it does, until a ``FaultEnded``."""
+    """The fault at position `number` of the plan took effect."""
 
     at: float
     number: int
@@ -305,6 +275,8 @@ class FaultBegan:
 
 @dataclass(frozen=True, slots=True)
 class FaultEnded:
+    """A fault was reverted."""
+
     at: float
     number: int
     kind: str
@@ -312,7 +284,7 @@ class FaultEnded:
 
 @dataclass(frozen=True, slots=True)
 class ClientCalled:
-    """One attempt, to one node. ``action`` is None for the opening of a session."""
+    """A client sent a request. An `action` of None opens a session."""
 
     at: float
     client: str
@@ -326,7 +298,7 @@ class ClientCalled:
 
 @dataclass(frozen=True, slots=True)
 class ClientReturned:
-    """How the attempt ended for the client. What is no ``Outcome`` opened a session, or is about a lease."""
+    """A call completed or timed out. Session, lease and lock calls carry the raw reply."""
 
     at: float
     client: str
@@ -337,7 +309,7 @@ class ClientReturned:
 
 @dataclass(frozen=True, slots=True)
 class PhaseBegan:
-    """``safety``, then ``liveness``."""
+    """The "safety" or "liveness" phase of a simulation began."""
 
     at: float
     phase: str
@@ -371,21 +343,20 @@ Event = (
 )
 
 
-_RECENT_EVENTS_MAX = 60
-
-
 class Trace:
+    """Publishes events, counts them by type name and keeps the most recent ones."""
+
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
-        """Events so far, by the name of their type."""
         self.recent: deque[Event] = deque(maxlen=_RECENT_EVENTS_MAX)
         self._subscribers: list[Callable[[Event], None]] = []
 
     def subscribe(self, listener: Callable[[Event], None]) -> None:
-        """``listener`` is called with every event from now on, in order, when it happens. It must not touch the run."""
+        """Call `listener` synchronously with every later event. It must not modify the simulation."""
         self._subscribers.append(listener)
 
     def emit(self, event: Event) -> None:
+        """Publish an event."""
         name = type(event).__name__
         self.counts[name] = self.counts.get(name, 0) + 1
         self.recent.append(event)

@@ -1,18 +1,16 @@
-"""Whom a process hears: the production handshake, without the wire.
+"""The production peer handshake, without the wire encoding.
 
-A log that was put back together with its witness looks right from inside. Only the other nodes can notice, and do: each
-remembers the highest sequence that this one has shown, and refuses a lower one (L11).
+A log that was rolled back together with its high-water mark passes local verification. Only peers can detect the
+rollback: each remembers the node's highest log sequence and rejects a lower one (the Log integrity invariant).
 """
 
 from kvstore.paxos.types import NodeId
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Channel, Handshake, HandshakeContext, PeerHistory, verify_handshake
 
-__all__ = ["Handshaker"]
-
 
 class Handshaker:
-    """Those of the process that has ``log``."""
+    """Creates and verifies handshakes for the process that owns `log`."""
 
     def __init__(self, log: MemoryAcceptorLog) -> None:
         self._log = log
@@ -22,6 +20,7 @@ class Handshaker:
         )
 
     def create(self, to: NodeId) -> Handshake:
+        """Return this node's handshake for the peer `to`."""
         identity = self._log.identity
         assert identity.cluster_id is not None, "all nodes of a world belong to one cluster"
         return Handshake(
@@ -36,7 +35,7 @@ class Handshaker:
         )
 
     def verify(self, peer: Handshake) -> str | None:
-        """Why this process does not listen to ``caller``; None where it does."""
+        """Return the reason for rejecting a peer's handshake, or None if it is accepted."""
         identity = self._log.identity
         assert identity.cluster_id is not None
         expected = HandshakeContext(

@@ -1,23 +1,17 @@
-"""The network: one lane per ordered pair of nodes, each with its own weather, and four connections per pair.
+"""The simulated network between nodes.
 
-A lane is two streams, one for the protocol and one for bulk, as in ``kvstore.transport``. Each keeps order and loses
-nothing, as TCP does, until a fault says otherwise. Faults overlap: each lays its own ``Weather`` on a lane and takes it
-away again.
+Each ordered pair of nodes has a link. As in `kvstore.transport`, a link carries two connections, for protocol and for
+bulk messages, both dialed by the sender. They are ordered and lossless until a fault applies. Link faults may overlap.
 
-- *loss*, *duplication*, *reordering*: each message by chance;
-- *delay*: every message waits longer; the order stays;
-- *clog*: nothing arrives until the clog is gone, then all does;
-- *cut*: what is sent or would arrive is lost, in this direction only; the connection may seem intact.
-
-Each stream is a connection of its own, dialed by its sender, and can be reset, half-closed or stalled alone. A broken
-connection loses the messages in flight, and is redialed once both processes run and no lane between them is cut.
-Production's ``LinkState`` decides what a replica is told. Keepalives are not simulated: a stall is detected after a
-given time.
+A connection can be reset, half-closed or stalled on its own. A broken connection loses the messages in flight, and is
+redialed once both processes run and neither link between them is cut. The production `LinkState` decides which
+notifications a replica gets. Keepalives are not simulated: a stall is detected after a given time.
 """
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from math import inf
 from random import Random
 
@@ -35,12 +29,14 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.transport import handshake
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 
-__all__ = ["Connection", "Link", "LinkFault", "Network", "Packet"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkFault:
-    """What one fault does to one lane. Chances are from 0 to 1; ``reorder`` lets a message overtake others."""
+    """The effect of a fault on one link.
+
+    `loss`, `duplicate` and `reorder` are probabilities per message. A `stalled` link holds messages until the fault
+    ends. A `cut` link drops them, although its connections may appear open.
+    """
 
     loss: float = 0.0
     duplicate: float = 0.0
@@ -52,6 +48,8 @@ class LinkFault:
 
 @dataclass(frozen=True, slots=True)
 class Packet:
+    """A message in flight. `connection` is the `Connection.number` at the time of sending."""
+
     number: int
     sender: NodeId
     to: NodeId
@@ -62,33 +60,31 @@ class Packet:
 
 @dataclass(slots=True)
 class Link:
-    """``weather`` by the fault that brought it; the rest sums it up."""
+    """One direction between two nodes, with its active faults by number and their combined `effect`."""
 
     faults: dict[int, LinkFault] = field(default_factory=dict)
-    loss: float = 0.0
-    duplicate: float = 0.0
-    reorder: float = 0.0
-    delay_s: float = 0.0
-    stalled: bool = False
-    cut: bool = False
+    effect: LinkFault = field(default_factory=LinkFault)
     last_arrival: dict[bool, float] = field(default_factory=dict)
-    """Of the protocol's stream and of that for bulk."""
+    """Keyed by whether the connection is the bulk one."""
     held: list[Packet] = field(default_factory=list)
-    """What a clog holds back, in order."""
+    """Messages delayed by a stall, in order."""
 
     def combine_faults(self) -> None:
+        """Recompute `effect` after a change to `faults`."""
         faults = self.faults.values()
-        self.loss = max((w.loss for w in faults), default=0.0)
-        self.duplicate = max((w.duplicate for w in faults), default=0.0)
-        self.reorder = max((w.reorder for w in faults), default=0.0)
-        self.delay_s = sum(w.delay_s for w in faults)
-        self.stalled = any(w.stalled for w in faults)
-        self.cut = any(w.cut for w in faults)
+        self.effect = LinkFault(
+            loss=max((f.loss for f in faults), default=0.0),
+            duplicate=max((f.duplicate for f in faults), default=0.0),
+            reorder=max((f.reorder for f in faults), default=0.0),
+            delay_s=sum(f.delay_s for f in faults),
+            stalled=any(f.stalled for f in faults),
+            cut=any(f.cut for f in faults),
+        )
 
 
 @dataclass(slots=True)
 class Connection:
-    """One of the four connections of a pair, across redials. ``number`` counts how often it broke."""
+    """One of the four connections of a pair, across redials. `number` counts how often it broke."""
 
     sender: NodeId
     to: NodeId
@@ -97,12 +93,19 @@ class Connection:
     number: int = 0
     stalled: bool = False
     held: list[Packet] = field(default_factory=list)
-    """Messages delayed by the stall, in order."""
+    """Messages delayed by a stall, in order."""
 
 
 class Network:
-    """``is_up`` tells whether a node's process exists (a paused one does), ``greet`` whether two of them listen to each
-    other; the other callbacks deliver to an inbox."""
+    """Delivers messages after `latency_s` seconds on average, subject to faults.
+
+    Args:
+        is_up: Returns whether a node's process exists, even if paused.
+        deliver: Puts a packet in the receiver's inbox; returns False if that is full.
+        shake_hands: Returns whether two nodes accept each other's handshakes.
+        link_up: Notifies a node that a peer is connected.
+        link_lost: Notifies a node that a peer is disconnected.
+    """
 
     def __init__(
         self,
@@ -130,39 +133,40 @@ class Network:
         self._link_lost = link_lost
         self._link_states = {node: self._new_link_state(node) for node in nodes}
         self._redialing: set[tuple[NodeId, NodeId]] = set()
-        self._next_number = 1
+        self._numbers = count(1)
         self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
         self._connections = {
-            (a, b, link is handshake.Channel.BULK): Connection(a, b, link)
+            (a, b, channel is handshake.Channel.BULK): Connection(a, b, channel)
             for a, b in self.links
-            for link in handshake.Channel
+            for channel in handshake.Channel
         }
 
     # Messages
 
     def send(self, sender: NodeId, to: NodeId, message: AnyMessage, *, causes: tuple[int, ...]) -> None:
+        """Send a message. `causes` is only recorded in the trace."""
         now = self._scheduler.now
-        number = self._take_number()
+        number = next(self._numbers)
         self._trace.emit(MessageSent(now, number, sender, to, message, causes))
         link = self.links[sender, to]
         connection = self._connections[sender, to, isinstance(message, BULK_MESSAGES)]
         packet = Packet(number, sender, to, message, now, connection.number)
         if not connection.up:
             self._drop(packet, DropCause.NOT_CONNECTED)
-        elif link.cut:
+        elif link.effect.cut:
             self._drop(packet, DropCause.CUT)
-        elif link.loss and self._rng.random() < link.loss:
+        elif link.effect.loss and self._rng.random() < link.effect.loss:
             self._drop(packet, DropCause.LOSS)
         else:
             self._dispatch(link, packet)
-            if link.duplicate and self._rng.random() < link.duplicate:
-                copy = Packet(self._take_number(), sender, to, message, now, connection.number)
+            if link.effect.duplicate and self._rng.random() < link.effect.duplicate:
+                copy = Packet(next(self._numbers), sender, to, message, now, connection.number)
                 self._trace.emit(MessageDuplicated(now, number, copy.number, sender, to, message))
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
     def _dispatch(self, link: Link, packet: Packet) -> None:
-        arrival = self._scheduler.now + self._latency() + link.delay_s
-        if link.reorder and self._rng.random() < link.reorder:
+        arrival = self._scheduler.now + self._latency() + link.effect.delay_s
+        if link.effect.reorder and self._rng.random() < link.effect.reorder:
             arrival += self._latency() * 20 * self._rng.random()
         else:
             bulk = isinstance(packet.message, BULK_MESSAGES)
@@ -173,13 +177,13 @@ class Network:
         connection = self._connections[packet.sender, packet.to, isinstance(packet.message, BULK_MESSAGES)]
         if packet.connection != connection.number:
             self._drop(packet, DropCause.RESET)
-        elif link.cut:
+        elif link.effect.cut:
             self._drop(packet, DropCause.CUT)
         elif not self._is_up(packet.to):
             self._drop(packet, DropCause.NODE_DOWN)
         elif connection.stalled:
             connection.held.append(packet)
-        elif link.stalled:
+        elif link.effect.stalled:
             link.held.append(packet)
         elif not self._deliver(packet):
             self._drop(packet, DropCause.QUEUE_FULL)
@@ -200,38 +204,35 @@ class Network:
     def _latency(self) -> float:
         return self._latency_s * (0.5 + self._rng.random())
 
-    def _take_number(self) -> int:
-        self._next_number += 1
-        return self._next_number - 1
-
-    # Weather
+    # Link faults
 
     def add_fault(self, fault: int, sender: NodeId, to: NodeId, link_fault: LinkFault) -> None:
-        """``fault`` does this to the lane from now on."""
+        """Apply `link_fault` to a link until the fault number `fault` is cleared."""
         link = self.links[sender, to]
         link.faults[fault] = link_fault
         link.combine_faults()
 
     def clear(self, fault: int) -> None:
-        """``fault`` is over on all lanes: what clogs held back arrives, and broken connections come back."""
+        """End a fault on all links, release held messages and redial broken connections."""
         for link in self.links.values():
             if link.faults.pop(fault, None) is None:
                 continue
             link.combine_faults()
-            if not link.stalled:
+            if not link.effect.stalled:
                 held, link.held = link.held, []
                 for packet in held:
                     self._dispatch(link, packet)
         self.reconnect()
 
     def clear_all(self) -> None:
+        """End all link faults."""
         for fault in dict.fromkeys(f for link in self.links.values() for f in link.faults):
             self.clear(fault)
 
     # Connections
 
     def connection(self, sender: NodeId, to: NodeId, *, bulk: bool) -> Connection:
-        """Return the bulk or protocol connection that carries messages from ``sender`` to ``to``."""
+        """Return the bulk or protocol connection that carries messages from `sender` to `to`."""
         return self._connections[sender, to, bulk]
 
     def connections(self, one: NodeId, other: NodeId) -> list[Connection]:
@@ -243,7 +244,7 @@ class Network:
         return all(connection.up for connection in self.connections(one, other))
 
     def break_connection(self, one: NodeId, other: NodeId, *, detected_after_s: float | None) -> None:
-        """Reset all four connections of a pair; see ``reset``."""
+        """Reset all four connections of a pair; see `reset`."""
         self.reset(self.connections(one, other), detected_after_s=detected_after_s)
 
     def reset(self, connections: Sequence[Connection], *, detected_after_s: float | None) -> None:
@@ -251,8 +252,8 @@ class Network:
 
         Args:
             connections: The connections to break.
-            hint_after_s: Time until both ends notice. With None, or if the redial comes first, the sender notices when
-                it redials and the receiver only sees the connection replaced.
+            detected_after_s: Time until both ends notice. With None, or if the redial comes first, the sender notices
+                when it redials and the receiver only sees the connection replaced.
         """
         for connection in connections:
             connection.number += 1
@@ -286,19 +287,20 @@ class Network:
         self._scheduler.after(min(duration_s, detected_after_s), end)
 
     def half_close(self, connection: Connection, *, detected_after_s: float) -> None:
-        """Close a connection at its receiver only. The sender sees a black hole for ``detected_after_s``."""
+        """Close a connection at its receiver only. The sender sees a black hole for `detected_after_s`."""
         self.reset([connection], detected_after_s=None)
         self._close_at_receiver(connection)
         self.stall(connection, detected_after_s=detected_after_s)
 
     def process_ended(self, node: NodeId, *, detected_after_s: float | None) -> None:
+        """Reset all connections of a crashed node."""
         for peer in self._nodes:
             if peer != node:
                 self.break_connection(node, peer, detected_after_s=detected_after_s)
         self._link_states[node] = self._new_link_state(node)
 
     def reconnect(self) -> None:
-        """Something may have become possible: connections that are down try again, soon."""
+        """Schedule a redial of every connection that is down."""
         for connection in self._connections.values():
             self._reconnect_soon(connection)
 
@@ -337,10 +339,10 @@ class Network:
         dialed = [c for c in self.connections(one, other) if not (c.up or c.stalled)]
         if not (dialed and self._is_up(one) and self._is_up(other)):
             return
-        if self.links[one, other].cut or self.links[other, one].cut:
+        if self.links[one, other].effect.cut or self.links[other, one].effect.cut:
             return  # `clear` tries again
         if not self._shake_hands(one, other):
-            return  # who was refused starts again
+            return  # The rejected node restarts, which triggers a redial.
         for connection in dialed:
             self._close_at_sender(connection)
         for connection in dialed:

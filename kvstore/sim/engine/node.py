@@ -1,15 +1,7 @@
-"""How a process comes to life: from what its disk holds, the production objects, as the server assembles them.
+"""One incarnation of a simulated node: the production replica in a loop that mirrors `kvstore.server.node`.
 
-One life of a node's process: the production replica in a loop that mirrors that of the server.
-
-A turn is: take all that waits in the inbox, tick, perform the replica's steps in their order (``kvstore.server.node``).
-It begins soon after something has come, or when the replica's next deadline has passed by the node's clock.
-
-Where commits are *inline*, as in the server, the process stands still until the disk has the write. Where they
-*overlap*, turns go on meanwhile: the core allows it, and several writes may be under way when the process dies.
-
-A life that has ended does nothing more, whatever was still going to happen in it. What outlives it is the node's
-(``kvstore.sim.engine.process``).
+An iteration drains the inbox and performs the replica's steps in order. It starts shortly after an input arrives, or at
+the replica's next deadline on the node's clock. State that survives a crash belongs to `process.Process`.
 """
 
 from collections import deque
@@ -18,15 +10,12 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, assert_never
 
-from kvproto.command_pb2 import CommandBatch
-
 from kvstore.bootstrap import load_configurations, recover_replica
 from kvstore.paxos.durability import DurableState, Write
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     Commit,
     FetchSnapshot,
@@ -51,22 +40,27 @@ from kvstore.sim.engine.events import (
     Trace,
 )
 from kvstore.sim.engine.handshake import Handshaker
+from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.services import LockHandler, RequestHandler
-from kvstore.sim.engine.state_file import InstrumentedPaxos, InstrumentedStore, StateFile, applied_end_of
+from kvstore.sim.engine.state_file import StateFile, applied_end_of
 from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
-from kvstore.state.results import Result
 from kvstore.state.validation import Limits
-from kvstore.storage.memory_log import MemoryAcceptorLog
 
-__all__ = ["Booted", "Ears", "Incarnation", "ProcessSettings", "boot"]
+_LOG_PAGE_BYTES_MAX: Final = 1 << 20
+_WAKE_S: Final = 1e-4
+_DEADLINE_SLACK_S: Final = 1e-6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessSettings:
-    """What all processes of a run share; the node's ids are filled in."""
+    """Settings shared by all nodes. Node ids are replaced at start-up.
+
+    With `inline_commits` a node blocks on each log write, as the server does. Without it, iterations continue and
+    several writes may be pending at a crash, which the consensus core also supports.
+    """
 
     paxos: PaxosConfig
     replica: ReplicaConfig
@@ -74,79 +68,19 @@ class ProcessSettings:
     inline_commits: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ears:
-    """Who hears of what the production objects do; ``within_turn`` may raise, and the process dies there."""
-
-    after_slot: Callable[[], None]
-    on_apply: Callable[[int, CommandBatch | None, list[Result]], None]
-    on_iteration_end: Callable[[int, bytes], None]
-    on_commit: Callable[[int, bytes], None]
-    on_confirm: Callable[[ReadId], None]
-    on_effects: Callable[[Effects], None]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Booted:
-    log: MemoryAcceptorLog
-    store: InstrumentedStore
-    paxos: InstrumentedPaxos
-    replica: Replica
-    recovered: DurableState
-
-
-def boot(
-    *,
-    settings: ProcessSettings,
-    initial: Configuration,
-    disk: SimulatedDisk,
-    state_file: StateFile,
-    ears: Ears,
-    rng: Random,
-    now: float,
-) -> Booted:
-    log = disk.open()
-    store = InstrumentedStore(
-        state_file,
-        settings.limits,
-        after_slot=ears.after_slot,
-        on_apply=ears.on_apply,
-        on_iteration_end=ears.on_iteration_end,
-        on_commit=ears.on_commit,
-    )
-    built: list[tuple[InstrumentedPaxos, DurableState]] = []
-
-    def make_paxos(config: PaxosConfig, durable: DurableState, *, rng: Random, now: float) -> InstrumentedPaxos:
-        paxos = InstrumentedPaxos(
-            config, durable, rng=rng, now=now, on_confirm=ears.on_confirm, on_effects=ears.on_effects
-        )
-        built.append((paxos, durable))
-        return paxos
-
-    replica = recover_replica(
-        log,
-        store,
-        paxos_config=settings.paxos,
-        replica_config=settings.replica,
-        rng=rng,
-        now=now,
-        initial=initial,
-        make_paxos=make_paxos,
-    )
-    ((paxos, recovered),) = built
-    return Booted(log=log, store=store, paxos=paxos, replica=replica, recovered=recovered)
-
-
-_LOG_PAGE_BYTES_MAX: Final = 1 << 20
-_WAKE_S: Final = 1e-4
-_DEADLINE_SLACK_S: Final = 1e-6
-
-
 class _Killed(BaseException):
-    """The process dies at a named point."""
+    """Unwinds the iteration after a crash at a failpoint."""
 
 
 class Incarnation:
+    """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
+
+    Args:
+        kill: Crashes this process, given a reason.
+        fetch_snapshot: Requests a snapshot from the given peer.
+        intercept: Sees each step first, and returns True if it has handled the step itself.
+    """
+
     def __init__(
         self,
         node_id: NodeId,
@@ -168,11 +102,6 @@ class Incarnation:
         fetch_snapshot: Callable[[NodeId], None],
         intercept: Callable[[Step], bool],
     ) -> None:
-        """It begins with what the disk and the state file hold; nothing happens before ``wake``.
-
-        ``die``: asks the node to end this life, and says why. ``on_behind``: that it needs the state of another one.
-        ``intercept``: sees each step first, and returns True if it has handled the step itself.
-        """
         self._node_id = node_id
         self._inline_commits = settings.inline_commits
         self._scheduler = scheduler
@@ -186,32 +115,34 @@ class Incarnation:
         self._fetch_snapshot = fetch_snapshot
         self._intercept = intercept
         self._applied_from = applied_end
-        self.booted = booted = boot(
-            settings=settings,
-            initial=initial,
-            disk=disk,
-            state_file=state_file,
-            ears=Ears(
-                after_slot=lambda: self._hit_failpoint("apply.middle"),
-                on_apply=lambda slot, batch, results: state_checker.on_apply(node_id, Slot(slot), batch, results),
-                on_iteration_end=self._on_applied,
-                on_commit=lambda end, digest: state_checker.on_commit(node_id, applied_end=end, state_hash=digest),
-                on_confirm=self._on_confirm,
-                on_effects=self._on_effects,
-            ),
+        self.log = disk.open()
+        self.store = InstrumentedStore(
+            state_file,
+            settings.limits,
+            after_slot=lambda: self._hit_failpoint("apply.middle"),
+            on_apply=lambda slot, batch, results: state_checker.on_apply(node_id, Slot(slot), batch, results),
+            on_iteration_end=self._on_applied,
+            on_commit=lambda end, digest: state_checker.on_commit(node_id, applied_end=end, state_hash=digest),
+        )
+        self.replica = recover_replica(
+            self.log,
+            self.store,
+            paxos_config=settings.paxos,
+            replica_config=settings.replica,
             rng=rng,
             now=clock.now(),
+            initial=initial,
+            make_paxos=self._make_paxos,
         )
-        self._replica = booted.replica
-        self.handler = RequestHandler(node_id, booted.replica, booted.store, state_checker)
-        self.watch_server = WatchServer(node_id, booted.store, watch_rng)
+        self.handler = RequestHandler(node_id, self.replica, self.store, state_checker)
+        self.watch_server = WatchServer(node_id, self.store, watch_rng)
         loop = SimulatedEventLoop(scheduler, clock, self.post)
-        self.locks = LockHandler(node_id, booted.store, self.handler, loop, self.post)
-        self.handshaker = Handshaker(booted.log)
+        self.locks = LockHandler(node_id, self.store, self.handler, loop, self.post)
+        self.handshaker = Handshaker(self.log)
         self.failpoint = Failpoint()
         self._ended = False
-        self._paused = False
-        self._inbox: deque[Packet | Callable[[float], None]] = deque()
+        self.is_paused = False
+        self._inbox: deque[Packet | Callable[[float], object]] = deque()
         self._steps: Iterator[Step] | None = None
         self._continuation: Callable[[], None] | None = None
         self._blocked = False
@@ -219,28 +150,28 @@ class Incarnation:
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()
 
-    @property
-    def is_paused(self) -> bool:
-        return self._paused
+    def _make_paxos(self, config: PaxosConfig, durable: DurableState, *, rng: Random, now: float) -> InstrumentedPaxos:
+        self.recovered = durable
+        self.paxos = InstrumentedPaxos(
+            config, durable, rng=rng, now=now, on_confirm=self._on_confirm, on_effects=self._on_effects
+        )
+        return self.paxos
 
     @property
     def inbox_size(self) -> int:
-        """How much is in the inbox."""
+        """The number of queued inputs."""
         return len(self._inbox)
 
-    def post(self, item: Packet | Callable[[float], None]) -> None:
-        """Something comes, and a turn will take it: a message, or what is to be done at a time of the clock."""
-        if isinstance(item, Packet) and self._replica.is_redundant(item.message):
+    def post(self, item: Packet | Callable[[float], object]) -> None:
+        """Queue a packet, or a callback that takes the node's time, for the next iteration."""
+        if isinstance(item, Packet) and self.replica.is_redundant(item.message):
             return
         self._inbox.append(item)
         self.wake()
 
-    def pause(self) -> None:
-        """Nothing happens in it; what comes waits."""
-        self._paused = True
-
     def resume(self) -> None:
-        self._paused = False
+        """Continue after a pause, finishing the interrupted iteration first."""
+        self.is_paused = False
         if self._continuation is not None:
             continuation, self._continuation = self._continuation, None
             continuation()
@@ -248,34 +179,31 @@ class Incarnation:
         self.wake()
 
     def end(self) -> None:
+        """Stop permanently. Callbacks that are already scheduled become no-ops."""
         self._ended = True
         self.locks.end()
 
     def install(self, source: NodeId, content: bytes, now: float) -> None:
-        """An input: the state of ``source``, which may be of use."""
-        store = self.booted.store
-        if self._replica.has_unapplied_slots or applied_end_of(content) <= store.applied_end:
+        """Install a snapshot, unless it is outdated or decided slots are waiting to be applied."""
+        store = self.store
+        if self.replica.has_unapplied_slots or applied_end_of(content) <= store.applied_end:
             return
         store.install(content)
         end = self._applied_from = Slot(store.applied_end)
         self._consensus.on_snapshot_installed(self._node_id, end)
         self._states.on_snapshot_installed(self._node_id, applied_end=end, state_hash=store.state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self._node_id, source, end))
-        self._replica.on_snapshot_installed(load_configurations(store), now)
+        self.replica.on_snapshot_installed(load_configurations(store), now)
 
     # The loop
 
     def run_iteration(self, *, inline_commits: bool) -> None:
-        """Run a turn now, for scripts that drive the node without the scheduler.
-
-        Args:
-            inline_commits: Whether the node blocks on disk writes from now on.
-        """
+        """Run an iteration now and switch the commit mode, for tests that drive the node without the scheduler."""
         self._inline_commits = inline_commits
         self._iterate()
 
     def wake(self) -> None:
-        """A turn will take place soon, if one can."""
+        """Schedule an iteration, unless the process is ended, paused or blocked."""
         if self._iteration_scheduled or not self._can_run:
             return
         self._iteration_scheduled = True
@@ -283,7 +211,7 @@ class Incarnation:
 
     @property
     def _can_run(self) -> bool:
-        return not (self._ended or self._paused or self._blocked)
+        return not (self._ended or self.is_paused or self._blocked)
 
     def _set_timer(self, deadline: float) -> None:
         self._timer_id += 1
@@ -309,15 +237,15 @@ class Incarnation:
             if isinstance(item, Packet):
                 causes.append(item.number)
                 self._consensus.on_receive(self._node_id, item.sender, item.message)
-                self._replica.receive(item.sender, item.message, now)
+                self.replica.receive(item.sender, item.message, now)
             else:
                 item(now)
         self._causes = tuple(causes)
-        self._steps = self._replica.run_iteration(now)
+        self._steps = self.replica.run_iteration(now)
         self._run_steps()
 
     def _run_steps(self) -> None:
-        """Performs the turn's remaining steps, until it ends or waits for the disk."""
+        """Perform the remaining steps until the iteration ends or blocks on the disk."""
         assert self._steps is not None
         try:
             for step in self._steps:
@@ -330,8 +258,8 @@ class Incarnation:
         self._steps = None
         self.watch_server.on_iteration_end()
         self.locks.on_iteration_end()
-        self.booted.paxos.check_invariants()
-        deadline = self._replica.next_deadline()
+        self.paxos.check_invariants()
+        deadline = self.replica.next_deadline()
         if self._inbox or deadline <= self._clock.now():
             self.wake()
         else:
@@ -344,8 +272,8 @@ class Incarnation:
             case Commit(write):
                 self._commit(write)
             case ReadLog(read):
-                entries = self.booted.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
-                self._send([self._replica.log_page(read, entries)])
+                entries = self.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
+                self._send([self.replica.log_page(read, entries)])
             case Respond(responses):
                 self._hit_failpoint("apply.after")
                 for response in responses:
@@ -360,7 +288,7 @@ class Incarnation:
             case FetchSnapshot(source):
                 self._fetch_snapshot(source)
             case StateQuarantined(reason):
-                raise AssertionError(f"nobody damages states here: {reason}")
+                raise AssertionError(f"state quarantined although no fault corrupts it: {reason}")
             case _:
                 assert_never(step)
 
@@ -375,22 +303,22 @@ class Incarnation:
     def _commit(self, write: Write) -> None:
         self._hit_failpoint("commit.before")
         self._blocked = self._inline_commits
-        if not self._disk.commit(write, then=lambda: self._persisted(write)):
-            self._kill("its disk failed")
+        if not self._disk.commit(write, then=lambda: self._on_persisted(write)):
+            self._kill("disk error")
 
-    def _persisted(self, write: Write) -> None:
+    def _on_persisted(self, write: Write) -> None:
         if not self._blocked:
-            self.post(lambda now: self._replica.on_persisted(write.write_id, now))
+            self.post(lambda now: self.replica.on_persisted(write.write_id, now))
             return
-        if self._paused:
-            self._continuation = lambda: self._persisted(write)
+        if self.is_paused:
+            self._continuation = lambda: self._on_persisted(write)
             return
         self._blocked = False
         try:
             self._hit_failpoint("commit.after")
         except _Killed:
             return
-        self._replica.on_persisted(write.write_id, self._clock.now())
+        self.replica.on_persisted(write.write_id, self._clock.now())
         self._run_steps()
 
     def _hit_failpoint(self, point: str) -> None:
@@ -400,7 +328,7 @@ class Incarnation:
             then()
             raise _Killed
 
-    # What comes out
+    # Hooks for the checkers
 
     def _on_effects(self, effects: Effects) -> None:
         decided_before = self._consensus.decided_end_of(self._node_id)

@@ -1,9 +1,4 @@
-"""One node's process as others see it: it starts from what its disk holds, dies, is paused, and has a clock.
-
-It can be killed, between turns or at a named point within one, and started again; it can be paused, while time passes
-and its inbox fills; its clock may run fast or slow, or jump ahead. What goes on inside from its start to its death is
-``kvstore.sim.engine.node``.
-"""
+"""A simulated node across restarts: its disk, its clock and its current `node.Incarnation`."""
 
 import contextlib
 import enum
@@ -32,25 +27,31 @@ from kvstore.sim.engine.events import (
     Trace,
 )
 from kvstore.sim.engine.handshake import Handshaker
+from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
 from kvstore.sim.engine.node import Incarnation, ProcessSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
-from kvstore.sim.engine.state_file import InstrumentedStore, StateFile
+from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
-
-__all__ = ["Process", "ProcessState"]
 
 _INBOX_MAX: Final = 2000
 
 
 class ProcessState(enum.Enum):
+    """The operating system's view of a process."""
+
     RUNNING = "running"
     PAUSED = "paused"
     DOWN = "down"
 
 
 class Process:
+    """A node that can be started, killed and paused. Inputs to a stopped node are dropped.
+
+    `fetch_snapshot(to, source)` requests a snapshot, which arrives through `receive_snapshot`.
+    """
+
     def __init__(
         self,
         node_id: NodeId,
@@ -68,7 +69,6 @@ class Process:
         watch_rng: Random,
         fetch_snapshot: Callable[[NodeId, NodeId], None],
     ) -> None:
-        """``fetch_snapshot``: the first node needs the state of the second; ``receive_snapshot`` brings it."""
         self.node_id = node_id
         self.disk = disk
         self.clock = Clock(scheduler)
@@ -86,10 +86,10 @@ class Process:
         self._power_lost = False
         self._incarnation: Incarnation | None = None
 
-    # The life of a process
+    # Lifecycle
 
     def start(self) -> None:
-        """A new process finds what its disk holds."""
+        """Start a new incarnation from the contents of the disk."""
         assert self.state is ProcessState.DOWN, f"node {self.node_id} is {self.state.value}"
         self.clock.reset(self._rng.uniform(0.0, 1000.0))
         applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
@@ -115,20 +115,20 @@ class Process:
             consensus=self._consensus,
             state_checker=self._states,
             trace=self._trace,
-            rng=Random(self._rng.getrandbits(64)),  # noqa: S311  a seed, no secret
+            rng=Random(self._rng.getrandbits(64)),  # noqa: S311
             watch_rng=self._watch_rng,
             kill=self.kill,
             fetch_snapshot=lambda source: self._fetch_snapshot(self.node_id, source),
             intercept=self.intercept,
         )
-        recovered = incarnation.booted.recovered
+        recovered = incarnation.recovered
         self._states.check_log_start(self.node_id, recovered.first_slot, applied_end=applied_end)
         self._consensus.on_start(self.node_id, promised=recovered.promised, decided_end=recovered.decided_end)
         self._trace.emit(
             ProcessStarted(
                 self._scheduler.now,
                 self.node_id,
-                incarnation.booted.log.identity.incarnation,
+                incarnation.log.identity.incarnation,
                 recovered.promised,
                 recovered.decided_end,
             )
@@ -137,7 +137,7 @@ class Process:
         incarnation.wake()
 
     def kill(self, reason: str, *, power_lost: bool = False) -> None:
-        """The process is gone at once. With the power goes what the state's file had not synced; that may be all."""
+        """Crash the process if it is up. With `power_lost`, unsynced data may be lost too."""
         incarnation, self._incarnation = self._incarnation, None
         if incarnation is None:
             return
@@ -152,7 +152,7 @@ class Process:
         applied_end, _ = self._state_file.read_progress(self._settings.limits)
         self._trace.emit(ProcessCrashed(self._scheduler.now, self.node_id, reason, Slot(applied_end)))
         self._network.process_ended(self.node_id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
-        if not power_lost:  # else nobody is left to tell the clients
+        if not power_lost:  # After a power loss, clients see no connection reset.
             incarnation.handler.process_ended()
             for call in lock_calls:
                 call.respond(Unknown("the node's process ended"))
@@ -162,36 +162,38 @@ class Process:
         return False
 
     def cancel_tasks(self) -> None:
-        """The run is over: nothing goes on in the background."""
+        """Cancel background tasks at the end of a run."""
         if self._incarnation is not None:
             self._incarnation.locks.end()
 
     def kill_at(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
-        """The process dies at the ``passages``-th passage (from 1) of a point; ``then`` is called after that."""
+        """Crash when the failpoint `point` has been reached `hits` times, and then call `then`."""
         self._current.failpoint.arm(point, hits, then)
 
     def disarm_failpoint(self) -> None:
-        """Takes ``kill_at`` back."""
+        """Cancel `kill_at`."""
         if self._incarnation is not None:
             self._incarnation.failpoint.disarm()
 
     def pause(self) -> None:
-        """SIGSTOP: nothing happens in it; what comes waits."""
+        """Suspend the process, like SIGSTOP. Time passes and its inbox fills."""
         if self._incarnation is not None and not self._incarnation.is_paused:
-            self._incarnation.pause()
+            self._incarnation.is_paused = True
             self._trace.emit(ProcessPaused(self._scheduler.now, self.node_id))
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Continue the process, like SIGCONT."""
         if self._incarnation is not None and self._incarnation.is_paused:
             self._trace.emit(ProcessResumed(self._scheduler.now, self.node_id))
             self._incarnation.resume()
 
     def set_clock_rate(self, rate: float) -> None:
+        """Make the node's clock count `rate` seconds per true second."""
         self.clock.set_rate(rate)
         self._clock_changed()
 
     def jump_clock(self, seconds: float) -> None:
+        """Move the node's clock forward."""
         self.clock.jump(seconds)
         self._clock_changed()
 
@@ -199,33 +201,39 @@ class Process:
         if self._incarnation is not None:
             self._incarnation.wake()
 
-    # What a run looks at
+    # Inspection
 
     @property
     def state(self) -> ProcessState:
+        """Whether the process is running, paused or down."""
         if self._incarnation is None:
             return ProcessState.DOWN
         return ProcessState.PAUSED if self._incarnation.is_paused else ProcessState.RUNNING
 
     @property
     def is_up(self) -> bool:
+        """Whether the process is running or paused."""
         return self._incarnation is not None
 
     @property
     def replica(self) -> Replica:
-        return self._current.booted.replica
+        """The current incarnation's replica."""
+        return self._current.replica
 
     @property
     def paxos(self) -> Paxos:
-        return self._current.booted.paxos
+        """The current incarnation's consensus core."""
+        return self._current.paxos
 
     @property
     def handshaker(self) -> Handshaker:
+        """The current incarnation's handshaker."""
         return self._current.handshaker
 
     @property
     def store(self) -> InstrumentedStore:
-        return self._current.booted.store
+        """The current incarnation's state machine."""
+        return self._current.store
 
     @property
     def _current(self) -> Incarnation:
@@ -233,17 +241,18 @@ class Process:
         return self._incarnation
 
     def status(self) -> Status:
+        """Return the status of the consensus core."""
         return self.paxos.status()
 
     @property
     def pending_requests(self) -> int:
-        """How many requests wait here that somebody has to settle."""
+        """The number of requests that the replica has accepted and not completed."""
         return 0 if self._incarnation is None else self._incarnation.handler.pending_requests
 
     # Inputs
 
     def deliver(self, packet: Packet) -> bool:
-        """A message reaches the inbox; False where that is full."""
+        """Put a packet in the inbox. Return False if the inbox is full."""
         incarnation = self._current
         if incarnation.inbox_size >= _INBOX_MAX:
             return False
@@ -251,48 +260,50 @@ class Process:
         return True
 
     def shake_hands(self, other: "Process") -> bool:
-        """Whether the two listen to each other. Who is refused has an old log, and begins another one."""
+        """Return whether both nodes accept each other. A rejected node restarts and resets its stale log."""
         for dialer, listener in ((self, other), (other, self)):
             rejection = listener.handshaker.verify(dialer.handshaker.create(listener.node_id))
             if rejection is not None:
-                dialer.kill(f"refused by node {listener.node_id}")
+                dialer.kill(f"handshake rejected by node {listener.node_id}")
                 dialer.disk.mark_stale(rejection)
                 dialer.start()
                 return False
         return True
 
     def link_up(self, peer: NodeId) -> None:
+        """Notify the replica that `peer` is connected."""
         if self.is_up:
             self._trace.emit(LinkUp(self._scheduler.now, self.node_id, peer))
             self.inject(lambda replica, _now: replica.link_up(peer))
 
     def link_lost(self, peer: NodeId) -> None:
+        """Notify the replica that `peer` is disconnected."""
         if self.is_up:
             self._trace.emit(LinkLost(self._scheduler.now, self.node_id, peer))
             self.inject(lambda replica, now: replica.link_lost(peer, now))
 
     def commit_state(self) -> None:
-        """Everything applied is in the state's file: no end of the process takes it back."""
+        """Commit all applied slots, so that they survive a process crash."""
         if self._incarnation is not None:
-            self._incarnation.booted.store.commit()
+            self._incarnation.store.commit()
 
     def committed_state(self) -> bytes:
-        """The whole state, as other nodes get it."""
+        """Commit and return a snapshot of the state."""
         self.commit_state()
         return self._state_file.connection.serialize()
 
     def receive_snapshot(self, source: NodeId, content: bytes) -> None:
-        """The state of ``source`` has come; the node goes on from it, unless it has caught up meanwhile."""
+        """Queue a snapshot from `source` for installation."""
         incarnation = self._incarnation
         if incarnation is not None:
             incarnation.post(lambda now: incarnation.install(source, content, now))
 
     def transfer_leadership(self) -> None:
-        """Asks the replica to hand its leadership over, if it leads."""
+        """Start a leadership transfer if this node is the leader."""
         self.inject(lambda replica, now: replica.transfer_leadership(now))
 
     def propose_configuration(self, configuration: Configuration) -> None:
-        """Proposes it, if this node leads and has room for a proposal."""
+        """Propose a configuration if this node is the leader and its window is not full."""
 
         def propose(_replica: Replica, now: float) -> None:
             with contextlib.suppress(NotLeader, WindowFull):
@@ -301,14 +312,14 @@ class Process:
         self.inject(propose)
 
     def inject(self, action: Callable[[Replica, float], object]) -> None:
-        """``act`` is an input like any other: it takes place with the next turn."""
+        """Call `action(replica, now)` in the next iteration."""
         incarnation = self._incarnation
         if incarnation is not None:
-            replica = incarnation.booted.replica
-            incarnation.post(lambda now: _ignore(action(replica, now)))
+            replica = incarnation.replica
+            incarnation.post(lambda now: action(replica, now))
 
     def call(self, call: Call) -> None:
-        """A client's request arrives."""
+        """Receive a client request."""
         incarnation = self._incarnation
         if incarnation is None:
             call.respond(Failed("connection refused"))
@@ -321,21 +332,17 @@ class Process:
         incarnation.post(lambda _now: handler.handle(call))
 
     def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
-        """A client that watches says something. Streams are served between turns; a paused process hears nothing."""
+        """Run a watch stream operation between iterations. A paused process drops it."""
         if self._incarnation is not None and not self._incarnation.is_paused:
             server = self._incarnation.watch_server
             action(server)
             server.drain()
 
     def cancel(self, call: Call) -> None:
-        """The client has stopped waiting, and says so."""
+        """Receive a client's cancellation of a call."""
         incarnation = self._incarnation
         if incarnation is not None:
             handler = (
                 incarnation.locks if isinstance(call.request, LockRequest | UnlockRequest) else incarnation.handler
             )
             incarnation.post(lambda _now: handler.cancel(call))
-
-
-def _ignore(_result: object) -> None:
-    """An input has no result."""

@@ -1,14 +1,4 @@
-"""Where a node's clients are served: their calls, the replica's tickets for them, and who still waits.
-
-It does what the API's handlers and the node loop's futures do in the server: serializable reads are answered at once,
-linearizable ones when the replica allows it, writes when they were applied here, renewals of leases when the leader
-has answered.
-
-The API's own services in each process, for what takes more than one request: locks.
-
-They are the server's, coroutines and all. Behind them is the same desk that clients are served at, so that whatever a
-service asks of its replica is judged as if a client had asked. With their process they end at once, and free no place.
-"""
+"""Client request handling in a simulated node, in place of the server's gRPC services."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -49,11 +39,13 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.results import Rejection, SessionOpened
 from kvstore.state.store import Store
 
-__all__ = ["LockHandler", "RequestHandler"]
-
 
 class RequestHandler:
-    """Lives as long as its process."""
+    """Passes client calls to one incarnation's replica, and reports requests and responses to the checker.
+
+    Serializable reads complete at once, linearizable reads when the replica allows them, writes when they are applied
+    locally, and lease renewals when the leader responds.
+    """
 
     def __init__(self, node_id: NodeId, replica: Replica, store: Store, checker: StateChecker) -> None:
         self._node_id = node_id
@@ -61,7 +53,7 @@ class RequestHandler:
         self._store = store
         self._checker = checker
         self._waiting: dict[Call, int | None] = {}
-        """Who waits for an answer, with the ticket of a write."""
+        """Calls that await a response, with the request id for writes without a session."""
         self._writes: dict[int, Call] = {}
         self._session_writes: dict[tuple[int, int], list[Call]] = {}
         self._session_opens: dict[int, Call] = {}
@@ -69,10 +61,11 @@ class RequestHandler:
         self._renewals: dict[int, Call] = {}
 
     def register(self, call: Call) -> None:
-        """A request has reached the process; a turn will take it."""
+        """Record a call on arrival, so that it fails if the process crashes before `handle`."""
         self._waiting[call] = None
 
     def handle(self, call: Call) -> None:
+        """Submit a registered call to the replica."""
         try:
             if isinstance(call.request, Entry) and call.request.session:
                 self._submit(call, call.request)
@@ -89,7 +82,7 @@ class RequestHandler:
                 self._checker.on_renewal_request(call.number, call.request.ID)
                 self._renewals[request_id] = call
             elif not isinstance(call.request, RangeRequest):
-                raise AssertionError(f"a service answers this: {call.request}")
+                raise AssertionError(f"lock requests belong to LockHandler: {call.request}")
             elif call.request.serializable:
                 self._respond_to_range(call, call.request)
             else:
@@ -100,25 +93,26 @@ class RequestHandler:
             self._respond(call, Failed("overloaded"))
 
     def cancel(self, call: Call) -> None:
-        """The client no longer waits, and said so after its request."""
+        """Stop serving a call that the client has abandoned."""
         if call not in self._waiting:
             return
         request_id = self._waiting[call]
         if request_id is not None and self._replica.cancel_write(request_id):
-            assert isinstance(call.request, Entry), "only writes have tickets of this kind"
+            assert isinstance(call.request, Entry), "expected a write"
             self._checker.on_write_cancelled(self._node_id, call.request)
             self._respond(call, Failed(WriteOutcome.NOT_PROPOSED.value))
         else:
-            self._respond(call, Unknown("given up"))
+            self._respond(call, Unknown("cancelled"))
 
     def complete(self, response: ClientResponse) -> None:
+        """Deliver a response from the replica to the calls that wait for it."""
         match response:
             case WriteApplied(request_id, result):
                 self._respond_to_write(request_id, result)
             case WriteFailed(request_id, reason):
                 if reason is WriteOutcome.UNKNOWN and request_id in self._writes:
                     entry = self._writes[request_id].request
-                    assert isinstance(entry, Entry), "only writes have tickets of this kind"
+                    assert isinstance(entry, Entry), "expected a write"
                     self._checker.on_unknown_outcome(self._node_id, entry)
                 self._respond_to_write(
                     request_id, Unknown(reason.value) if reason is WriteOutcome.UNKNOWN else Failed(reason.value)
@@ -143,19 +137,19 @@ class RequestHandler:
                 self._checker.on_read_allowed(self._node_id, request_id, applied_end=self._store.applied_end)
                 call = self._reads.pop(request_id)
                 if call in self._waiting:
-                    assert isinstance(call.request, RangeRequest), "only reads are allowed"
+                    assert isinstance(call.request, RangeRequest), "expected a read"
                     self._respond_to_range(call, call.request)
             case _:
                 assert_never(response)
 
     @property
     def pending_requests(self) -> int:
-        """How many requests the replica took and has not settled. Clients that gave up leave some of them behind."""
+        """The number of requests that the replica has accepted and not completed, including abandoned ones."""
         reads = len(self._reads) + len(self._renewals)
         return len(self._writes) + len(self._session_writes) + len(self._session_opens) + reads
 
     def process_ended(self) -> None:
-        """Whoever waits is told that the connection broke."""
+        """Fail all waiting calls with an unknown outcome."""
         for call in list(self._waiting):
             self._respond(call, Unknown("the node's process ended"))
 
@@ -185,14 +179,17 @@ class RequestHandler:
 
 
 class LockHandler:
-    """``post``: something is to be done in the next turn, as what clients ask for is."""
+    """Runs the production lock service on the simulated event loop.
+
+    The service's own requests go through `handler`, so they are checked like those of any client.
+    """
 
     def __init__(
         self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: Post
     ) -> None:
         self._loop = loop
-        self._backend = port = _Backend(node_id, store, handler, loop, post)
-        backend = cast("Backend", port)  # these services ask for nothing else
+        self._backend = _Backend(node_id, store, handler, loop, post)
+        backend = cast("Backend", self._backend)
         kv = KvService(backend)
         queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend, cpu_clock=lambda: 0.0))
         self._locks = LockService(kv, queues)
@@ -200,7 +197,7 @@ class LockHandler:
         self._applied_end = store.applied_end
 
     def start(self, call: Call, request: LockRequest | UnlockRequest) -> None:
-        """A client's call, which is answered when the service is done."""
+        """Start a task that serves a Lock or Unlock call."""
         if isinstance(request, LockRequest):
             task = self._loop.create_task(self._locks.lock(request, Context()))
         else:
@@ -209,18 +206,19 @@ class LockHandler:
         task.add_done_callback(lambda task: self._on_done(call, task))
 
     def cancel(self, call: Call) -> None:
-        """The client no longer waits."""
+        """Stop serving a call that the client has abandoned."""
         if call in self._calls:
             self._calls[call].cancel()
 
     def on_iteration_end(self) -> None:
+        """Notify watchers of newly applied slots and run ready tasks."""
         if self._applied_end != self._backend.store.applied_end:
             self._applied_end = self._backend.store.applied_end
             self._loop.call_soon(self._backend.notify_applied)
         self._loop.run_ready()
 
     def end(self) -> None:
-        """The process is gone, and all that goes on in it. Clients are told nothing."""
+        """Cancel all tasks as a crash would, without responding to clients or deleting lock keys."""
         self._backend.ended = True
         for task in self._calls.values():
             task.cancel()
@@ -228,7 +226,7 @@ class LockHandler:
 
     @property
     def calls(self) -> list[Call]:
-        """Those without an answer."""
+        """The calls in progress."""
         return list(self._calls)
 
     def _on_done(self, call: Call, task: "asyncio.Task[Any]") -> None:
@@ -238,7 +236,7 @@ class LockHandler:
 
 
 class _Backend:
-    """What the services for locks need of a ``ReplicaPort``."""
+    """The part of the API backend that the lock service uses."""
 
     def __init__(
         self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: Post
@@ -249,7 +247,7 @@ class _Backend:
         self._handler = handler
         self._loop = loop
         self._post = post
-        self._numbers = count(-1, -1)  # clients count upwards
+        self._numbers = count(-1, -1)  # Negative, to avoid the call numbers of clients.
         self._listeners: list[Callable[[], None]] = []
 
     async def write(self, entry: Entry) -> Message:
@@ -266,16 +264,15 @@ class _Backend:
     def header_fields(self) -> HeaderFields:
         return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
 
-    def watch_applied(self, changed: Callable[[], None]) -> Callable[[], None]:
-        self._listeners.append(changed)
-        return lambda: self._listeners.remove(changed)
+    def watch_applied(self, listener: Callable[[], None]) -> Callable[[], None]:
+        self._listeners.append(listener)
+        return lambda: self._listeners.remove(listener)
 
     def notify_applied(self) -> None:
-        for changed in self._listeners:
-            changed()
+        for listener in self._listeners:
+            listener()
 
     async def _request(self, request: Entry | RangeRequest | LeaseKeepAliveRequest) -> Any:
-        """The replica's answer. Raises ApiError."""
         if self.ended:
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
         future: asyncio.Future[Reply] = self._loop.create_future()
@@ -297,7 +294,7 @@ class _Backend:
 
 def _reply_of(task: "asyncio.Task[Any]") -> Reply:
     if task.cancelled():
-        return Unknown("given up")
+        return Unknown("cancelled")
     error = task.exception()
     if error is None:
         return cast("Reply", task.result())

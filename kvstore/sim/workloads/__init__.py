@@ -1,0 +1,1 @@
+"""Simulated clients that read, write, watch, and hold leases and locks."""

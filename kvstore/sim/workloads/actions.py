@@ -1,8 +1,6 @@
-"""What a batch asks for and what came of it, request by request: a run of puts as if each had come alone.
+"""Conversions between the linearizability checker's model and the replica's protobuf messages.
 
-So the judges keep no books about runs, and see whether a run is what it says.
-
-Between what the checkers understand and what replicas execute: actions and entries, results and responses.
+Put batches are expanded into single puts, so the checkers also verify that a batch behaves like its puts.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -39,18 +37,17 @@ from kvstore.sim.linearizability.model import (
 )
 from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, Rejection, Result
 
-__all__ = [
-    "commands_of",
-    "entry_of",
-    "expand_entries",
-    "expand_results",
-    "range_request",
-    "range_response",
-    "response_of",
-]
+_TARGETS: Final = {
+    "value": Compare.VALUE,
+    "version": Compare.VERSION,
+    "create_revision": Compare.CREATE,
+    "mod_revision": Compare.MOD,
+}
+_NAMES: Final = {target: name for name, target in _TARGETS.items()}
 
 
 def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
+    """Yield the entries, with each put batch expanded into single puts."""
     for entry in entries:
         if not entry.HasField("put_batch"):
             yield entry
@@ -65,6 +62,7 @@ def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def expand_results(results: Iterable[Result]) -> Iterator[CommandResult]:
+    """Yield one result for each entry of `expand_entries`."""
     for result in results:
         if isinstance(result, PutBatchResult):
             yield from result.results()
@@ -72,17 +70,8 @@ def expand_results(results: Iterable[Result]) -> Iterator[CommandResult]:
             yield result
 
 
-_TARGETS: Final = {
-    "value": Compare.VALUE,
-    "version": Compare.VERSION,
-    "create_revision": Compare.CREATE,
-    "mod_revision": Compare.MOD,
-}
-_NAMES: Final = {target: name for name, target in _TARGETS.items()}
-
-
 def entry_of(action: Write, *, session: int, sequence: int, prev_kv: bool = True) -> Entry:
-    """The entry that asks for ``action`` and, unless it is a put that does not look back, for what was there before."""
+    """Build the log entry for a write. `prev_kv` applies to puts; other writes always request previous values."""
     match action:
         case Put(key, value, lease=0) if session and not prev_kv:
             return Entry(session=session, sequence=sequence, put_batch=PutBatch(keys=[key], values=[value]))
@@ -99,15 +88,17 @@ def entry_of(action: Write, *, session: int, sequence: int, prev_kv: bool = True
 
 
 def range_request(action: Range, *, serializable: bool) -> RangeRequest:
+    """Convert a model read to an etcd request."""
     return RangeRequest(key=action.key, range_end=action.range_end, limit=action.limit, serializable=serializable)
 
 
 def range_response(response: RangeResponse) -> Response:
+    """Convert an etcd range response to a model response."""
     return Response(response.header.revision, _entries(response.kvs), response.count)
 
 
 def response_of(result: Reply, *, prev_kv: bool = True) -> Response | None:
-    """What a client learns from the result of its write; None if it is none of a write."""
+    """Convert the result of a successful write to a model response. Return None for any other reply."""
     match result:
         case PutResponse() if not prev_kv and not result.HasField("prev_kv"):
             return Response(result.header.revision)
@@ -129,11 +120,11 @@ def commands_of(
     is_duplicate: Callable[[int, Entry], bool],
     is_node_session: Callable[[int], bool],
 ) -> tuple[Command, ...]:
-    """What a decided value asks of the store, request by request; ``results`` tell which were refused.
+    """Convert a decided value and its results to model commands.
 
-    A client without a session does not know of the internal one that its node used, so the history does not either: the
-    first copy counts as one of no session (``is_internal``), another of a request (``is_repeated``) as nothing at all.
-    That leases end, and what the services write for locks, no client has asked for in so many words.
+    Node-owned sessions do not appear in client histories. The first occurrence of such a request therefore becomes a
+    command without a session, and duplicates become opaque. Lease expiries, revocations and the lock service's writes
+    are marked as having no matching client operation.
     """
     if not isinstance(value, Payload):
         return (Command(Opaque(repr(value).encode())),)
@@ -160,7 +151,7 @@ def _action_of(entry: Entry) -> Action | EndLease | Opaque:
             return Put(entry.put.key, entry.put.value, entry.put.lease)
         case "delete_range":
             return Delete(entry.delete_range.key, entry.delete_range.range_end)
-        case "txn" if not entry.txn.compare:  # a service's: a put, and a look at it
+        case "txn" if not entry.txn.compare:  # The lock service's put, followed by a read.
             put = entry.txn.success[0].request_put
             return Put(put.key, put.value, put.lease)
         case "txn":
@@ -190,7 +181,6 @@ def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
 
 
 def _previous_entries(response: TxnResponse) -> tuple[KeyValue, ...]:
-    """What was there before, whichever branch told it."""
     (operation,) = response.responses
     match operation.WhichOneof("response"):
         case "response_put":
@@ -201,7 +191,7 @@ def _previous_entries(response: TxnResponse) -> tuple[KeyValue, ...]:
         case "response_range":
             return _entries(operation.response_range.kvs)
         case other:
-            raise AssertionError(f"a compare-and-swap was answered with {other}")
+            raise AssertionError(f"unexpected compare-and-swap response: {other}")
 
 
 def _entries(kvs: Iterable[WireKeyValue]) -> tuple[KeyValue, ...]:

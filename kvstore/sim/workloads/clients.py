@@ -1,13 +1,10 @@
-"""Clients: each does one thing after the other, through any node, retries, and gives up.
+"""Simulated clients and the random key-value workload.
 
-A client is a script, a generator that yields what it waits for (a pause, or an attempt at some node) and is sent what
-came of it. What it asks for and is told goes into a history for the checkers. Three kinds of writers:
+A client runs a script: a generator that yields a `Pause` or an `Attempt` and is sent the reply. Operations are recorded
+in a history for the linearizability checker.
 
-- without a session: an attempt whose fate is unknown ends the operation; only what was certainly not applied is tried
-  again;
-- with a session: whatever happens, the same (session, sequence) is tried again, at another node, until there is an
-  answer or patience ends; now and then an answered one is sent once more (L12);
-- and those that read, linearizably or not.
+A worker without a session retries only writes that definitely failed. A worker with a session retries the same sequence
+number at any node, and sometimes resends a completed write to test the Exactly once invariant.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -36,8 +33,6 @@ from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Pu
 from kvstore.sim.workloads.actions import entry_of, range_request, range_response, response_of
 from kvstore.state.results import Rejection, SessionOpened
 
-__all__ = ["Attempt", "Client", "ClientLink", "Pause", "Script", "SerializableRead", "outcome_of", "probe", "worker"]
-
 PREFIX: Final = b"k/"
 _TRIES_MAX: Final = 6
 _NO_OUTCOME: Final = (
@@ -49,17 +44,19 @@ _NO_OUTCOME: Final = (
     LockResponse,
     UnlockResponse,
 )
-"""Replies that say nothing to a history."""
+"""Replies that have no counterpart in the linearizability model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pause:
+    """A script step that sleeps."""
+
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """``action`` None opens a session. Raises nothing: the script is sent a ``Reply``."""
+    """A script step that sends one request to one node. An `action` of None opens a session."""
 
     node: NodeId
     action: Action | LeaseOrLockRequest | None
@@ -68,7 +65,6 @@ class Attempt:
     sequence: int = 0
     consistency: Consistency = Consistency.LINEARIZABLE
     prev_kv: bool = True
-    """Whether a put asks what was there before it."""
 
 
 Script = Generator[Pause | Attempt, Reply | None, None]
@@ -76,7 +72,7 @@ Script = Generator[Pause | Attempt, Reply | None, None]
 
 @dataclass(frozen=True, slots=True)
 class SerializableRead:
-    """May be stale, but is the whole truth at its revision."""
+    """A completed local read. It may be stale, but must be correct for its revision."""
 
     node: NodeId
     action: Range
@@ -84,16 +80,17 @@ class SerializableRead:
 
 
 class ClientLink:
-    """Between clients and nodes: a delay, and requests and answers that are lost."""
+    """The network between clients and nodes, with latency and loss."""
 
     def __init__(self, scheduler: Scheduler, rng: Random, *, latency_s: float) -> None:
         self._scheduler = scheduler
         self._rng = rng
         self._latency_s = latency_s
         self.loss: dict[int, float] = {}
-        """Faults at work, and how much each loses."""
+        """Loss probabilities by fault number."""
 
     def send(self, deliver: Callable[[], None]) -> None:
+        """Call `deliver` after a delay, unless the message is lost."""
         if any(self._rng.random() < loss for loss in self.loss.values()):
             return
         self._scheduler.after(self._latency_s * (0.5 + self._rng.random()), deliver)
@@ -101,7 +98,7 @@ class ClientLink:
 
 @dataclass(slots=True)
 class Client:
-    """``done`` once its script has ended. ``stopping`` asks the script to begin nothing new."""
+    """Runs one script. Setting `stopping` asks the script to finish, and `done` is set when it has."""
 
     name: str
     nodes: Sequence[NodeId]
@@ -117,20 +114,23 @@ class Client:
     stopping: bool = False
     done: bool = False
     completed: int = 0
-    """Operations that got a response."""
+    """Number of operations that got a response."""
     _script: Script | None = None
     _call: Call | None = None
 
     def run(self, script: Script) -> None:
+        """Start a script."""
         self._script = script
         self._advance(None)
 
     def begin(self, action: Action, *, session: int = 0, sequence: int = 0) -> int:
+        """Record an invocation in the history and return its operation id."""
         return self.recorder.record_invocation(
             self.name, action, at=self.scheduler.now, session=session, sequence=sequence
         )
 
     def end(self, operation: int, outcome: Outcome) -> None:
+        """Record the outcome of an operation."""
         self.completed += isinstance(outcome, Response)
         self.recorder.record_return(operation, outcome, at=self.scheduler.now)
 
@@ -186,12 +186,12 @@ class Client:
 
 
 def worker(client: Client, *, sessions: bool, keys: int, think_s: float, timeout_s: float) -> Script:
-    """Does what clients do until it is told to stop."""
+    """Return a script that reads and writes random keys until the client is stopping."""
     return _Worker(client, sessions=sessions, keys=keys, think_s=think_s, timeout_s=timeout_s).script()
 
 
 def probe(client: Client, node: NodeId, *, timeout_s: float) -> Script:
-    """One write through ``node``, again and again until it is answered."""
+    """Write through `node` until one write succeeds."""
     number = 0
     while True:
         number += 1
@@ -220,7 +220,6 @@ class _Worker:
         self._sequence = 0
         self._values = 0
         self._last_reads: dict[bytes, Response] = {}
-        """The last that was read of a key: what a compare-and-swap compares with."""
 
     def script(self) -> Script:
         while True:
@@ -244,8 +243,6 @@ class _Worker:
             if self._rng.random() < 0.1:
                 self._switch_node()
 
-    # What to do
-
     def _choose(self) -> Action:
         rng = self._rng
         key = PREFIX + b"%d" % rng.randrange(self._keys)
@@ -263,7 +260,7 @@ class _Worker:
         return self._compare_and_swap(key)
 
     def _compare_and_swap(self, key: bytes) -> CompareAndSwap:
-        """Against what was seen last, which often still holds."""
+        """Compare with the last read of the key, so that the comparison often succeeds."""
         value = None if self._rng.random() < 0.1 else self._value()
         last_read = self._last_reads.get(key)
         entry = last_read.entries[0] if last_read is not None and last_read.entries else None
@@ -278,8 +275,6 @@ class _Worker:
 
     def _switch_node(self) -> None:
         self._node = self._rng.choice(self._client.nodes)
-
-    # How
 
     def _read(self, action: Range) -> Script:
         serializable = self._rng.random() < 0.2
@@ -317,7 +312,7 @@ class _Worker:
                 self._client.end(operation, Unknown(str(reply)))
                 return
             yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)
-        self._client.end(operation, Failed("never taken"))
+        self._client.end(operation, Failed("never proposed"))
 
     def _write_in_session(self, action: Write) -> Script:
         self._sequence += 1
@@ -340,10 +335,10 @@ class _Worker:
                 self._session = 0
                 return
             yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)
-        self._client.end(operation, Failed("never taken") if never_proposed else Unknown("out of patience"))
+        self._client.end(operation, Failed("never proposed") if never_proposed else Unknown("retries exhausted"))
 
     def _repeat(self, action: Write, session: int, sequence: int) -> Script:
-        """Sends an answered request once more: the answer must be the same."""
+        """Resend a completed write, which must get the same response."""
         self._switch_node()
         operation = self._client.begin(action, session=session, sequence=sequence)
         attempt = self._write_attempt(action, session, sequence)
@@ -351,7 +346,7 @@ class _Worker:
         self._client.end(operation, _response(reply, attempt) or Unknown(str(reply)))
 
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
-        """Every second of a client's puts does not look back: a session keeps such answers apart from others."""
+        """Omit `prev_kv` from every second put, because sessions cache those responses separately."""
         prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
         return Attempt(self._node, action, self._timeout_s, session, sequence, prev_kv=prev_kv)
 
@@ -373,13 +368,11 @@ def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest |
 
 
 def _response(reply: Reply | None, attempt: Attempt) -> Response | None:
-    if reply is None or isinstance(reply, Failed | Unknown | RangeResponse):
-        return None
-    return response_of(reply, prev_kv=attempt.prev_kv)
+    return None if reply is None else response_of(reply, prev_kv=attempt.prev_kv)
 
 
 def outcome_of(reply: Reply, *, prev_kv: bool = True) -> Outcome:
-    """What a reply means for a history."""
+    """Convert a reply to an outcome for the history."""
     if isinstance(reply, RangeResponse):
         return range_response(reply)
     if isinstance(reply, Failed | Unknown):

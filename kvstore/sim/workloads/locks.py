@@ -1,11 +1,9 @@
-"""Clients that hold leases, and compete for a lock with them.
+"""The lease and lock workload.
 
-Keys hang on a lease; it is renewed for a while, then revoked or forgotten, sometimes with the lock.
+Each holder runs two clients. One grants a lease, attaches keys to it, competes for the lock, and then revokes or
+abandons the lease. The other sends keep-alives, some timed to race with the leader's expiry.
 
-A holder does two things at a time, as two clients: one works under the lease, the other keeps it alive. Some renewals
-come early. Others aim at the moment at which the leader proposes the lease's end, where a mistake would show.
-
-Where nobody answered that a lease was revoked or a lock unlocked, that may yet happen: the holder uses neither again.
+A revoke or unlock with an unknown outcome may still take effect, so the holder then switches to new lease ids.
 """
 
 from collections.abc import Callable
@@ -27,16 +25,14 @@ from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
 from kvstore.sim.workloads.clients import PREFIX, Attempt, Client, Pause, Script, outcome_of
 
-__all__ = ["TTL_S", "LeaseHolder"]
-
 TTL_S: Final = 2
-"""The shortest that there is."""
+"""The minimum lease TTL."""
 _LEASE_IDS: Final = 3
-"""Each holder uses so many ids again and again, until one is spoilt."""
+"""The number of lease ids that a holder keeps reusing."""
 
 
 class LeaseHolder:
-    """``client`` makes one of a name. ``lasts_s``: when a leader ends a lease that it renewed at 0."""
+    """One user of leases. `client` creates a named client; a leader expires a lease `lifetime_s` after a renewal."""
 
     def __init__(
         self,
@@ -59,12 +55,13 @@ class LeaseHolder:
         self._timeout_s = timeout_s
         self._first_id = 1000 * number
         self._lease = 0
-        """0: none."""
+        """The current lease id, or 0."""
         self._renewed_at = 0.0
-        """When it asked for the newest that it was granted."""
+        """The send time of the latest successful grant or renewal."""
         self._values = 0
 
     def run(self) -> None:
+        """Start both clients."""
         self._owner.run(self._use_leases())
         self._renewer.run(self._keep_alive())
 
@@ -88,12 +85,12 @@ class LeaseHolder:
             lease, self._lease = self._lease, 0
             self._lock.on_release(self._owner.name)
             if lease and self._rng.random() < 0.3:
-                revoked = yield Attempt(self._any_node(self._owner), LeaseRevokeRequest(ID=lease), self._timeout_s)
-                if isinstance(revoked, Unknown):
+                reply = yield Attempt(self._any_node(self._owner), LeaseRevokeRequest(ID=lease), self._timeout_s)
+                if isinstance(reply, Unknown):
                     self._use_other_ids()
 
     def _hold_lock(self) -> Script:
-        """Unless it takes too long to get it. Now and then it stays locked until the lease ends."""
+        """Try to acquire the lock. Sometimes leave it locked until the lease ends."""
         request = LockRequest(name=LOCK_NAME, lease=self._lease)
         response = yield Attempt(self._any_node(self._owner), request, TTL_S)
         if not isinstance(response, LockResponse):
@@ -102,8 +99,8 @@ class LeaseHolder:
         yield Pause(self._rng.expovariate(4.0 / TTL_S))
         if self._rng.random() < 0.7:
             self._lock.on_release(self._owner.name)
-            unlocked = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)
-            if isinstance(unlocked, Unknown):
+            reply = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)
+            if isinstance(reply, Unknown):
                 self._lease = 0
                 self._use_other_ids()
 
@@ -111,7 +108,7 @@ class LeaseHolder:
         self._first_id += _LEASE_IDS
 
     def _put(self) -> Script:
-        """A key of its own, or one that others use, too."""
+        """Attach a private or a shared key to the lease."""
         key = b"%d" % self._rng.randrange(self._keys)
         if self._rng.random() < 0.7:
             key += b"/of%d" % self._number

@@ -1,12 +1,7 @@
-"""Clients that watch, and the server's own hub in each process.
+"""The watch workload: clients that watch a key range through each node's production watch hub.
 
-The hub works where it does in a server: when a turn ends it takes in what that has changed. The stream to a client is a
-delay in each direction that keeps the order. It ends with its process, and whenever the watcher feels like it; then the
-watcher goes on at any node, after the last revision that it was told of. Now and then it reads slowly.
-
-Each response is judged by itself when it comes. In the end a watcher must have seen exactly what the decided logs say
-has happened to its keys: each event once, in order, whatever died, was paused or was cut off meanwhile. Only a
-compaction may take something from a watcher, and the watcher must be told of it.
+A watcher reconnects to a random node at random times, resumes after its last revision, and sometimes reads slowly. It
+must receive every event exactly once and in order, except for revisions that the server reports as compacted.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -23,13 +18,11 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.state.store import Store
 
-__all__ = ["WatchEvent", "WatchServer", "Watcher"]
-
 _SLOW_CHANCE: Final = 0.1
 
 
 class WatchEvent(NamedTuple):
-    """An event. ``value`` None: the key was deleted. ``before``: the value that it had, None if it had none."""
+    """A change to a key. `value` is None for a deletion, and `prev_value` for a creation."""
 
     revision: int
     key: bytes
@@ -38,7 +31,7 @@ class WatchEvent(NamedTuple):
 
 
 class WatchServer:
-    """Lives as long as its process. Its limits are small, so that whatever happens at one of them does happen."""
+    """One incarnation's watch hub, with randomly small limits so that runs reach them."""
 
     def __init__(self, node_id: NodeId, store: Store, rng: Random) -> None:
         self.store = store
@@ -56,23 +49,32 @@ class WatchServer:
         self.hub = Hub(self, limits)
 
     def header_fields(self) -> HeaderFields:
+        """Return constant response header fields."""
         return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
 
     def on_iteration_end(self) -> None:
+        """Dispatch the events of newly applied slots."""
         self.hub.ingest()
         self.drain()
 
     def drain(self) -> None:
+        """Run the hub until it is idle."""
         while self.hub.has_work:
             self.hub.step()
 
 
 CallServer = Callable[[NodeId, Callable[[WatchServer], None]], None]
-"""Does something at a node's desk, if the node runs."""
+"""Runs an operation on a node's watch server, if the node is running."""
 
 
 class Watcher:
-    """Watches [``key``, ``range_end``) from the first revision on. ``told``: it knows all that happened up to there."""
+    """Watches [key, range_end) from the first revision.
+
+    Args:
+        nodes: Returns the nodes to choose from.
+        reconnect_s: The longest time between reconnects.
+        compacts: Whether the cluster compacts its history.
+    """
 
     def __init__(
         self,
@@ -89,17 +91,13 @@ class Watcher:
         reconnect_s: float,
         compacts: bool,
     ) -> None:
-        """``nodes``: whom it may choose from. ``stay_s``: how long it stays with one at most.
-
-        ``compacts``: whether history is compacted meanwhile.
-        """
         self.name = name
         self.nodes = nodes
         self.reconnect_s = reconnect_s
         self.revision = 0
         self.events: list[WatchEvent] = []
         self.missed: list[range] = []
-        """Revisions that were compacted before it could see them."""
+        """Revisions that were compacted before they were delivered."""
         self._request = WatchCreateRequest(
             key=key, range_end=range_end, prev_kv=True, fragment=rng.random() < 0.5, progress_notify=True
         )
@@ -116,7 +114,7 @@ class Watcher:
         self._canceled = False
 
     def connect(self) -> None:
-        """To any node, from where it is."""
+        """Open a stream to a random node, starting after `revision`."""
         self._connection += 1
         self._node = self._rng.choice(self.nodes())
         self._fragments.clear()
@@ -126,25 +124,20 @@ class Watcher:
         self._scheduler.after(self._rng.uniform(0.1, 1.0) * self.reconnect_s, self._reconnect)
 
     def check(self, all_events: Iterable[WatchEvent]) -> None:
-        """Whether it has seen all of this that concerns it, and nothing else.
-
-        Where history is compacted, an event may not know any more what was there before it.
-        """
+        """Check the received events against `all_events`. Compaction may remove an event's previous value."""
         key, end = self._request.key, self._request.range_end
         expected = [
-            one
-            for one in all_events
-            if (key <= one.key < end if end else one.key == key)
-            and not any(one.revision in revisions for revisions in self.missed)
+            event
+            for event in all_events
+            if (key <= event.key < end if end else event.key == key)
+            and not any(event.revision in revisions for revisions in self.missed)
         ]
         self._tracker.checks["Watch delivery"] += len(expected)
         for number, (actual, event) in enumerate(zip(self.events, expected, strict=False)):
             if actual != event and not (self._compacts and actual == event._replace(prev_value=None)):
-                self._tracker.fail(
-                    "Watch delivery", f"{self.name} has seen {actual} as its event {number}; it was {event}"
-                )
+                self._tracker.fail("Watch delivery", f"{self.name} got {actual} as event {number}; expected {event}")
         if len(self.events) != len(expected):
-            self._tracker.fail("Watch delivery", f"{self.name} has seen {len(self.events)} events of {len(expected)}")
+            self._tracker.fail("Watch delivery", f"{self.name} got {len(self.events)} events of {len(expected)}")
 
     def _reconnect(self) -> None:
         if (stream := self._stream) is not None:
@@ -178,7 +171,7 @@ class Watcher:
         if response.canceled:
             if response.compact_revision <= self.revision + 1:
                 self._tracker.fail(
-                    "Watch delivery", f"{self.name} knew all up to {self.revision}, and was ended: {response}"
+                    "Watch delivery", f"{self.name} was canceled at revision {self.revision}: {response}"
                 )
             self.missed.append(range(self.revision + 1, response.compact_revision))
             self.revision, self._canceled = response.compact_revision - 1, True
@@ -189,9 +182,7 @@ class Watcher:
         events, self._fragments = self._fragments, []
         revision = response.header.revision
         if revision < self.revision or any(not self.revision < event.revision <= revision for event in events):
-            self._tracker.fail(
-                "Watch delivery", f"{self.name} knew all up to {self.revision}, and was told by {revision}: {events}"
-            )
+            self._tracker.fail("Watch delivery", f"{self.name} at {self.revision} got revision {revision}: {events}")
         self.revision = revision
         self.events += events
 

@@ -1,0 +1,129 @@
+"""Subclasses of the production consensus core and store that report their activity to the checkers."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from random import Random
+
+from kvproto.command_pb2 import CommandBatch
+
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.durability import DurableState
+from kvstore.paxos.effects import Effects
+from kvstore.paxos.types import Configuration, PaxosConfig, ProposalId, ReadId, Value
+from kvstore.sim.engine.state_file import StateFile
+from kvstore.state.results import Result
+from kvstore.state.store import Store
+from kvstore.state.validation import Limits
+from kvstore.state.work import Work
+
+
+class InstrumentedPaxos(Paxos):
+    """The consensus core, reporting leadership confirmations and effects to callbacks."""
+
+    def __init__(
+        self,
+        config: PaxosConfig,
+        recovered: DurableState,
+        *,
+        rng: Random,
+        now: float,
+        on_confirm: Callable[[ReadId], None],
+        on_effects: Callable[[Effects], None],
+    ) -> None:
+        super().__init__(config, recovered, rng=rng, now=now)
+        self._on_confirm = on_confirm
+        self._on_effects = on_effects
+        self._configurations_proposed: dict[ProposalId, None] = {}
+        self._unresolved: dict[ProposalId, Value] = {}
+
+    def _propose(self, value: Value, now: float) -> ProposalId:
+        proposal_id = super()._propose(value, now)
+        assert proposal_id not in self._unresolved, f"proposal id {proposal_id} is reused"
+        self._unresolved[proposal_id] = value
+        return proposal_id
+
+    def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
+        """Propose a configuration on the simulator's behalf, bypassing the replica."""
+        proposal_id = super().propose_configuration(configuration, now)
+        self._configurations_proposed[proposal_id] = None
+        return proposal_id
+
+    def confirm_leadership(self, now: float) -> ReadId:
+        """Start a confirmation and report it."""
+        read_id = super().confirm_leadership(now)
+        self._on_confirm(read_id)
+        return read_id
+
+    def take_effects(self) -> Effects:
+        """Report, check and return the pending effects."""
+        effects = super().take_effects()
+        self._on_effects(effects)
+        self._check_proposals(effects)
+        if not self._configurations_proposed:
+            return effects
+        # Hide the simulator's own proposals, whose ids the replica does not know.
+        lost = tuple(p for p in effects.proposals_lost if p not in self._configurations_proposed)
+        return replace(effects, proposals_lost=lost)
+
+    def _check_proposals(self, effects: Effects) -> None:
+        """Check that each proposal is resolved once, and is reported as decided only with its own value."""
+        for decided in effects.decided:
+            if decided.proposal_id is not None:
+                proposed = self._unresolved.pop(decided.proposal_id)
+                assert proposed == decided.value, f"{decided} is reported for a proposal of {proposed}"
+        for proposal_id in effects.proposals_lost:
+            del self._unresolved[proposal_id]
+
+
+class InstrumentedStore(Store):
+    """The state machine, reporting to callbacks. `after_slot` may raise to simulate a crash mid-transaction."""
+
+    def __init__(
+        self,
+        file: StateFile,
+        limits: Limits,
+        *,
+        after_slot: Callable[[], None],
+        on_apply: Callable[[int, CommandBatch | None, list[Result]], None],
+        on_iteration_end: Callable[[int, bytes], None],
+        on_commit: Callable[[int, bytes], None],
+    ) -> None:
+        self._file = file
+        self._after_slot = after_slot
+        self._on_apply = on_apply
+        self._on_iteration_end = on_iteration_end
+        self._on_commit = on_commit
+        super().__init__(file.connection, limits)
+
+    def apply_in_steps(
+        self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None
+    ) -> Work[list[Result]]:
+        """Apply a slot and report its results."""
+        results = yield from super().apply_in_steps(slot, batch, configuration=configuration)
+        self._on_apply(slot, batch, results)
+        self._after_slot()
+        return results
+
+    def checkpoint(self) -> None:
+        """Checkpoint the simulated file too."""
+        super().checkpoint()
+        self._file.on_checkpoint()
+
+    def install(self, content: bytes) -> None:
+        """Replace the state with a snapshot."""
+        assert self.detach(), "the database has no other readers"
+        self._file.replace(content)
+        self.attach(self._file.connection)
+
+    def end_iteration(self) -> None:
+        """Report the applied end and state hash."""
+        super().end_iteration()
+        self._on_iteration_end(self.applied_end, self.state_hash)
+
+    def commit(self) -> None:
+        """Commit and report the new progress, unless a slot is partly applied."""
+        super().commit()
+        if self.is_applying:
+            return
+        self._on_commit(self.applied_end, self.state_hash)
+        self._file.on_commit()

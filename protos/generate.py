@@ -1,7 +1,7 @@
-"""Generates the modules of kvproto from its .proto files, or checks that the committed ones are what it would generate.
+"""Generate the kvproto modules from the .proto files, or check that the committed modules are up to date.
 
-The modules are committed: users need no protoc, and reviewers see what a change of a .proto file does. The generator's
-version is pinned in pyproject.toml, because its output differs from version to version.
+The modules are committed so that users need no protoc. The generator is pinned in pyproject.toml, because its output
+differs between versions.
 """
 
 import argparse
@@ -15,6 +15,7 @@ SUFFIXES = (".py", ".pyi")
 
 
 def main() -> int:
+    """Update or check the modules, and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else None)
     parser.add_argument("--check", action="store_true", help="change nothing; exit 1 if something would change")
     check = parser.parse_args().check
@@ -36,11 +37,12 @@ def main() -> int:
     if stale and check:
         print(f"run make protos (grpcio-tools {metadata.version('grpcio-tools')})")
         return 1
-    print(f"{len(wanted)} generated modules are {'as they should be' if not stale else 'written'}")
+    print(f"{len(wanted)} generated modules are up to date")
     return 0
 
 
 def generate(target: Path) -> None:
+    """Run protoc on all .proto files, writing to `target`."""
     from grpc_tools import protoc  # type: ignore[import-untyped]  # noqa: PLC0415 - absent on some Pythons
 
     names = [str(path.relative_to(HERE)) for path in sorted(HERE.rglob("*.proto"))]
@@ -54,7 +56,7 @@ def generate(target: Path) -> None:
 
 
 def contents(root: Path) -> dict[str, bytes]:
-    """The generated modules below ``root``."""
+    """Return the contents of the generated modules under `root`, by relative path."""
     return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*_pb2*") if path.suffix in SUFFIXES}
 
 

@@ -1,7 +1,7 @@
-"""The services that clients see: plain async handlers over messages.
+"""The client API: etcd's v3 services and the session stream, as async handlers over protobuf messages.
 
-``etcd_methods`` is the registry, ``ReplicaPort`` what handlers need of the replica, ``ApiError`` what they raise. No
-transport's types come in here: a thin front of the server puts the registry on a wire.
+Handlers reach the replica through `Backend` and report failures by raising `ApiError`. They do not depend on a
+transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and JSON.
 """
 
 from kvstore.api.backend import Backend, ConfiguredMember, HeaderFields, NodeStatus, SessionSink, SnapshotData

@@ -1,7 +1,6 @@
-"""What the handlers need of the replica behind them.
+"""The interface between the API handlers and the replica. `kvstore.server.node.Node` implements it.
 
-The node implements it in the server, a single in-memory replica in the tests. All of it is used on the event loop that
-owns the store, between turns: what ``store`` answers is what was applied, committed or not.
+All methods are called on the event loop that owns the store, between replica iterations.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -17,35 +16,32 @@ from kvstore.api.errors import ApiError
 from kvstore.state import Result, Store
 
 SessionSink = Callable[[Sequence[tuple[int, Result]]], None]
-"""Is called with the answers to a session's requests, as (sequence, result), once for all answers of a turn.
-
-It must not raise or wait.
-"""
+"""Receives a session's (sequence, result) pairs, once per replica iteration. Must not raise or block."""
 
 
 class HeaderFields(NamedTuple):
-    """The node's share of a response header; the state machine fills in the revision."""
+    """The response header fields that come from the node. The state machine fills in the revision."""
 
     cluster_id: int
     member_id: int
     raft_term: int
-    """The round of the durably promised ballot: it never falls."""
+    """The round of the durably promised ballot. It never decreases."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """``leader`` is None while none is known; the store tells the rest."""
+    """A node's view of consensus. `leader` is a node id, or None if no leader is known."""
 
     leader: int | None
     decided_end: int
     is_learner: bool
     election_grace_s: float = 0.0
-    """Without a leader: for how many more seconds that still counts as an ordinary election."""
+    """While there is no leader: seconds left until that counts as an outage rather than an ordinary election."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConfiguredMember:
-    """``peer_address`` is ``host:port``."""
+    """A member of the Paxos configuration. `peer_address` is `host:port`."""
 
     node_id: int
     peer_address: str
@@ -53,112 +49,91 @@ class ConfiguredMember:
 
 
 class SnapshotData(Protocol):
-    """A whole SQLite file that holds the replica's state as of one commit."""
+    """A SQLite file that holds the state machine as of one commit."""
 
     @property
-    def size_bytes(self) -> int: ...
+    def size_bytes(self) -> int:
+        """The size of the file."""
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        """Its bytes in order, in chunks of at most 256 KiB. Each iteration begins with the first byte."""
-        ...
+        """Iterate over the file from its start, in chunks of at most 256 KiB."""
 
 
 class StateBackend(Protocol):
-    """A node's state, and what the headers of its responses say of the node."""
+    """The read-only part of `Backend`, which is all that the watch hub needs."""
 
     @property
     def store(self) -> Store:
-        """The local replica's state."""
-        ...
+        """The local state machine. Reads see every applied slot, even before SQLite has committed it."""
 
     def header_fields(self) -> HeaderFields:
-        """What the header of a response says of this node, as of now."""
-        ...
+        """Return the current values for response headers."""
 
 
 class Backend(StateBackend, Protocol):
-    """What the handlers of clients' requests can ask of the node."""
+    """The node operations that handlers use. Coroutines raise `ApiError`; callers must apply their own deadline."""
 
     async def write(self, entry: Entry) -> Message:
-        """The reply, once the entry was applied here: PutResponse, DeleteRangeResponse or TxnResponse.
+        """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.
 
-        The reply is the caller's to change. Raises ApiError, for what the state machine refused as well; waits without
-        a limit otherwise. Cancelled, it gives up waiting: the fate of the entry is then unknown.
+        Returns:
+            The state machine's response, which the caller may modify.
+
+        Raises:
+            ApiError: If the proposal fails or the state machine rejects the entry.
         """
-        ...
 
     async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
-        """The same for an entry with a run of puts: the revision of each, or why it was refused."""
-        ...
+        """Write an entry that holds a `PutBatch`, and return each put's revision or error."""
 
     async def read_barrier(self) -> None:
-        """Returns once ``store`` may answer a linearizable read that began with this call (L7). Raises ApiError."""
-        ...
+        """Wait until `store` reflects all writes completed before this call (the Linearizable reads invariant)."""
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
-        """Renews leases, on whatever node. Returns the TTL of each in seconds; −1: there is no such lease.
+        """Renew leases through the leader. Each then lasts at least its TTL from the start of this call.
 
-        Each lasts for its TTL at least, counted from this call. Raises ApiError; waits without a limit otherwise.
+        Returns:
+            The TTL in seconds by lease id, or -1 for a lease that does not exist.
         """
-        ...
 
     async def time_to_live(self, lease_id: int) -> int:
-        """How many whole seconds the lease has left; −1: there is no such lease.
-
-        Raises ApiError; waits without a limit otherwise.
-        """
-        ...
+        """Return the lease's remaining time in whole seconds, or -1 if it does not exist."""
 
     async def open_session(self, token_hash: bytes) -> int:
-        """A new exactly-once session. Raises ApiError; waits without a limit otherwise."""
-        ...
+        """Open an exactly-once session and return its id."""
 
     def attach(self, session: int, sink: SessionSink) -> None:
-        """From now on ``sink`` gets the answers to what is submitted in this session, instead of any other sink."""
-        ...
+        """Deliver the session's results to `sink`, replacing any previous sink."""
 
     def detach(self, session: int, sink: SessionSink) -> None:
-        """From now on ``sink`` gets no answers. If another one has taken its place, nothing changes."""
-        ...
+        """Stop delivering results to `sink`. Does nothing if another sink has replaced it."""
 
     async def submit(self, session: int, entries: Sequence[Entry]) -> None:
-        """Requests of an attached session. Waits while the replica has too much to do."""
-        ...
+        """Queue writes of an attached session, waiting while the replica is overloaded."""
 
     def withdraw(self, session: int, sequence: int) -> bool:
-        """Gives a submitted request up. True where it certainly was not proposed here, and never will be."""
-        ...
+        """Try to withdraw a submitted write. Return True if this node has not proposed it and never will."""
 
     def leader(self) -> Leader:
-        """Who leads, as far as this node knows, and where its clients connect, as far as that was published."""
-        ...
+        """Return the known leader, with its client URLs if it has published them."""
 
     def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """``changed`` is called whenever ``leader`` may have changed, until the returned function is."""
-        ...
+        """Call `callback` whenever the leader may have changed. Return a function that unsubscribes."""
 
     def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """``changed`` is called after each turn that applied something, until the returned function is.
+        """Call `callback` after each iteration that applied a slot. Return a function that unsubscribes.
 
-        Before anyone is answered, and before anything is compacted for good. Must not wait.
+        The callback runs before responses are sent and before compacted rows are deleted. It must not block.
         """
-        ...
 
     async def move_leader(self, target: int) -> None:
-        """This node, which leads, asks another voter to. Returns when that one does. Raises ApiError."""
-        ...
+        """Transfer leadership from this node to the voter `target`, and wait until `target` is the leader."""
 
     def status(self) -> NodeStatus:
-        """What this node knows of the cluster at the moment."""
-        ...
+        """Return this node's current view of consensus."""
 
     def configuration(self) -> Sequence[ConfiguredMember]:
-        """The members of the newest configuration that was decided, by node id."""
-        ...
+        """Return the members of the latest decided configuration, ordered by node id."""
 
     def snapshot(self) -> AbstractAsyncContextManager[SnapshotData]:
-        """A copy of the local state, of a moment after this call; others write on meanwhile. Raises ApiError.
-
-        It takes as much room on the disk as the state until the block ends.
-        """
-        ...
+        """Copy the current state without blocking writes. The copy occupies disk space until the context exits."""

@@ -1,21 +1,4 @@
-"""What a front knows about one call besides its message.
-
-``asyncio.timeout`` for thousands of calls at once: one timer and a look at all of them, instead of a timer for each.
-
-A call is cut off at most ``LOOK_EVERY_S`` late. What it costs is an entry in a dictionary; a timer of its own costs
-more than all else that the API does for a put.
-
-Whether nobody has led for so long that waiting for a leader is no use: one watch for all streams of a node.
-
-An election takes a moment, and whoever waits it out is spared an error. After ``VACANT_AFTER_S`` the chance is that
-this node is on the wrong side of a partition, or most of the cluster is down: then what certainly was not proposed is
-its client's again, to be tried elsewhere or given up.
-
-What all services share: whom they admit, how long they wait, how they sign.
-
-Every wait ends: after the client's own timeout or the server's, whichever is shorter. The server's is etcd's, five
-seconds and two election timeouts. It is extended while this node is applying a long command.
-"""
+"""Shared machinery of the API services: call context, deadlines, no-leader detection and pacing of long reads."""
 
 import asyncio
 import math
@@ -41,10 +24,13 @@ _FAIL_FAST = ("kvstore-fail-fast", "true")
 
 @dataclass(slots=True)
 class Context:
-    """``timeout_s``: how long the client will still wait. ``metadata``: its pairs, keys in lower case.
+    """Per-call information that the frontend passes to a handler.
 
-    ``stopping`` is done once this server stops. Streams that would go on after their requests have ended look at it.
-    ``has_room`` is asked before an answer is made that may be large: False while the client leaves too much unread.
+    Attributes:
+        timeout_s: The client's timeout.
+        metadata: gRPC metadata, with lower-case keys.
+        stopping: Completes when the server begins to shut down.
+        has_capacity: Returns False while too many unsent responses are buffered to build another large one.
     """
 
     timeout_s: float = math.inf
@@ -90,7 +76,11 @@ T = TypeVar("T")
 
 
 class Deadlines:
-    """Belongs to the event loop that it is first used in."""
+    """Timeouts for many concurrent calls, served by one periodic timer.
+
+    One `asyncio.timeout` per call would cost more than everything else that the API does for a put. In exchange, a
+    call may time out up to `DEADLINE_CHECK_S` late.
+    """
 
     def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._is_busy = is_busy
@@ -99,14 +89,15 @@ class Deadlines:
         self._is_scheduled = False
 
     async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_s: float = 0.0) -> T:
-        """Raises TimeoutError when the time is up, or what ``waiting`` raised on being cancelled then.
+        """Await `awaitable` for at most `timeout_s`, or `busy_s` while `is_busy` returns True and shortly afterwards.
 
-        While ``is_busy`` returns True, and shortly afterwards, the limit is extended to ``busy_s``.
+        Raises:
+            TimeoutError: If the deadline passes, unless `awaitable` converts its cancellation to another error.
         """
         loop = asyncio.get_running_loop()
         task = asyncio.current_task(loop)
-        assert task is not None, "a call is handled in a task"
-        assert task not in self._deadlines, "one limit at a time"
+        assert task is not None, "must be called from a task"
+        assert task not in self._deadlines, "deadlines cannot be nested"
         cancelling = task.cancelling()
         now = loop.time()
         self._deadlines[task] = now + timeout_s, now + busy_s
@@ -128,7 +119,7 @@ class Deadlines:
             self._deadlines.pop(task, None)
 
     def _cancel_expired(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Cancels those whose time is up; they notice it by not being listed any more."""
+        """Cancel expired tasks. `wait` recognizes a timeout by the task's absence from `_deadlines`."""
         now = loop.time()
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
@@ -235,7 +226,12 @@ async def yield_to_requests() -> None:
 
 
 class Service:
-    """Base of what clients see."""
+    """Base class of the API services.
+
+    Args:
+        backend: The node that executes requests.
+        request_timeout_s: The server-side timeout. It is extended while the node applies a long command.
+    """
 
     def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._backend = backend
@@ -249,7 +245,7 @@ class Service:
         self._no_leader: NoLeaderMonitor | None = None
 
     async def _check_call(self, context: Context) -> None:
-        """Before anything else, so that a client which asked for it learns of a missing leader whatever it sent."""
+        """Enforce the require-leader and cluster id metadata. Handlers call this before validating the request."""
         if context.requires_leader and self._backend.status().leader is None:
             await self._wait_for_election(context)
         if expected := context.cluster_id:
@@ -288,7 +284,7 @@ class Service:
         await self._with_deadline(self._backend.read_barrier(), context)
 
     async def _with_deadline(self, awaitable: Awaitable[T], context: Context) -> T:
-        """Raises TimedOut a little before the client gives up, so that it still hears why."""
+        """Await `awaitable`, raising `TimedOut` at the server's timeout or just before the client's."""
         client_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
         try:
             return await self._deadlines.wait(awaitable, min(client_s, self._request_timeout_s), busy_s=client_s)
@@ -296,7 +292,7 @@ class Service:
             raise TimedOut from None
 
     async def _with_leader(self, awaitable: Awaitable[T], context: Context) -> T:
-        """For streams, which wait without a limit: NoLeader once nobody has led for long, if the client wants that."""
+        """Await `awaitable` without a deadline. Raise `NoLeader` if the client requires a leader and it is lost."""
         if not context.requires_leader:
             return await awaitable
         task = asyncio.ensure_future(awaitable)
@@ -324,7 +320,7 @@ class Service:
         return self._no_leader.subscribe(callback)
 
     async def _read(self, start: Callable[[], Work[T]]) -> T:
-        """Run a read whose response may be large, with a bound on the memory of all such reads (Bounded resources).
+        """Run a read whose response may be large, with a bound on the memory of all such reads.
 
         Unfinished reads share an allowance. The first one to outgrow it carries on. Any other discards its partial
         response and queues to start again, so at most two large responses are being built at a time.
@@ -362,7 +358,7 @@ class Service:
     async def _run(self, work: Work[T]) -> T:
         """Run a resumable read and return its result.
 
-        All reads of this service share one budget per event loop iteration and take turns once it is spent, so the
+        All reads of this service share one budget per event loop iteration and queue once it is spent, so the
         length of an iteration does not depend on how many run at once.
         """
         total = 0
@@ -388,7 +384,7 @@ class Service:
             await asyncio.sleep(0)
 
     async def _collect_garbage(self) -> None:
-        """Returns when nothing is left of what was compacted."""
+        """Delete all compacted rows, yielding to other requests between steps."""
 
         def steps() -> Work[None]:
             while self._backend.store.collect_garbage(rows_max=_GC_STEP_ROWS):
@@ -397,7 +393,7 @@ class Service:
         await self._run(steps())
 
     def _fill_header(self, response: ResponseT) -> ResponseT:
-        """Fills the top-level header; its revision is there already. Nested ones have nothing but a revision."""
+        """Add the node's fields to the top-level header. As in etcd, nested headers carry only a revision."""
         header = response.header
         header.cluster_id, header.member_id, header.raft_term = self._backend.header_fields()
         return response

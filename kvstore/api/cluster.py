@@ -1,4 +1,4 @@
-"""Who belongs to the cluster: the configuration says who, the members' own words say how to reach them."""
+"""etcd's Cluster service. Members come from the Paxos configuration; each publishes its own name and URLs."""
 
 from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.rpc_pb2 import (
@@ -28,17 +28,17 @@ class MembershipChangeUnsupported(ApiError):
 
 
 class ClusterService(Service):
-    """``etcdserverpb.Cluster``."""
+    """Handlers of `etcdserverpb.Cluster`."""
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
-        """By node id. A member that has not published anything yet has no name: etcdctl calls it unstarted."""
+        """List members by node id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
         await self._check_call(context)
         if request.linearizable:
             await self._read_barrier(context)
         store = self._backend.store
         published = {member.node_id: member for member in store.members()}
         response = MemberListResponse(
-            members=[_member(one, published.get(one.node_id)) for one in self._backend.configuration()]
+            members=[_member(member, published.get(member.node_id)) for member in self._backend.configuration()]
         )
         response.header.revision = store.revision
         return self._fill_header(response)

@@ -1,25 +1,12 @@
-"""Watches of this node's own services: they go through the same hub as everybody's.
+"""etcd's Lock and Election services.
 
-What locks and elections have in common: a line of keys under one prefix, in the order in which they were created.
+Both use a wait queue: the keys `<name>/<lease id in hex>`, ordered by create revision. The oldest key holds the lock
+or leads the election. Each waiter watches its predecessor, so a deletion wakes only one client. etcd's client-side
+`concurrency` package uses the same keys, so both kinds of client can share a queue.
 
-Each key hangs on a lease. The oldest is the one that counts, and who waits looks at the key right before its own, so
-that a key that goes wakes one client. Clients of etcd build the same lines by themselves, with the same keys (``name/``
-and the lease in hexadecimal): both kinds can stand in one.
-
-Nobody is told that it is first before a linearizable read has found its key there and no older one. Only this much can
-be known: a lease may end right after. So what a holder writes elsewhere should carry its *fencing token*, the revision
-in which its key was created, which grows from holder to holder.
-
-Locks that a server waits for on its client's behalf.
-
-A lock is held as long as its key exists: until it is unlocked, or the lease ends. ``header.revision`` of the answer and
-the key's create revision both grow from holder to holder; either serves as the fencing token
-(``kvstore/api/concurrency.py``).
-
-Elections among clients: the first in the line leads, and what it has put there is what it proclaims.
-
-``LeaderKey.rev``, the revision in which the leader's key was created, grows from leader to leader: it is the fencing
-token (``kvstore/api/concurrency.py``).
+A waiter succeeds only after a linearizable read has found its key and no older one. Its lease can still expire right
+afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and
+the response's `header.revision` both increase from one holder to the next; either can serve as the token.
 """
 
 import asyncio
@@ -72,7 +59,7 @@ from kvstore.api.watch import WatchService
 async def _watch_events(
     watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context
 ) -> AsyncGenerator[WatchResponse]:
-    """Responses with events, until a watch has to end since its history was compacted. Raises ApiError."""
+    """Create watches and yield their event responses, until a compaction cancels one of them."""
 
     async def requests() -> AsyncIterator[WatchRequest]:
         for create in creates:
@@ -97,13 +84,15 @@ _NOPUT: Final = WatchCreateRequest.NOPUT
 
 
 class KeyDeleted(ApiError):
+    """A waiter's key was deleted before it reached the head of the queue."""
+
     def __init__(self, key: bytes) -> None:
-        message = f"kvstore: the key {key!r} is gone: its lease has ended, or somebody deleted it"
+        message = f"kvstore: key {key!r} was deleted while waiting; its lease may have expired"
         super().__init__(Code.FAILED_PRECONDITION, message)
 
 
 class _QueueEntry(NamedTuple):
-    """``revision``: of the newest put. Another client that takes the place over with the same lease puts it anew."""
+    """A waiter's key with the revision and version of its put. Another call with the same lease overwrites the key."""
 
     key: LeaderKey
     revision: int
@@ -111,12 +100,11 @@ class _QueueEntry(NamedTuple):
 
 
 def _queue_range(name: bytes) -> RangeRequest:
-    """All keys of this line."""
     return RangeRequest(key=name + b"/", range_end=name + b"0")
 
 
 class WaitQueues(Service):
-    """Those who wait in a line through this node. It uses the other services as any client would."""
+    """Waits in lock and election queues on behalf of this node's clients, using the other services as a client does."""
 
     def __init__(self, backend: Backend, kv: KvService, leases: LeaseService, watches: WatchService) -> None:
         super().__init__(backend)
@@ -127,13 +115,21 @@ class WaitQueues(Service):
         self._untimed_kv = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
-        """Key, create revision and version of the places whose deletion is in flight."""
+        """Key, create revision and version of the entries whose deletion is in flight."""
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
-        """Returns once the lease's key is the first in its line. Who gives no lease (0) gets one, for a minute.
+        """Enqueue a key and wait until it is the oldest in its queue.
 
-        A lease that stands in the line already keeps its place, and its key gets the value. Raises ApiError; then, and
-        where the call is cancelled, the key is deleted as soon as the cluster accepts writes.
+        If the call fails or is cancelled, the key is deleted as soon as the cluster accepts writes.
+
+        Args:
+            name: Name of the lock or election.
+            lease: The key's lease, or 0 to grant one for a minute. A lease that is already queued keeps its position.
+            value: The key's value.
+            context: The client's call.
+
+        Returns:
+            The key, and the header of the read that found it to be the oldest.
         """
         await self._check_call(context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
@@ -149,13 +145,13 @@ class WaitQueues(Service):
     async def _wait_with_implicit_lease(
         self, name: bytes, value: bytes, context: Context
     ) -> tuple[LeaderKey, ResponseHeader]:
-        """The lease begins anew when the wait is over; until then this node renews it."""
+        """Wait with a new lease. This node renews it during the wait, and a last time at the end."""
         lease = (await self._leases.grant(LeaseGrantRequest(TTL=_IMPLICIT_LEASE_TTL_S), context)).ID
         renewer = asyncio.create_task(self._keep_alive(lease))
         try:
             first = await self._wait(name, lease, value, context)
-            renewed = await self._with_deadline(self._backend.keep_alive([lease]), context)
-            if renewed[lease] < 0:
+            ttls = await self._with_deadline(self._backend.keep_alive([lease]), context)
+            if ttls[lease] < 0:
                 raise KeyDeleted(first[0].key)
         except BaseException:
             with suppress(ApiError):
@@ -200,7 +196,7 @@ class WaitQueues(Service):
         )
 
     async def _find_predecessor(self, entry: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
-        """The key right before this one, in one linearizable read with it. Raises KeyGone."""
+        """Find the next older key, checking in the same linearizable read that `entry` still exists."""
         query = _queue_range(entry.name)
         query.max_create_revision = entry.rev - 1
         query.sort_order, query.sort_target = RangeRequest.DESCEND, RangeRequest.CREATE
@@ -212,13 +208,13 @@ class WaitQueues(Service):
         return result.header, older[0].key if older else None
 
     async def _wait_for_delete(self, keys: tuple[bytes, ...], *, after: int, context: Context) -> None:
-        """Returns once any of them may have been."""
+        """Wait until one of `keys` is deleted, or a compaction may have hidden its deletion."""
         creates = [WatchCreateRequest(key=key, start_revision=after + 1, filters=[_NOPUT]) for key in keys]
         async with aclosing(_watch_events(self._watches, creates, context)) as deletions:
             await anext(deletions, None)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        """Run `cleanup` independently of the call that needs it. It counts towards `WAITING_MAX` meanwhile."""
+        """Run `cleanup` independently of the call that needs it. It counts towards `WAITERS_MAX` meanwhile."""
         task = asyncio.create_task(cleanup)
         self._cleanups.add(task)
         task.add_done_callback(self._cleanups.discard)
@@ -235,7 +231,7 @@ class WaitQueues(Service):
                 await self._dequeue(entry)
 
     async def _dequeue(self, entry: _QueueEntry) -> None:
-        """Unless somebody has taken it over."""
+        """Delete the entry's key unless another call has overwritten it."""
         key = entry.key.key
         unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
@@ -257,18 +253,19 @@ def _range(request: RangeRequest) -> RequestOp:
 
 
 class LockService:
-    """``v3lockpb.Lock``."""
+    """Handlers of `v3lockpb.Lock`. A lock is held for as long as its key exists."""
 
     def __init__(self, kv: KvService, queues: WaitQueues) -> None:
         self._kv = kv
         self._queues = queues
 
     async def lock(self, request: LockRequest, context: Context) -> LockResponse:
-        """Waits without a limit. Without a lease the lock ends by itself after a minute."""
+        """Wait until the lock is acquired. If the request has no lease, the lock expires after a minute."""
         owner, header = await self._queues.wait(request.name, request.lease, b"", context)
         return LockResponse(header=header, key=owner.key)
 
     async def unlock(self, request: UnlockRequest, context: Context) -> UnlockResponse:
+        """Release a lock by deleting its key."""
         response = await self._kv.delete_range(DeleteRangeRequest(key=request.key), context)
         return UnlockResponse(header=response.header)
 
@@ -293,7 +290,7 @@ class LeaderKeyMissing(ApiError):
 
 
 class ElectionService:
-    """``v3electionpb.Election``."""
+    """Handlers of `v3electionpb.Election`. These elections are among clients and unrelated to the Paxos leader."""
 
     def __init__(self, kv: KvService, queues: WaitQueues, watches: WatchService) -> None:
         self._kv = kv
@@ -301,12 +298,12 @@ class ElectionService:
         self._watches = watches
 
     async def campaign(self, request: CampaignRequest, context: Context) -> CampaignResponse:
-        """Waits without a limit until this candidate leads."""
+        """Wait until this candidate is elected."""
         leader, header = await self._queues.wait(request.name, request.lease, request.value, context)
         return CampaignResponse(header=header, leader=leader)
 
     async def proclaim(self, request: ProclaimRequest, context: Context) -> ProclaimResponse:
-        """The leader has something new to say."""
+        """Update the leader's value without a new election."""
         leader = request.leader
         put = PutRequest(key=leader.key, value=request.value, lease=leader.lease)
         response = await self._txn_if_leader(leader, RequestOp(request_put=put), context)
@@ -315,12 +312,13 @@ class ElectionService:
         return ProclaimResponse(header=response.header)
 
     async def resign(self, request: ResignRequest, context: Context) -> ResignResponse:
-        """No error if it leads no more."""
+        """Give up leadership. Succeeds even if it was already lost."""
         delete = DeleteRangeRequest(key=request.leader.key)
         response = await self._txn_if_leader(request.leader, RequestOp(request_delete_range=delete), context)
         return ResignResponse(header=response.header)
 
     async def leader(self, request: LeaderRequest, context: Context) -> LeaderResponse:
+        """Return the current leader's key and value."""
         query = _queue_range(request.name)
         query.sort_order, query.sort_target, query.limit = RangeRequest.ASCEND, RangeRequest.CREATE, 1
         response = await self._kv.range(query, context)
@@ -329,7 +327,7 @@ class ElectionService:
         return LeaderResponse(header=response.header, kv=response.kvs[0])
 
     async def observe(self, requests: AsyncIterator[LeaderRequest], context: Context) -> AsyncIterator[LeaderResponse]:
-        """Every proclamation of every leader from now on, the present one first. Of one request; it never ends."""
+        """Stream the current leader's value, then every change of leader or value, until cancelled."""
         request = await anext(requests, None)
         while request is not None:
             async with aclosing(self._observe_until_compacted(request.name, context)) as proclamations:
@@ -337,7 +335,6 @@ class ElectionService:
                     yield proclamation
 
     async def _observe_until_compacted(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
-        """Ends where the history was compacted before it was read."""
         initial = await self._kv.range(_queue_range(name), context)
         candidates = {kv.key: kv for kv in initial.kvs}
         leader = _oldest(candidates)

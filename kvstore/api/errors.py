@@ -1,8 +1,7 @@
-"""What the API refuses, in etcd's words: codes of our own, texts that clients compare byte for byte.
+"""Errors that the API returns to clients. Rejections by the state machine are in `kvstore.state.errors`.
 
-What the state machine refuses keeps its own code and text (``ApiError.of``). The errors named here are those that arise
-before or around it. ``TimedOut`` is Unavailable, as in etcd, but its text keeps clients from repeating a write, which
-may have been applied.
+Do not reword the `etcdserver:` messages: clients match them exactly, for example to decide whether a write that
+failed with UNAVAILABLE is safe to retry.
 """
 
 from kvproto.status import Code
@@ -11,7 +10,7 @@ from kvstore.state.errors import RequestRejected
 
 
 class ApiError(Exception):
-    """The one exception that handlers raise. ``code`` and ``text`` are what the client sees."""
+    """A failed call, with the gRPC status code and message that the client receives."""
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -20,26 +19,26 @@ class ApiError(Exception):
 
     @classmethod
     def from_rejection(cls, error: RequestRejected) -> "ApiError":
-        """The refusal of the state machine, as clients see it."""
+        """Convert a rejection by the state machine, keeping its code and message."""
         return cls(error.code, error.message)
 
 
 class TimedOut(ApiError):
-    """No answer in time. The fate of a write is unknown."""
+    """The request timed out. A write may still be applied."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: request timed out")
 
 
 class NoLeader(ApiError):
-    """No leader was elected in time for a client that requires one (metadata ``hasleader``)."""
+    """The node knows no leader, and the call requires one (`hasleader` metadata or a session stream)."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: no leader")
 
 
 class NotReady(ApiError):
-    """The node is alive but does not serve yet. The request had no effect, so any node may be asked again."""
+    """The node is running but not serving yet. The request had no effect and is safe to retry on any node."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(Code.UNAVAILABLE, f"etcdserver: not proposed: {reason}; retry, or use another endpoint")
@@ -57,35 +56,35 @@ class ClusterIdMismatch(ApiError):
 
 
 class TooManyRequests(ApiError):
-    """As much as may wait waits already: nothing was done."""
+    """A queue or quota is full. The request had no effect."""
 
     def __init__(self) -> None:
         super().__init__(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 
 
 class NotProposed(ApiError):
-    """Nobody proposed the write, and nobody will: it may be sent again."""
+    """The write was not proposed and never will be, so it is safe to retry."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
 
 
 class LeadershipLost(ApiError):
-    """The leader that had the write lost its leadership. The fate of the write is unknown."""
+    """The leader that received the write lost its leadership. The write may still be applied."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: request timed out, possibly due to previous leader failure")
 
 
 class SnapshotFailed(ApiError):
-    """The state could not be copied, for want of space or another trouble of the disk."""
+    """A backup could not be created, for example because the disk is full."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(Code.UNAVAILABLE, f"etcdserver: no snapshot: {reason}")
 
 
 class LeaderTransferTimedOut(ApiError):
-    """The successor did not take over in time, and somebody else leads, perhaps this node again."""
+    """The target of a leadership transfer did not become leader in time."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: request timed out, leader transfer took too long")

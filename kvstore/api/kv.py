@@ -1,14 +1,11 @@
-"""Keys and values: what needs no state is checked first, then writes are proposed and reads are read.
+"""etcd's KV service.
 
-A request that could not succeed costs no slot. Reads never cost one: they wait until the local state may answer (L7),
-or do not wait at all if they are serializable. That goes for transactions too, as long as no branch of theirs could
-write. A long read runs in steps, all of which see the revision at which it started.
+Requests are validated before they are proposed, so an invalid one uses no log slot. Ranges and read-only transactions
+never use one: they wait for a read barrier, unless they are serializable, and then read the local state. A long read
+runs in steps, all of which see the revision at which it started.
 
-Plain puts and gets that came together: each is answered as if it had come alone, at a fraction of the price.
-
-Clients with many calls under way send them in bunches. What is per call costs more than what a call does: a task, an
-entry of the log and its session's bookkeeping, a header. So a bunch shares them: its puts are one ``PutBatch``, one
-confirmation of leadership serves its gets (L7). Requests that ask for more than that go the way of ``kv``.
+Per-call overhead dominates the cost of a plain put or get, so the frontend passes those that arrive together to
+`BatchedKvService`. Its puts share one log entry and its gets share one read barrier. The responses are the same.
 """
 
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -42,9 +39,10 @@ T = TypeVar("T")
 
 
 class KvService(Service):
-    """``etcdserverpb.KV``. Handlers raise ApiError."""
+    """Handlers of `etcdserverpb.KV`."""
 
     async def range(self, request: RangeRequest, context: Context) -> RangeResponse:
+        """Read a key or a range of keys."""
         await self._check_call(context)
         try:
             check_range(request)
@@ -60,6 +58,7 @@ class KvService(Service):
         return self._fill_header(response)
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
+        """Write a key."""
         await self._check_call(context)
         try:
             check_put(request)
@@ -71,6 +70,7 @@ class KvService(Service):
         return self._fill_header(response)
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
+        """Delete a key or a range of keys."""
         await self._check_call(context)
         try:
             check_delete_range(request)
@@ -82,6 +82,7 @@ class KvService(Service):
         return self._fill_header(response)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
+        """Execute a transaction. It bypasses the log if no branch can write."""
         await self._check_call(context)
         try:
             check_txn(request, self._backend.store.limits)
@@ -101,7 +102,7 @@ class KvService(Service):
         return self._fill_header(response)
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
-        """With ``physical`` it ends when this node has also deleted the old rows, however long that takes."""
+        """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
         await self._check_call(context)
         response = await self._write(Entry(compaction=request), context)
         assert isinstance(response, CompactionResponse), f"a compaction was answered with {type(response).__name__}"
@@ -111,16 +112,16 @@ class KvService(Service):
 
 
 def _with_capacity_check(work: Work[T], context: Context) -> Work[T]:
-    """Thousands of small requests can ask for more than fits into memory. Raises TooManyRequests."""
+    """Reject a read if too many responses are unsent when it starts: small requests can have huge responses."""
     if not context.has_capacity():
         raise TooManyRequests
     return (yield from work)
 
 
 def _is_serializable(request: TxnRequest) -> bool:
-    """Whether a read-only transaction may read a state that is not the newest: all of its ranges say so.
+    """Return whether a read-only transaction may read stale state, which all of its ranges must allow.
 
-    One without any range only compares. etcd answers that from whatever state it has; nobody said that it may.
+    Unlike in etcd, a transaction with only comparisons is linearizable, because the client did not opt out.
     """
     ranges = list(_ranges(request))
     return bool(ranges) and all(one.serializable for one in ranges)
@@ -151,22 +152,24 @@ BatchResponses = Iterator[bytes | ApiError]
 
 @dataclass(frozen=True, slots=True)
 class BatchHandler:
-    """How requests of one method are answered together. ``takes`` says which; their contexts are equal."""
+    """Serves several calls of one method that have equal contexts. `accepts` selects the eligible requests."""
 
     accepts: Callable[[Any], bool]
     handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
 
 
 class BatchedKvService(Service):
-    """Both raise ApiError where none of the requests was done, or nobody knows of any."""
+    """Batch handlers for plain puts and gets. A raised `ApiError` applies to every request of the batch."""
 
     async def put(self, puts: Sequence[PutRequest], context: Context) -> BatchResponses:
+        """Write all keys in one log entry. Each put gets its own revision."""
         await self._check_call(context)
         batch = PutBatch(keys=[put.key for put in puts], values=[put.value for put in puts])
         results = await self._with_deadline(self._backend.write_put_batch(Entry(put_batch=batch)), context)
         return self._encode_puts(results)
 
     async def get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
+        """Read all keys after one read barrier."""
         await self._check_call(context)
         await self._read_barrier(context)
         return self._encode_gets(gets, context)
@@ -197,5 +200,5 @@ class BatchedKvService(Service):
 
 
 def is_plain_get(request: RangeRequest) -> bool:
-    """Of one key, as it is now."""
+    """Return whether the request reads one key and sets no options."""
     return bool(request.key) and len(request.ListFields()) == 1

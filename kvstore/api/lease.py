@@ -1,7 +1,7 @@
-"""Leases: keys that go when their owner falls silent.
+"""etcd's Lease service.
 
-Granting and revoking are writes like any other. Renewals and remaining times take no slot: they are the leader's to
-tell, whichever node is asked (``kvstore/replica/leases.py``).
+Grants and revocations are replicated writes. Keep-alive and time-to-live requests bypass the log and are forwarded to
+the leader, which owns the lease timers (`kvstore.replica.leases`).
 """
 
 import asyncio
@@ -35,10 +35,10 @@ _ORDERING_TIMEOUT_S: Final = 0.25
 
 
 class LeaseService(Service):
-    """``etcdserverpb.Lease``."""
+    """Handlers of `etcdserverpb.Lease`."""
 
     async def grant(self, request: LeaseGrantRequest, context: Context) -> LeaseGrantResponse:
-        """Picks an ID where the client has none in mind."""
+        """Grant a lease, with a random id if the request has none."""
         await self._check_call(context)
         if not request.ID:
             request.ID = random.SystemRandom().randrange(1, 1 << 63)
@@ -47,6 +47,7 @@ class LeaseService(Service):
         return self._fill_header(response)
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
+        """Revoke a lease and delete its keys."""
         await self._check_call(context)
         response = await self._write(Entry(lease_revoke=request), context)
         assert isinstance(response, LeaseRevokeResponse), f"a revocation was answered with {type(response).__name__}"
@@ -99,7 +100,7 @@ class LeaseService(Service):
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
-        """``TTL`` is −1 where there is no such lease: no error, as in etcd."""
+        """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
         await self._check_call(context)
         remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
         await self._read_barrier(context)
@@ -121,7 +122,7 @@ class LeaseService(Service):
         return response
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
-        """By ID."""
+        """List all leases, ordered by id."""
         await self._check_call(context)
         await self._read_barrier(context)
         store = self._backend.store
@@ -130,7 +131,7 @@ class LeaseService(Service):
         return self._fill_header(response)
 
     def _keep_alive_response(self, lease_id: int, ttl_s: int) -> LeaseKeepAliveResponse:
-        """``ttl_s`` 0: there is no such lease."""
+        """Build a response. A TTL of 0 means that the lease does not exist."""
         response = LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s)
         response.header.revision = self._backend.store.revision
         return self._fill_header(response)
@@ -139,7 +140,7 @@ class LeaseService(Service):
 async def _batch_requests(
     requests: AsyncIterator[LeaseKeepAliveRequest],
 ) -> AsyncGenerator[list[LeaseKeepAliveRequest]]:
-    """All that have come since the last round, at least one. Ends when the requests do, and raises what they raise."""
+    """Read ahead in `requests`, and yield those received since the previous batch. Batches are never empty."""
     queue: list[LeaseKeepAliveRequest] = []
     changed, has_space = asyncio.Event(), asyncio.Event()
 

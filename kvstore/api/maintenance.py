@@ -1,4 +1,4 @@
-"""How one node is, what it holds, and who shall lead."""
+"""etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer."""
 
 from collections.abc import AsyncIterator
 from hashlib import sha256
@@ -28,7 +28,7 @@ from kvstore.api.errors import ApiError, NoLeader
 from kvstore.state.errors import RequestRejected
 
 ETCD_API_VERSION = "3.4.0"
-"""The API that is spoken, not this software's version: clients parse it as a plain dotted version and compare."""
+"""The etcd API version reported to clients, which parse and compare it. Not the version of this software."""
 
 
 class NotLeader(ApiError):
@@ -42,10 +42,10 @@ class BadTransferee(ApiError):
 
 
 class MaintenanceService(Service):
-    """``etcdserverpb.Maintenance``."""
+    """Handlers of `etcdserverpb.Maintenance`."""
 
     async def status(self, _request: StatusRequest, context: Context) -> StatusResponse:
-        """Answers from this node alone, so also while it knows no leader. Slots stand in for Raft's indexes."""
+        """Return the local status, which needs no leader. Slot numbers are reported as Raft indexes."""
         await self._check_call(context)
         status = self._backend.status()
         store = self._backend.store
@@ -72,7 +72,7 @@ class MaintenanceService(Service):
         ]
 
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
-        """Raises alarms, ends them, or lists them."""
+        """Activate, deactivate or list alarms."""
         await self._check_call(context)
         if request.action == AlarmRequest.GET:  # a read, because `etcdctl endpoint health` sends it with every probe
             await self._read_barrier(context)
@@ -90,11 +90,11 @@ class MaintenanceService(Service):
         return self._fill_header(response)
 
     async def defragment(self, _request: DefragmentRequest, _context: Context) -> DefragmentResponse:
-        """Nothing is left to do: the node gives free pages back while it runs, a few at a time."""
+        """Do nothing, because the node vacuums its database incrementally in the background."""
         return DefragmentResponse()
 
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
-        """Of everything that this node has applied: the same on all that have applied as much."""
+        """Return the state hash, which is equal on all nodes that have applied the same slots."""
         await self._check_call(context)
         await self._wait_for_slot_boundary()
         store = self._backend.store
@@ -103,7 +103,7 @@ class MaintenanceService(Service):
         return self._fill_header(response)
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
-        """Of the keys up to a revision, by which nodes can be compared that were compacted alike."""
+        """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
         await self._check_call(context)
         await self._collect_garbage()
         store = self._backend.store
@@ -119,7 +119,7 @@ class MaintenanceService(Service):
     async def snapshot(
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
-        """This node's ``state.db``, and then the SHA-256 of it. It has every revision up to that of the headers."""
+        """Stream a copy of `state.db`, followed by its SHA-256. The copy includes at least the header's revision."""
         await self._check_call(context)
         await self._wait_for_slot_boundary()  # only then can the current revision be committed for the copy
         revision = self._backend.store.revision
@@ -133,7 +133,7 @@ class MaintenanceService(Service):
             yield self._snapshot_response(digest.digest(), 0, revision)
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
-        """Only the node that leads can hand over. Returns once the other one leads."""
+        """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader."""
         await self._check_call(context)
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:

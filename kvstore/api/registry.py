@@ -1,8 +1,4 @@
-"""The registry: which handler answers which path, so that any front can put the services on a wire.
-
-What is not here does not exist; a front answers it with UNIMPLEMENTED. Paths bear etcd's names, the messages are of a
-package of our own.
-"""
+"""The table of RPC methods: maps each gRPC path to its handler and message classes."""
 
 from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass
@@ -26,21 +22,15 @@ from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 from kvstore.state.validation import is_plain_put
 
 StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes]]
-"""Takes the messages that come in; gives those that go out until the call ends, or raises ApiError.
-
-What goes out to many may come as bytes: one message of the method's response class, encoded already.
-"""
+"""Consumes requests and yields responses, as messages or already encoded. Fails by raising `ApiError`."""
 
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message]]
-"""Takes a message of the method's request class; answers with one of its response class or raises ApiError."""
+"""Returns the response to a unary request. Fails by raising `ApiError`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """``path`` is ``/package.Service/Name``. A stream has a ``stream_handler`` and no other.
-
-    What a ``bunch`` takes may be answered together, where several such requests are there at once.
-    """
+    """An RPC method at `/package.Service/Name`. It has either a `handler` or a `stream_handler`."""
 
     path: str
     handler: Handler | None
@@ -51,15 +41,22 @@ class Method:
 
     @property
     def service(self) -> str:
+        """The service name, including its package."""
         return self.path.split("/")[1]
 
     @property
     def name(self) -> str:
+        """The method name within its service."""
         return self.path.split("/")[2]
 
 
 def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVAL_S) -> dict[str, Method]:
-    """What is spoken of the etcd v3 API, by path."""
+    """Create the etcd v3 services and return their methods by path.
+
+    Args:
+        backend: The node that executes requests.
+        watch_progress_s: Interval between progress notifications to idle watches.
+    """
     kv = KvService(backend)
     together = BatchedKvService(backend)
     gets, puts = BatchHandler(is_plain_get, together.get), BatchHandler(is_plain_put, together.put)
@@ -145,7 +142,7 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
 
 
 def all_methods(backend: Backend, *, watch_progress_s: float) -> dict[str, Method]:
-    """The etcd API and the session stream, by path."""
+    """Return `etcd_methods` plus the session stream."""
     sessions = SessionService(backend)
     stream = _stream("/kvstore.session.v1.Session/Stream", sessions.stream, ClientBatch, ServerBatch)
     methods = etcd_methods(backend, watch_progress_s=watch_progress_s)

@@ -1,21 +1,14 @@
-"""What a session's stream has for its client: answers gather in one message until the client takes it.
+"""The session stream that kvclient uses: pipelined requests with exactly-once writes (see `session.proto`).
 
-The reads of a session's stream: those of a batch share one confirmation (L7), and are answered as the client reads.
-
-A client that reads no answers gets none made: its reads wait until it does (L13).
-
-The pipelined stream: everything that is per call in the unary API is per batch here.
-
-A stream speaks for one session. Its writes go to the replica as they come and are answered as they are applied, all
-that a turn applied in one message; plain puts in columns. For its reads see ``session_reads``.
+A stream serves one session. Writes are submitted as they arrive, and the reads of a batch share one read barrier.
+Responses accumulate in a single `ServerBatch` until the client is ready for it.
 
 **Ownership.** Session ids are sequential and repeat after a restore, so resuming a session also takes the cluster id
 and a random token. Only the token's hash is replicated: logs and backups do not reveal it. A node's own sessions have
 no token and cannot be resumed.
 
-**Flow control (L13).** The client may have ``REQUESTS_MAX`` requests and ``BYTES_MAX`` bytes of them unanswered; more
-ends the stream. Where the replica itself has too much to do, the stream reads on when there is room again; meanwhile
-HTTP/2 holds the client back.
+**Flow control.** A client that exceeds `REQUESTS_MAX` or `BYTES_MAX` in flight loses its stream. While the replica is
+overloaded, the stream stops reading and HTTP/2 flow control blocks the client.
 """
 
 import asyncio
@@ -46,10 +39,7 @@ WRITE_BYTES_MAX: Final = 128 << 20
 
 
 class ResponseBuffer:
-    """``batch`` is the message in the making: another one after each ``take``. Who has filled it calls ``wake``.
-
-    ``read_bytes``: of answers to reads in it, which whoever adds some counts.
-    """
+    """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake`."""
 
     def __init__(self) -> None:
         self.batch = ServerBatch()
@@ -58,11 +48,9 @@ class ResponseBuffer:
         self._drained = asyncio.Event()
 
     def wake(self) -> None:
-        """There is something for the client, or to be looked after."""
         self._wakeup.set()
 
     async def wait_for_wakeup(self) -> None:
-        """Returns when it was woken since the last time."""
         await self._wakeup.wait()
         self._wakeup.clear()
 
@@ -74,24 +62,20 @@ class ResponseBuffer:
 
     @property
     def is_full(self) -> bool:
-        """No more answers to reads, for now."""
         return self.read_bytes > READ_BYTES_MAX
 
     async def wait_for_write_capacity(self) -> None:
-        """Wait until the client has read enough responses for the stream to take more writes."""
         while self.write_bytes > WRITE_BYTES_MAX:
             self._drained.clear()
             await self._drained.wait()
 
     async def wait_for_read_capacity(self) -> None:
-        """Returns when there is room for answers to reads."""
         while self.is_full:
             self._drained.clear()
             await self._drained.wait()
 
 
 def _fill_error(wire: Error, rejection: Rejection) -> None:
-    """The refusal as it travels."""
     wire.code = rejection.code
     wire.message = rejection.message
     wire.session_expired = rejection.session_expired
@@ -115,7 +99,7 @@ class Reader(Protocol):
 
 
 class _StreamReads:
-    """``answered`` is told how many were."""
+    """Executes the reads of one stream. `on_complete` receives the number of reads that have just completed."""
 
     def __init__(
         self, backend: Backend, reader: Reader, buffer: ResponseBuffer, on_complete: Callable[[int], None]
@@ -129,7 +113,6 @@ class _StreamReads:
         """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
 
     def start(self, batch: ClientBatch) -> None:
-        """Those in the batch, of which there is one at least."""
         task = asyncio.get_running_loop().create_task(self._serve_batch(batch))
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
@@ -141,14 +124,13 @@ class _StreamReads:
             self._buffer.wake()
 
     async def close(self) -> None:
-        """Gives up those that are not answered."""
         tasks = tuple(self._tasks)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _serve_batch(self, batch: ClientBatch) -> None:
-        """The serializable ones at once, the others after one confirmation for all."""
+        """Serve serializable ranges immediately, and all other reads after one shared read barrier."""
         linearizable = []
         for read in batch.reads:
             if read.WhichOneof("request") == "range" and read.range.serializable:
@@ -176,7 +158,7 @@ class _StreamReads:
             self._buffer_gets(gets)
 
     def _buffer_gets(self, gets: Iterator[tuple[int, bytes]]) -> None:
-        """As many as there is room for."""
+        """Consume `gets` until it ends or the results exceed `READ_BYTES_MAX`."""
         get, buffer = self._backend.store.get, self._buffer
         results = buffer.batch.get_results
         count = size = 0
@@ -218,7 +200,7 @@ class _StreamReads:
                     response = self._buffer.batch.reads.add()
                     response.txn.CopyFrom(txn_response)
                 case _:
-                    self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: an empty read"))
+                    self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: read has no range or txn"))
                     return
         except RequestRejected as error:
             self._reject([read.number], Rejection.from_error(error))
@@ -229,7 +211,7 @@ class _StreamReads:
         self._buffer.wake()
 
     async def _read(self, start: Callable[[], Work[T]]) -> T:
-        """Run a read. It may have to queue, so it checks for room in the outbox when it actually starts."""
+        """Run a read. It may have to queue, so the buffer's capacity is checked when it actually starts."""
 
         def start_unless_full() -> Work[T | None]:
             return None if self._buffer.is_full else (yield from start())
@@ -259,7 +241,7 @@ _SEQUENCE_END: Final = 2**63
 
 
 class SessionService(Service):
-    """``kvstore.session.v1.Session``. Belongs to the event loop that it is made in."""
+    """Handler of `kvstore.session.v1.Session`. Create it on the event loop that will run it."""
 
     def __init__(self, backend: Backend) -> None:
         super().__init__(backend)
@@ -268,13 +250,17 @@ class SessionService(Service):
         """The task that reads each session's newest stream on this node."""
 
     async def stream(self, batches: AsyncIterator[ClientBatch], context: Context) -> AsyncIterator[ServerBatch]:
-        """Raises ApiError where the client breaks the protocol, or no session can be opened in time."""
+        """Open or resume a session and serve its requests.
+
+        Raises:
+            ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
+        """
         await self._check_call(context)
         first = await anext(batches, None)
         if first is None:
             return
         if not first.HasField("open") or first.entries or first.reads or first.HasField("gets"):
-            raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session stream begins with open, and nothing else")
+            raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the first batch of a session stream must contain only open")
         if first.open.session:
             await self._authorize_resume(first.open)
             session, token = first.open.session, first.open.token
@@ -324,7 +310,7 @@ class SessionService(Service):
         )
 
     async def _open_session(self, token: bytes, context: Context) -> int:
-        """A new session. Where nobody leads the client hears of it soon, and may ask another node."""
+        """Open a session with a short timeout, so that the client of a leaderless node can soon try another."""
         if self.leader_monitor.is_leaderless:
             raise NoLeader  # otherwise abandoned openings would pile up until there is a leader
         opening = self._backend.open_session(_hash_token(token))
@@ -336,7 +322,7 @@ class SessionService(Service):
             raise
 
     async def confirm_reads(self) -> None:
-        """For reads, all that are here now (L7). Raises ApiError, NoLeader as soon as nobody has led for long."""
+        """Wait for a read barrier, raising `NoLeader` as soon as `leader_monitor` reports an outage."""
         if self.leader_monitor.is_leaderless:
             raise NoLeader
         barrier = asyncio.ensure_future(self._read_barrier(Context()))
@@ -355,11 +341,13 @@ class SessionService(Service):
             unsubscribe()
 
     async def read(self, start: Callable[[], Work[T]]) -> T:
-        """Raises Refused."""
+        """Run a read within the time and memory budgets that all session streams share."""
         return await self._read(start)
 
 
 class _Stream:
+    """One open stream: validates requests, tracks those in flight and encodes their results."""
+
     def __init__(self, backend: Backend, session: int, service: SessionService) -> None:
         self._backend = backend
         self._session = session
@@ -373,8 +361,6 @@ class _Stream:
         self._pending: dict[int, _PendingWrite] = {}
         self._leader_known = False
 
-    # Out
-
     def first_response(self, token: bytes) -> ServerBatch:
         batch = self.buffer.batch
         batch.opened.session = self._session
@@ -384,7 +370,7 @@ class _Stream:
         return self._take_batch()
 
     async def responses(self, reader: "asyncio.Task[None]") -> AsyncIterator[ServerBatch]:
-        """Until the client has closed its side and everything is answered. Raises what ``reading`` raised."""
+        """Yield batches until the client has half-closed and nothing is in flight. Re-raises errors of `reader`."""
         while True:
             await self.buffer.wait_for_wakeup()
             if self.reads.failure is not None:
@@ -406,7 +392,7 @@ class _Stream:
                 return
 
     def _take_batch(self) -> ServerBatch:
-        """What gathered since the last time. A leader whose address nobody knew is looked up again each time."""
+        """Take the buffered responses. Every batch repeats the leader until its client URLs are known."""
         batch = self.buffer.take()
         if not self._leader_known:
             batch.leader.CopyFrom(self._backend.leader())
@@ -422,7 +408,7 @@ class _Stream:
         self.buffer.wake()
 
     def reject_unproposed(self) -> None:
-        """Nobody leads: what certainly was not proposed is the client's again."""
+        """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
         self._reject_no_leader(
             [sequence for sequence in self._pending if self._backend.withdraw(self._session, sequence)]
         )
@@ -434,7 +420,6 @@ class _Stream:
         )
 
     def on_results(self, responses: Sequence[tuple[int, Result]]) -> None:
-        """The sink of this session's answers."""
         for sequence, result in responses:
             pending = self._pending.pop(sequence, None)
             if pending is not None:
@@ -480,15 +465,13 @@ class _Stream:
             case Rejection():
                 _fill_error(response.error, result)
             case _:
-                raise AssertionError(f"a client's request was answered with {result}")
-
-    # In
+                raise AssertionError(f"unexpected result of a client write: {result}")
 
     async def receive(self, batches: AsyncIterator[ClientBatch]) -> None:
-        """Takes what the client sends until it closes its side. Raises ApiError."""
+        """Process request batches until the client half-closes."""
         async for batch in batches:
             if batch.HasField("open"):
-                raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session stream opens once")
+                raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the session stream is already open")
             if batch.entries:
                 await self.buffer.wait_for_write_capacity()
                 await self._submit_writes(batch)
@@ -508,11 +491,12 @@ class _Stream:
         await self._backend.submit(self._session, entries)
 
     def _admit(self, entry: Entry) -> bool:
-        """Whether the entry may be proposed; one that could not succeed is refused at once."""
+        """Return whether to propose `entry`. An invalid request gets an error response; a protocol violation raises."""
         if entry.session != self._session or not entry.sequence:
             raise ApiError(
                 Code.INVALID_ARGUMENT,
-                f"kvstore: the stream of session {self._session} got request {entry.sequence} of {entry.session}",
+                f"kvstore: expected session {self._session} and a non-zero sequence, "
+                f"got session {entry.session}, sequence {entry.sequence}",
             )
         if entry.sequence in self._pending:
             return False  # the response to the pending copy answers this one too
@@ -539,7 +523,7 @@ class _Stream:
                     check_txn(entry.txn, self._backend.store.limits)
                     check_size(entry.txn)
                 case other:
-                    raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: a client may not send {other or 'nothing'}")
+                    raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: unsupported session command: {other or 'none'}")
         except RequestRejected as error:
             self._add_in_flight(-pending.requests, -pending.size)
             self._buffer_result(entry.sequence, _rejected_result(pending.requests, Rejection.from_error(error)))
@@ -552,17 +536,15 @@ class _Stream:
         if not 0 < keys == values <= PUT_BATCH_MAX:
             raise ApiError(
                 Code.INVALID_ARGUMENT,
-                f"kvstore: request {entry.sequence} of session {self._session} is a run of {keys} keys and {values} "
-                f"values; as many of either, from 1 to {PUT_BATCH_MAX}, may be",
+                f"kvstore: put batch {entry.sequence} of session {self._session} has {keys} keys and {values} "
+                f"values; expected 1 to {PUT_BATCH_MAX} pairs",
             )
         return keys
 
     def _start_reads(self, batch: ClientBatch) -> None:
         numbers, keys = len(batch.gets.numbers), len(batch.gets.keys)
         if numbers != keys:
-            raise ApiError(
-                Code.INVALID_ARGUMENT, f"kvstore: session {self._session} gets {keys} keys under {numbers} numbers"
-            )
+            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {keys} keys but {numbers} request numbers")
         self._add_in_flight(len(batch.reads) + keys, 0)
         self.reads.start(batch)
 
@@ -572,13 +554,13 @@ class _Stream:
         if self._in_flight > REQUESTS_MAX or self._in_flight_bytes > BYTES_MAX:
             raise ApiError(
                 Code.RESOURCE_EXHAUSTED,
-                f"kvstore: {self._in_flight} requests of {self._in_flight_bytes} bytes are unanswered in session "
-                f"{self._session}; {REQUESTS_MAX} of {BYTES_MAX} may be",
+                f"kvstore: session {self._session} has {self._in_flight} requests and {self._in_flight_bytes} bytes "
+                f"in flight; the limits are {REQUESTS_MAX} requests and {BYTES_MAX} bytes",
             )
 
 
 class _PendingWrite(NamedTuple):
-    """What an entry that is unanswered counts for."""
+    """The requests and bytes that one entry counts towards the in-flight limits."""
 
     requests: int
     size: int
@@ -589,5 +571,5 @@ def _hash_token(token: bytes) -> bytes:
 
 
 def _rejected_result(requests: int, rejection: Rejection) -> Result:
-    """The answer to an entry with so many requests, all of which are refused."""
+    """Return the result of an entry whose requests were all rejected."""
     return PutBatchResult([0] * requests, dict.fromkeys(range(requests), rejection)) if requests > 1 else rejection

@@ -1,4 +1,4 @@
-"""Where clients connect: the services of ``kvstore.api`` on one port."""
+"""The client port: serves `kvstore.api` over gRPC and JSON, along with health checks and metrics."""
 
 from kvstore.frontend.admission import IN_FLIGHT_MAX, MESSAGE_BYTES_MAX, Stopping
 from kvstore.frontend.listener import Frontend

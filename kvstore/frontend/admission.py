@@ -1,22 +1,7 @@
-"""What one connection may have of what a node has for all.
+"""Admission control, error mapping and metrics for gRPC and JSON calls.
 
-Whoever has n of something may take more only while more than n are free. So one connection gets half of it at most, two
-get a third each, and whoever comes next finds something left. Nobody needs to know how many there are, and nothing is
-kept back for those who may never come. (Known for the buffers of switches: Choudhury and Hahne, "Dynamic queue length
-thresholds for shared-memory packet switches", 1998.)
-
-What clients were answered and have not read, and what they began to send and have not ended, all together.
-
-Who reads slowly waits, and who asks for more than it reads is refused; so each holds little, and many can still hold
-much. When it is too much, the client that has most of it is disconnected. Those who read notice nothing.
-
-What all connections of a server share: its methods, how much they may ask at once, and what became of it.
-
-It knows nothing about keys. A handler's fault is logged, and the client learns nothing about it but that it happened.
-
-One connection as the dispatcher sees it: whatever it speaks, its calls reach their handlers through here.
-
-What the port for clients counts, in Prometheus' words.
+The `Dispatcher` holds a server's methods and quotas. Each connection has an `Admission`, which charges calls to that
+connection's share of the quotas and invokes their handlers.
 """
 
 import asyncio
@@ -39,18 +24,23 @@ from kvstore.state.validation import REQUEST_BYTES_MAX
 
 
 class Quota:
-    """``most`` there are, ``taken`` of them now."""
+    """A server-wide limit on a resource, and its current usage."""
 
     __slots__ = ("limit", "used")
 
     def __init__(self, limit: int) -> None:
-        assert limit >= 1, f"at least one: {limit}"
+        assert limit >= 1, f"limit must be positive, got {limit}"
         self.limit = limit
         self.used = 0
 
 
 class QuotaShare:
-    """What one connection has taken of ``stock``."""
+    """One connection's usage of a `Quota`.
+
+    A connection may hold only as much as is still free. One connection thus gets at most half of the quota and two get
+    a third each, which leaves some for new connections without reserving any. See Choudhury and Hahne, "Dynamic queue
+    length thresholds for shared-memory packet switches", 1998.
+    """
 
     __slots__ = ("_quota", "used")
 
@@ -59,7 +49,7 @@ class QuotaShare:
         self.used = 0
 
     def try_acquire(self, count: int) -> bool:
-        """False: that would be too much, and nothing was taken."""
+        """Acquire `count` units, or return False if that would exceed this connection's share."""
         quota = self._quota
         if self.used + count > quota.limit - quota.used:
             return False
@@ -68,9 +58,10 @@ class QuotaShare:
         return True
 
     def release(self, count: int) -> None:
+        """Return `count` units to the quota."""
         self.used -= count
         self._quota.used -= count
-        assert self.used >= 0, f"more was given back than taken: {-self.used}"
+        assert self.used >= 0, f"released {-self.used} more units than were acquired"
 
 
 logger = logging.getLogger(__name__)
@@ -80,25 +71,26 @@ BUFFERED_BYTES_MAX: Final = 512 << 20
 
 class _Abortable(Protocol):
     def abort(self) -> None:
-        """Nothing waits for it any more."""
+        """Close the connection and discard its buffers."""
 
 
 class BufferTracker:
+    """Bounds the total memory of incomplete requests and unsent responses, which per-connection limits do not."""
+
     def __init__(self) -> None:
         self.bytes = 0
         self._by_connection: dict[_Abortable, int] = {}
 
     def update(self, connection: _Abortable, size: int) -> None:
-        """``size``: all that waits for it now."""
+        """Record a connection's buffered bytes. Above `BUFFERED_BYTES_MAX` in total, abort the largest connections."""
         self.bytes += size - self._by_connection.pop(connection, 0)
         if size:
             self._by_connection[connection] = size
         while self.bytes > BUFFERED_BYTES_MAX:
             largest = max(self._by_connection, key=self._by_connection.__getitem__)
             logger.warning(
-                "%d bytes wait for clients that do not go on: one with %d is disconnected",
-                self.bytes,
-                self._by_connection[largest],
+                "client buffer limit exceeded; closing the connection with the largest buffer",
+                extra={"total_bytes": self.bytes, "connection_bytes": self._by_connection[largest]},
             )
             self.bytes -= self._by_connection.pop(largest)
             largest.abort()
@@ -114,13 +106,15 @@ _INTERNAL_ERROR: Final = "kvstore: internal error; the server's log has the deta
 
 
 class Stopping(ApiError):
-    """Nothing was done with the request: another node may be asked, or this one again when it is back."""
+    """The server is shutting down. The request had no effect and is safe to retry."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: not proposed: this node is stopping")
 
 
 class Dispatcher:
+    """The methods, quotas and counters that all connections of a `Frontend` share."""
+
     def __init__(
         self,
         methods: Mapping[str, Method],
@@ -129,23 +123,18 @@ class Dispatcher:
         on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
         self._on_corruption = on_corruption
-        self.methods = dict(methods)
-        """By path. What they do may change between two calls."""
+        self.methods = dict(methods)  # by path; `Frontend.suspend` replaces entries, so do not cache them
         self.receive_budget = BufferQuota()
         self.buffers = BufferTracker()
-        self.requests = Quota(in_flight_max)
-        """Unary calls that are being answered now."""
+        self.requests = Quota(in_flight_max)  # unary calls only
         self.request_bytes = Quota(IN_FLIGHT_BYTES_MAX)
         self.streams = Quota(STREAMS_MAX)
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done once nothing new is taken, and streams shall end."""
-        self.saw_late_request = False
-        """Somebody was told that this server stops."""
-        self.completed: Counter[tuple[str, str]] = Counter()
-        """Calls by the method's path and the name of the code."""
+        self.saw_late_request = False  # set when a request is rejected during shutdown
+        self.completed: Counter[tuple[str, str]] = Counter()  # by method path and status code name
 
     def record_failure(self, error: Exception, method: Method, *, calls: int = 1) -> ApiError:
-        """What the client is told of an exception that a handler raised."""
+        """Count `calls` failed calls, and return the error to send to their clients."""
         api_error = self.to_api_error(error, method.path)
         self.completed[method.path, api_error.code.name] += calls
         return api_error
@@ -157,12 +146,12 @@ class Dispatcher:
         if isinstance(error, StateCorrupt):
             self._on_corruption(error)
             return Quarantined()
-        logger.error("%s failed", path, exc_info=error)
-        return ApiError(Code.INTERNAL, _INTERNAL_ERROR)
+        logger.error("request handler failed", extra={"path": path}, exc_info=error)
+        return ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
 
 
 def parse_request(method: Method, data: bytes) -> Message:
-    """The request. Raises ApiError."""
+    """Decode a protobuf request, raising `ApiError` if it is malformed."""
     try:
         return method.request_class.FromString(data)
     except DecodeError as error:
@@ -170,7 +159,7 @@ def parse_request(method: Method, data: bytes) -> Message:
 
 
 class Admission:
-    """Has its share of what the node can do at once."""
+    """Runs the calls of one connection within its share of the server's quotas."""
 
     __slots__ = ("_bytes", "_dispatcher", "_requests", "_streams")
 
@@ -181,7 +170,7 @@ class Admission:
         self._streams = QuotaShare(dispatcher.streams)
 
     def try_acquire(self, requests: int, size: int) -> bool:
-        """Whether so many may begin now, which came in ``size`` bytes. They do, until ``leave``."""
+        """Reserve quota for `requests` calls of `size` bytes in total. Return False if over quota or stopping."""
         if self._dispatcher.stopping.done() or not self._requests.try_acquire(requests):
             return False
         if not self._bytes.try_acquire(size):
@@ -190,12 +179,17 @@ class Admission:
         return True
 
     def release(self, requests: int, size: int) -> None:
-        """So many have ended, however they did."""
+        """Release the quota reserved by `try_acquire`."""
         self._requests.release(requests)
         self._bytes.release(size)
 
     async def call_unary(self, method: Method, request: Message, size: int, context: Context) -> Message:
-        """Of a unary call, whose request came in ``size`` bytes. Raises what the handler raises."""
+        """Run the handler of a unary request of `size` bytes.
+
+        Raises:
+            Stopping: If the server is shutting down.
+            TooManyRequests: If the connection is over its quota.
+        """
         handle = method.handler
         assert handle is not None, f"{method.path} is a stream"
         if self._dispatcher.stopping.done():
@@ -211,7 +205,7 @@ class Admission:
         return response
 
     def stream_handler(self, method: Method) -> StreamHandler:
-        """For calls that come message by message; a unary one is answered once its client has said that this is all."""
+        """Return a streaming handler for any method. A unary method runs once the client has half-closed."""
         if method.stream_handler is not None:
             return method.stream_handler
 
@@ -225,7 +219,7 @@ class Admission:
 
     @contextmanager
     def track_stream(self, method: Method) -> Iterator[None]:
-        """As long as one goes on. Raises ApiError where there are too many."""
+        """Hold quota for one stream until the context exits, or raise `TooManyRequests`."""
         if not self._streams.try_acquire(1):
             raise TooManyRequests
         try:
@@ -236,21 +230,19 @@ class Admission:
 
 
 class FrontendMetrics(Collector):
+    """Prometheus collector for client connections and calls."""
+
     def __init__(self, dispatcher: Dispatcher, connections: Callable[[], int]) -> None:
         self._dispatcher = dispatcher
         self._connections = connections
 
     def collect(self) -> Iterator[Metric]:
-        """Read when somebody asks; nothing is kept for it but counts."""
+        """Yield the current values."""
         dispatcher = self._dispatcher
-        yield GaugeMetricFamily("kvstore_client_connections", "Open connections of clients.", self._connections())
-        yield GaugeMetricFamily(
-            "kvstore_requests_in_flight", "Calls that are being answered.", dispatcher.requests.used
-        )
-        yield GaugeMetricFamily("kvstore_streams", "Streams that are open: sessions, watches.", dispatcher.streams.used)
-        completed = CounterMetricFamily(
-            "kvstore_requests", "Calls that have ended, streams too.", labels=("method", "code")
-        )
+        yield GaugeMetricFamily("kvstore_client_connections", "Open client connections.", self._connections())
+        yield GaugeMetricFamily("kvstore_requests_in_flight", "Unary RPCs in progress.", dispatcher.requests.used)
+        yield GaugeMetricFamily("kvstore_streams", "Open streaming RPCs, such as watches.", dispatcher.streams.used)
+        completed = CounterMetricFamily("kvstore_requests", "Completed RPCs.", labels=("method", "code"))
         for (path, code), count in sorted(dispatcher.completed.items()):
             completed.add_metric((path.removeprefix("/"), code), count)
         yield completed

@@ -1,19 +1,10 @@
-"""The tasks of one connection: found by what they answer, and gone only once they have ended.
+"""The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
-One streaming call between its client and its handler: messages wait here until either side takes them.
+A unary call that arrives complete takes a fast path. Such calls from one socket read share a task if their headers are
+equal and the method's `BatchHandler` accepts them. Cancelling one call of a batch does not stop its execution.
 
-What a handler has not taken keeps the client's window closed, what a client has not taken keeps the handler waiting: so
-neither can fill the memory.
-
-Unary calls that came in one piece: most of what clients send, and the shortest way to an answer.
-
-Those that came together, with equal heads, and that their method takes into a ``Bunch`` share one task and all that
-stands behind it. Any other has a task of its own. To its client it makes no difference, but that a call which is
-cancelled among others is still worked on until they are done.
-
-One client that speaks gRPC: its connection on a socket, and whatever answers its calls.
-
-What it leaves unread is counted, and what is large waits until it has room.
+All other calls are handled as streams, with backpressure in both directions: unconsumed requests keep the client's
+flow-control window closed, and unread responses block the handler.
 """
 
 import asyncio
@@ -43,6 +34,8 @@ from kvstore.net.http2 import (
 
 
 class _CallTasks:
+    """The handler tasks of one connection, keyed by stream id or batch. Each task calls `remove` when it ends."""
+
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._running: dict[object, asyncio.Task[None]] = {}
@@ -55,16 +48,13 @@ class _CallTasks:
         return len(self._running)
 
     def start(self, key: object, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """``what`` it answers: a call's stream id, or a bunch. ``answering`` calls ``remove`` last."""
         task = self._running[key] = self._loop.create_task(coroutine)
         return task
 
     def remove(self, key: object) -> None:
-        """It is answered."""
         self._running.pop(key, None)
 
     def cancel(self, key: object) -> None:
-        """Whether it runs or not."""
         if (task := self._running.pop(key, None)) is not None:
             task.cancel()
             self._cancelled.add(task)
@@ -75,26 +65,22 @@ class _CallTasks:
             self.cancel(key)
 
     async def wait_cancelled(self) -> None:
-        """Returns when nothing is left of those that were cancelled."""
         if self._cancelled:
             await asyncio.wait(self._cancelled)
 
 
 class StreamCall(StreamWriter):
-    """An iterator of the requests that come in; ``answer`` sends what the handler gives for them."""
+    """One streaming call. Its handler iterates over this object to receive the requests."""
 
     def __init__(
         self, stream_id: int, method: Method | None, head: RequestHead, calls: Calls, flush_soon: Callable[[], None]
     ) -> None:
         super().__init__(stream_id, calls, flush_soon)
-        self.method = method
-        """None: nobody answers it."""
+        self.method = method  # None if the path is unknown
         self.head = head
         self._messages: deque[bytes] = deque()
         self._half_closed = False
         self._waiter: asyncio.Future[None] | None = None
-
-    # From the client
 
     def add_message(self, message: bytes) -> None:
         if not self._half_closed:
@@ -102,11 +88,8 @@ class StreamCall(StreamWriter):
             self._wake()
 
     def half_close(self) -> None:
-        """No more messages come; those that are here are still handled."""
         self._half_closed = True
         self._wake()
-
-    # For the handler
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
@@ -119,11 +102,11 @@ class StreamCall(StreamWriter):
             await self._waiter
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
-        assert self.method is not None, f"{self.head.path} has a handler"
+        assert self.method is not None, f"{self.head.path} has no handler"
         return parse_request(self.method, message)
 
     async def run(self, handle: StreamHandler, stopping: "asyncio.Future[None]") -> None:
-        """As the client has room. Raises what the handler raises, and TimeoutError when the client's time is up."""
+        """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
         timeout_s = self.head.timeout_s
         responses = handle(self, Context(timeout_s, self.head.metadata, stopping))
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # generators all
@@ -136,7 +119,7 @@ class StreamCall(StreamWriter):
 
 
 class _CallGroup(NamedTuple):
-    """Calls that came together with this head: the stream id and the message of each."""
+    """Unary calls from one socket read that have equal headers, as (stream id, encoded request)."""
 
     method: Method
     head: RequestHead
@@ -144,7 +127,7 @@ class _CallGroup(NamedTuple):
 
 
 class _Batch:
-    """Those of them that are answered together; ``size``: the bytes in which their requests came."""
+    """Calls that go to a batch handler together. `size` is the total of their request bytes."""
 
     __slots__ = ("head", "method", "requests", "size", "stream_ids")
 
@@ -294,17 +277,17 @@ class GrpcConnection(Http2Socket[StreamCall]):
         return None if is_busy else self._last_request_at
 
     def half_close_streams(self) -> None:
-        """As if the client had ended its side of each."""
+        """End the request side of every stream, as if the client had half-closed it."""
         for stream in list(self._streams.values()):
             stream.half_close()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
+        """Wait until the connection and its handlers have ended, aborting them after `timeout_s`."""
         await super().wait_closed(timeout_s=timeout_s)
         await self._tasks.wait_cancelled()
 
-    # The socket
-
     def data_received(self, data: bytes) -> None:
+        """Parse received bytes and start the handlers of new calls."""
         now = self._loop.time()
         if events := self._connection.receive(data, now):
             self._last_request_at = now
@@ -328,14 +311,17 @@ class GrpcConnection(Http2Socket[StreamCall]):
         self._flush_soon()
 
     def pause_writing(self) -> None:
+        """Apply backpressure while the socket's write buffer is full."""
         super().pause_writing()
         self._report_buffered()
 
     def resume_writing(self) -> None:
+        """Lift the backpressure."""
         super().resume_writing()
         self._report_buffered()
 
     def connection_lost(self, error: Exception | None) -> None:
+        """Release the buffers and cancel all handlers."""
         self._stall_timer.cancel()
         self._connection.close()
         self._report_buffered()
@@ -355,7 +341,7 @@ class GrpcConnection(Http2Socket[StreamCall]):
         self._report_buffered()
 
     def _report_buffered(self) -> None:
-        """With what waits for its other half. What a socket takes without delay does not count."""
+        """Report incomplete requests and unsent responses. The socket's buffer counts only while it is full."""
         assert self._transport is not None
         buffered_bytes = self._connection.queued_bytes + self._connection.buffered_bytes
         if self._paused and not self._transport.is_closing():
@@ -364,10 +350,9 @@ class GrpcConnection(Http2Socket[StreamCall]):
             self._buffered_bytes = buffered_bytes
             self._dispatcher.buffers.update(self, buffered_bytes)
 
-    # Calls
+    # Unary calls
 
     def _on_complete_call(self, stream_id: int, head: RequestHead, message: bytes) -> None:
-        """A call that came in one piece."""
         method = self._dispatcher.methods.get(head.path)
         if method is not None and method.handler is not None:
             self._unary.add(stream_id, method, head, message)
@@ -393,7 +378,7 @@ class GrpcConnection(Http2Socket[StreamCall]):
             self._start(stream_id, stream)
 
     def _start(self, stream_id: int, stream: StreamCall) -> None:
-        """Handlers begin with a first message: grpcio loses the status of a call that ends before it has sent any."""
+        """Start the handler once a message or half-close arrives. grpcio loses the status of a call ended earlier."""
         if stream.method is None:
             del self._streams[stream_id]
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.head.path}")
@@ -418,7 +403,7 @@ class GrpcConnection(Http2Socket[StreamCall]):
                 await stream.run(self._admission.stream_handler(method), self._dispatcher.stopping)
             self._calls.end(stream_id)
         except TimeoutError:
-            self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "the client's time is up")
+            self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")
         except Exception as error:
             self._send_error(stream_id, self._dispatcher.record_failure(error, method))
         finally:

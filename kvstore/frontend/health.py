@@ -1,7 +1,7 @@
-"""The standard health service: whether this node can serve, to whoever asks or watches.
+"""The standard gRPC health service, `grpc.health.v1.Health`.
 
-The messages are grpcio-health-checking's; the servicer is ours, because the library's asyncio one can only be changed
-from a coroutine, and where two watch one service and one of them leaves, the other never hears of a change again.
+grpcio-health-checking's asyncio servicer is not used: its status can only be set from a coroutine, and when one of two
+watchers of a service disconnects, the other stops receiving updates.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ _Status = health_pb2.HealthCheckResponse
 
 
 class HealthService:
-    """All services share one state, which is NOT_SERVING at first. Belongs to one event loop."""
+    """Reports one status, initially NOT_SERVING, for all of `services`."""
 
     def __init__(self, services: Collection[str]) -> None:
         self._services = frozenset(services) | {""}  # "" is the server as a whole
@@ -29,16 +29,18 @@ class HealthService:
         self._changed = asyncio.Event()
 
     def set_serving(self, serving: bool) -> None:
+        """Set the status and notify watchers if it changed."""
         if serving != self._serving:
             self._serving = serving
             self._notify()
 
     def close(self) -> None:
-        """NOT_SERVING from now on, and the end of all watches: a server that stops need not wait for them."""
+        """Report NOT_SERVING permanently and end all watches, so that they do not delay shutdown."""
         self._serving, self._closed = False, True
         self._notify()
 
     def methods(self) -> tuple[Method, Method]:
+        """Return the Check and Watch methods."""
         request, response = health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse
         return (
             Method("/grpc.health.v1.Health/Check", self._check, request, response),
@@ -60,7 +62,7 @@ class HealthService:
         try:
             last_response = None
             while True:
-                # Taken first: a change while the answer is sent is not missed, and no watch ends before it is told.
+                # Read these before yielding, so that a change or close during the send is still reported.
                 changed, closed = self._changed, self._closed
                 response = self._response(request.service)
                 if response != last_response:

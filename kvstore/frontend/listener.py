@@ -1,13 +1,6 @@
-"""A connection that has just been made: its first bytes say what it speaks.
+"""The client-facing server: accepts connections, detects their protocol and shuts down gracefully.
 
-HTTP/2 begins with a preface that is no request of HTTP/1.1, by design; so both share a port, with TLS or without. Who
-says nothing for ``FIRST_BYTES_S`` is disconnected.
-
-The server that clients connect to: it listens, says whether it serves, and stops without leaving a write in doubt.
-
-**The end.** A call that a server has not read is lost with its connection, and its client can't know that nothing was
-done. So a server that stops tells whoever still comes that it will not, until nobody comes any more: clients go
-elsewhere.
+gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 preface is not a valid HTTP/1.1 request.
 """
 
 import asyncio
@@ -32,34 +25,30 @@ SNIFF_TIMEOUT_S: Final = 10.0
 
 
 class _Connection(Protocol):
-    """A connection, whatever it speaks."""
+    """The shutdown interface of `GrpcConnection` and `HttpConnection`."""
 
-    def half_close_streams(self) -> None:
-        """As if the client had ended its side of each."""
-
-    def close(self) -> None:
-        """Takes no more calls. What was answered still reaches a client that reads."""
-
-    async def wait_closed(self, *, timeout_s: float) -> None:
-        """Returns when nothing is left of it; cuts it off when the time is up."""
+    def half_close_streams(self) -> None: ...
+    def close(self) -> None: ...
+    async def wait_closed(self, *, timeout_s: float) -> None: ...
 
 
 _ConnectionFactory = Callable[[Callable[[], None]], Any]
-"""Makes a protocol that is a ``Client``, and calls what it is given once the connection has ended."""
+"""Takes an `on_closed` callback and returns an asyncio protocol that implements `_Connection`."""
 
 
 class _Connections:
-    """Those of a server."""
+    """A server's open connections: `sniffing` until their protocol is known, and `clients` afterwards."""
 
     def __init__(self, *, make_grpc: _ConnectionFactory, make_http: _ConnectionFactory) -> None:
         self.make_grpc = make_grpc
         self.make_http = make_http
         self.clients: set[_Connection] = set()
-        """Who has said what it speaks."""
         self.sniffing: set[asyncio.Transport] = set()
 
 
 class _ProtocolSniffer(asyncio.Protocol):
+    """Reads the first bytes of a connection, then replaces itself with the gRPC or HTTP/1.1 protocol."""
+
     def __init__(self, connections: _Connections, release: Callable[[], None]) -> None:
         self._connections = connections
         self._buffer = b""
@@ -68,16 +57,16 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, base_transport: asyncio.BaseTransport) -> None:
-        transport = self._transport = cast("asyncio.Transport", base_transport)  # uvloop's are none by descent
+        transport = self._transport = cast("asyncio.Transport", base_transport)  # uvloop's do not subclass it
         self._connections.sniffing.add(transport)
         self._timer = asyncio.get_running_loop().call_later(SNIFF_TIMEOUT_S, transport.abort)
 
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         if len(self._buffer) < len(PREFACE) and PREFACE.startswith(self._buffer):
-            return  # no method of HTTP/1.1 begins like this
+            return  # may still be either protocol
         transport = self._transport
-        assert transport is not None, "nothing is read before there is a connection"
+        assert transport is not None
         connections = self._connections
         is_http2 = self._buffer.startswith(PREFACE)
         make = connections.make_grpc if is_http2 else connections.make_http
@@ -108,7 +97,6 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._transport.abort()
 
     def _stop_sniffing(self) -> None:
-        """It is no newcomer any more."""
         assert self._timer is not None
         assert self._transport is not None
         self._timer.cancel()
@@ -126,11 +114,15 @@ _LINGER_S: Final = 0.2
 
 
 class Frontend:
-    """Make it, and use it, within the event loop that it shall run on.
+    """Serves the API to clients. Create it on the event loop that will run it.
 
-    With ``tls``, which brings the certificate, its ports speak nothing else. `on_corruption` is called when a request
-    finds the state corrupt. `connections_max` defaults to the
-    clients' share of the file descriptor limit.
+    Args:
+        methods: The API's methods by gRPC path.
+        metrics: The registry served at `/metrics`. The frontend adds its own collector.
+        in_flight_max: Limit on concurrent unary calls.
+        connections_max: Limit on open connections. Defaults to the clients' share of the file descriptor limit.
+        tls: If set, all connections must use TLS.
+        on_corruption: Called when a request finds the state corrupt.
     """
 
     def __init__(
@@ -144,7 +136,7 @@ class Frontend:
         on_corruption: Callable[[StateCorrupt], None] = lambda _error: None,
     ) -> None:
         if tls is not None:
-            # Clients of gRPC offer h2 alone. Who takes either, as curl does, wants JSON, which is not spoken over h2.
+            # gRPC clients offer only h2. Clients that offer both, such as curl, want JSON, which needs HTTP/1.1.
             tls.set_alpn_protocols(["http/1.1", "h2"])
         self._methods = methods
         self._health = HealthService({method.service for method in methods.values()})
@@ -168,30 +160,36 @@ class Frontend:
 
     @property
     def in_flight(self) -> int:
-        """Requests that are being answered now."""
+        """The number of unary calls in progress."""
         return self._dispatcher.requests.used
 
     @property
     def connections(self) -> int:
+        """The number of open connections."""
         return self._listener.connections
 
     @property
     def streams(self) -> int:
-        """Sessions, watches and their like."""
+        """The number of open streaming calls."""
         return self._dispatcher.streams.used
 
     def listen(self, address: str) -> int:
-        """Takes ``HOST:PORT`` before ``start``; returns the port, which is a free one for port 0. Raises OSError."""
+        """Bind `HOST:PORT` before `start` and return the port. Port 0 picks a free one.
+
+        Raises:
+            OSError: If the address cannot be bound.
+        """
         try:
             return self._listener.listen(address)
         except OSError as error:
             raise OSError(f"cannot listen on {address}: {error}") from error
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> None:
+        """Start accepting connections, in tasks created by `spawn`."""
         self._listener.start(spawn)
 
     def set_serving(self, serving: bool) -> None:
-        """What the health service says; not serving at first. Requests are answered either way."""
+        """Set the gRPC health status, which is initially NOT_SERVING. Requests are served regardless."""
         self._health.set_serving(serving)
 
     def suspend(self, reason: str) -> None:
@@ -215,7 +213,11 @@ class Frontend:
         self._dispatcher.methods.update(self._methods)
 
     async def stop(self, *, grace_s: float) -> None:
-        """Takes no new requests and gives those in flight ``grace_s`` to end; streams end as if their clients had."""
+        """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.
+
+        A request that is unread when its connection closes leaves the client unsure whether it was applied. The server
+        therefore keeps reading, and rejecting requests as safe to retry, until no more arrive.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s
         dispatcher = self._dispatcher

@@ -1,7 +1,7 @@
-"""What server reflection tells: the services under the names that they have on the wire.
+"""gRPC server reflection, for tools such as grpcurl.
 
-Within this process the messages belong to ``kvproto.etcd`` and there are no service descriptors, so reflection gets a
-descriptor pool of its own: the same messages in etcd's packages, with the services of the registry.
+The generated messages are in the package `kvproto.etcd` and have no service descriptors. Reflection therefore uses a
+separate descriptor pool, with the messages moved to etcd's packages and the services built from the method table.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -20,7 +20,7 @@ from kvstore.api import Method
 
 
 def reflection_method(methods: Collection[Method]) -> Method:
-    """The method that tells of these methods, and of itself."""
+    """Return a reflection method that describes `methods` and itself."""
     services = sorted({method.service for method in methods} | {SERVICE_NAME})
     servicer = aio.ReflectionServicer(services, _pool(methods))  # type: ignore[attr-defined]
     return Method(
@@ -50,7 +50,7 @@ def _etcd_file(package: str, original: FileDescriptor, methods: Collection[Metho
         descriptor = file.service.add(name=service.rpartition(".")[2])
         for method in methods:
             if method.service == service:
-                is_streaming = method.stream_handler is not None  # both ways: on the wire that makes no difference
+                is_streaming = method.stream_handler is not None  # declared bidirectional; the wire format is the same
                 descriptor.method.add(
                     name=method.name,
                     input_type=_TYPE_NAMES[method.request_class.DESCRIPTOR.full_name],
@@ -70,6 +70,7 @@ def _rename_types(messages: Iterable[DescriptorProto]) -> None:
 
 
 def _type_names(package: str, types: Iterable[Descriptor | EnumDescriptor]) -> Iterator[tuple[str, str]]:
+    """Yield the local name and etcd's name of each type, including nested types."""
     for descriptor in types:
         yield descriptor.full_name, f".{package}.{descriptor.full_name.removeprefix(descriptor.file.package + '.')}"
         if isinstance(descriptor, Descriptor):

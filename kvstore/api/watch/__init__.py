@@ -1,4 +1,4 @@
-"""Watches: a hub that matches what was applied with what clients want to see, and the service on top of it."""
+"""etcd's Watch API: `hub` matches changes to watches without any I/O, and `service` runs it on the event loop."""
 
 from kvstore.api.watch.service import PROGRESS_INTERVAL_S, WatchService
 

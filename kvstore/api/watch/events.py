@@ -1,11 +1,7 @@
-"""The bounds of a node's watches (L13). None is part of the replicated state: nodes may have different ones.
+"""Building blocks of the watch hub: limits, event filters, event encoding and the history cache.
 
-Changes as watchers see them: what a watch selects, and each event encoded once for all who want it alike.
-
-An encoded event is a ``WatchResponse`` that holds nothing else. Encoded messages that follow each other are one message
-to whoever reads them, so a response is its head and any number of such events, joined.
-
-The past, for watches that begin there or have fallen behind: read by pages, shared by those who come at one time.
+Each event is encoded once, as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated
+messages, so a response is built by joining an encoded header and any number of encoded events.
 """
 
 from collections import deque
@@ -23,38 +19,38 @@ from kvstore.state.validation import Interval
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WatchLimits:
-    """What happens at each of them is in the table of limits in ``docs/architecture.md``."""
+    """Limits on a node's watches. They are not replicated and may differ between nodes."""
 
     watches_max: int = 100_000
     unread_max: int = 1024
-    """Responses other than events that a client may leave unread before its further requests wait."""
+    """Unsent control responses (created, canceled, progress) at which a stream stops reading requests."""
     response_bytes_max: int = 64 << 10
-    """A response ends with the revision that reaches it. So much is kept for a client that does not read."""
+    """Soft limit on a response: it ends with the revision that reaches this size."""
     fragment_bytes_max: int = 2 << 20
-    """Of a revision that is larger, no fragment is, for clients that asked for fragments; one event always fits."""
+    """Fragment size for watches that enable fragmentation. A fragment always holds at least one event."""
     inbox_bytes_max: int = 32 << 20
-    """Changes that have been applied and that no watch has been looked up for."""
+    """Memory for applied changes that have not been matched to watches yet."""
     feed_bytes_max: int = 32 << 20
-    """Events that are remembered for watches that read more slowly than others write."""
+    """Memory for matched events that are kept for slow watches."""
     page_rows_max: int = 1000
     page_bytes_max: int = 1 << 20
     pages_max: int = 8
-    """Pages of history that are kept for others who catch up."""
+    """Number of cached history pages."""
     step_matches_max: int = 1000
-    """Events matched with watches in one step, and watches looked at."""
+    """Events matched, and watches scheduled, in one step of the hub."""
     step_responses_max: int = 64
 
 
 class Selection(NamedTuple):
-    """What a watch wants to see. Watches with equal ones share their events."""
+    """A watch's key range, filters and `prev_kv` option. Watches with equal selections share encoded events."""
 
     keys: Interval
     puts: bool = True
     deletes: bool = True
     prev_kv: bool = False
-    """Each event with what its key had before."""
 
     def matches(self, change: Change) -> bool:
+        """Return whether `change` is in the key range and passes the filters."""
         start, end = self.keys
         if change.key < start or (end is not None and change.key >= end):
             return False
@@ -62,6 +58,8 @@ class Selection(NamedTuple):
 
 
 class Event:
+    """A change with its cached encodings, with and without the previous value."""
+
     __slots__ = ("_plain", "_with_previous", "change")
 
     def __init__(self, change: Change) -> None:
@@ -70,7 +68,7 @@ class Event:
         self._with_previous: bytes | None = None
 
     def encode(self, store: Store, *, prev_kv: bool) -> bytes:
-        """A ``WatchResponse`` with this event alone."""
+        """Return an encoded `WatchResponse` that contains only this event."""
         if prev_kv and self.change.previous:
             if self._with_previous is None:
                 self._with_previous = self._encode(store.key_value(self.change.previous))
@@ -82,7 +80,7 @@ class Event:
     def _encode(self, previous: KeyValue | None) -> bytes:
         _row, revision, key, value, create_revision, version, lease, _previous = self.change
         response = WatchResponse()
-        event = response.events.add()  # filled in place: messages that are put into others are copied
+        event = response.events.add()  # filled in place, because protobuf copies messages passed to a constructor
         if not version:
             event.type = WireEvent.DELETE
         kv = event.kv
@@ -114,13 +112,19 @@ class Page(NamedTuple):
 
 
 class HistoryCache:
+    """Recently read pages of MVCC history, shared by the watches that are catching up."""
+
     def __init__(self, backend: StateBackend, limits: WatchLimits) -> None:
         self._backend = backend
         self._limits = limits
         self._pages: deque[Page] = deque(maxlen=limits.pages_max)
 
     def page(self, revision: int, row: int) -> Page:
-        """A page that holds this position, which was applied. Raises Compacted."""
+        """Return a page that contains the given position, which must have been applied.
+
+        Raises:
+            Compacted: If the position is compacted and not cached.
+        """
         for page in self._pages:
             if page.start <= (revision, row) < page.end:
                 return page
@@ -130,7 +134,7 @@ class HistoryCache:
             rows_max=self._limits.page_rows_max,
             bytes_max=self._limits.page_bytes_max,
         )
-        if not changes:  # the store's first revision, in which nothing has happened
+        if not changes:  # the store's initial revision has no changes
             return Page((revision, row), (revision + 1, 0), [])
         page = Page(
             (revision, row), self._backend.store.position_after(changes[-1]), [Event(change) for change in changes]

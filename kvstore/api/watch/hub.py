@@ -1,29 +1,18 @@
-"""All watches of a node: what was applied is matched once and handed out in bounded steps. No clock, no I/O.
+"""The watch hub: matches applied changes to a node's watches in bounded steps, without clocks or I/O.
 
-**In step.** After each turn the hub takes in what the turn changed (``take_in``). A step gives the events to the feeds
-that want them, one feed for all watches of one selection, so what an event costs depends on how many different
-selections it meets, not on how many watches there are. The watches that waited at those feeds are looked at, and each
-gets all that is new for it in one response. Whoever is slower finds more at once, so a hub that cannot keep up with
-every turn sends larger responses instead of falling behind.
+**Synced watches.** `Hub.ingest` queues applied changes and `Hub.step` appends them to feeds. All watches with the same
+selection share one feed, so the cost of matching does not depend on their number. A watch receives its pending events
+in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision is matched
+over several steps, and becomes visible only when it is complete.
 
-**Behind.** Feeds remember some MiB of events in all. A watch that begins before, or has not read for so long, goes
-through the history of the store, a page at a time, until it has caught up. Nobody else waits for it, and all that is
-kept for a client who does not read is the one response that is on its way to it.
+**Unsynced watches.** Feeds keep only recent events. A watch that starts earlier or reads too slowly catches up from
+the store's history, one page at a time. It delays no other watch, and only one response is buffered for its client.
 
-**Steps.** ``step`` does a little and says whether there is more, so that the owner of the loop decides how much of its
-time goes to watches. A large revision is read and matched over many steps; watches see it only once it is complete.
+**Ordering.** Control responses (created, canceled) overtake undelivered events, so no event precedes the creation of
+its watch or follows its cancellation.
 
-**Streams.**
-What the client is told of a watch's life (created, canceled) goes before any event that is not on its way yet. So no
-event precedes the ``created`` of its watch, and none follows its end.
-
-**The revision in a header** is a bookmark: clients resume after it. For events and progress it is the revision up to
-which the watch has received everything, never the state's own, which may be ahead.
-
-**Feeds.**
-A feed does not know how far its watches are, only which of them wait for the next event. What no watch may need any
-more, or what takes too much room, is forgotten from the beginning; a watch that was not there yet finds it in the
-history of the store.
+**Header revision.** Clients resume after this revision. In event and progress responses it is therefore the revision
+up to which the watch has received everything, not the store's revision, which may be ahead.
 """
 
 from bisect import bisect_left, bisect_right
@@ -44,21 +33,19 @@ from kvstore.state.revisions import Pin
 from kvstore.state.validation import interval
 from kvstore.state.work import BYTES_PER_UNIT
 
-_EVENT_OVERHEAD_BYTES: Final = 500  # what an event weighs beside its key and value, roughly
+_EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
 _BYTES_PER_COST: Final = 128 << 10  # assembling this much counts as one more response
 _INGEST_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
-_PAGE_COST: Final = 8  # looking through a page of history takes about as long as so many responses
+_PAGE_COST: Final = 8  # scanning a history page takes about as long as building this many responses
 
-_NO_WATCH: Final = -1
-"""The id in responses that speak of no watch, or of all."""
-
+_NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
 class Feed:
-    """It has every event from ``start_revision`` on."""
+    """The encoded events that match one selection, complete from `start_revision` on."""
 
     __slots__ = ("_encoded", "_revisions", "selection", "start_revision", "waiting", "watch_count")
 
@@ -66,22 +53,22 @@ class Feed:
         self.selection = selection
         self.start_revision = start_revision
         self.watch_count = 0
-        """How many read it; without any it is dropped."""
-        self.waiting: dict[Watch, None] = {}
-        """Those that have read all there is."""
+        self.waiting: dict[Watch, None] = {}  # ordered set of the watches that have read every event
         self._revisions: list[int] = []
         self._encoded: list[bytes] = []
 
     def add(self, revision: int, encoded: bytes) -> None:
+        """Append an event. Revisions must not decrease."""
         self._revisions.append(revision)
         self._encoded.append(encoded)
 
     def read(self, revision: int, *, until: int, bytes_max: int) -> tuple[list[bytes], int | None]:
-        """The events from `revision` through `until`, and the revision to go on from; None: that is all there is.
+        """Read events from `revision` through `until`, stopping after the revision that reaches `bytes_max`.
 
-        It ends with the revision in which ``bytes_max`` is reached. A revision is never divided.
+        Returns:
+            The encoded events, and the revision to continue from, or None if no events remain.
         """
-        assert revision >= self.start_revision, f"events from {self.start_revision} on, not from {revision}"
+        assert revision >= self.start_revision, f"revision {revision} precedes feed start {self.start_revision}"
         revisions = self._revisions
         start = bisect_left(revisions, revision)
         end = bisect_right(revisions, until)
@@ -94,7 +81,7 @@ class Feed:
         return self._encoded[start:end], None
 
     def wake(self, *, revision: int) -> list["Watch"]:
-        """Those that waited, which have everything before this revision. They wait no more."""
+        """Remove and return the waiting watches, advancing them to `revision`, the first that they have not seen."""
         woken = list(self.waiting)
         self.waiting.clear()
         for watch in woken:
@@ -102,7 +89,7 @@ class Feed:
         return woken
 
     def trim(self, *, before: int) -> None:
-        """Drops the events of the revisions below ``before``."""
+        """Drop the events of revisions below `before`."""
         if before > self.start_revision:
             end = bisect_left(self._revisions, before)
             del self._revisions[:end]
@@ -141,7 +128,7 @@ class Watch:
 
 
 class Stream:
-    """``deliver`` gets the next responses, encoded, once for every ``ask``."""
+    """The watches of one Watch RPC. `deliver` receives encoded responses, once for each call of `mark_ready`."""
 
     def __init__(self, hub: "Hub", deliver: Callable[[list[bytes]], None]) -> None:
         self._hub = hub
@@ -157,22 +144,21 @@ class Stream:
 
     @property
     def watch_count(self) -> int:
+        """The number of active watches."""
         return len(self._watches)
 
     @property
     def has_unread(self) -> bool:
-        """Whether there are responses other than events that the client has not taken yet."""
+        """Whether control responses are waiting for delivery."""
         return bool(self._control_responses)
 
     @property
     def is_full(self) -> bool:
-        """Whether there are so many that its further requests should wait."""
+        """Whether so many control responses are waiting that the caller should stop reading requests."""
         return len(self._control_responses) >= self._limits.unread_max
 
-    # What the client wants
-
     def create(self, request: WatchCreateRequest) -> None:
-        """Tells the client of the new watch, or why there is none."""
+        """Create a watch, and queue its confirmation or rejection."""
         store = self._hub.store
         start = request.start_revision
         keys = interval(request.key or b"\0", request.range_end)
@@ -211,35 +197,36 @@ class Stream:
             self.schedule(watch)
 
     def cancel(self, watch_id: int) -> None:
-        """Of a watch that there is not, nothing is said."""
+        """Cancel a watch. Unknown ids are ignored."""
         watch = self._watches.get(watch_id)
         if watch is not None:
             self._remove(watch)
             self._send_control(WatchResponse(watch_id=watch_id, canceled=True))
 
     def request_progress(self) -> None:
-        """Tells the client, with id -1, as soon as all its watches have received everything that is applied now."""
+        """Send a progress response once all watches of this stream have reached the store's current revision."""
         self._hub.request_progress(self)
 
     def mark_ready(self) -> None:
-        """The client can take more."""
+        """Signal that the client can accept another delivery."""
         self._is_ready = True
         self._enqueue_if_ready()
 
     def close(self) -> None:
+        """Remove all watches without notifying the client."""
         for watch in list(self._watches.values()):
             self._remove(watch)
         self._hub.remove_stream(self)
 
-    # What the hub does with it
+    # Called by the hub
 
     def schedule(self, watch: Watch) -> None:
-        """There may be something for this watch."""
+        """Queue a watch that may have events or a progress notification to send."""
         self._due.append(watch)
         self._enqueue_if_ready()
 
     def serve(self) -> None:
-        """Hands out what is next, if the client can take it; comes again if there is more to look for."""
+        """Deliver the next responses, or queue the stream again if this step's budget produced none."""
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
         size = 0
@@ -255,7 +242,7 @@ class Stream:
             self._enqueue_if_ready()
 
     def try_send_progress(self) -> bool:
-        """Whether all watches were in step, so that it could be said."""
+        """Queue a progress response if all watches are synced, and return whether they were."""
         if self._unsynced is None or self._is_synced(self._unsynced):
             self._unsynced = next((watch for watch in self._watches.values() if not self._is_synced(watch)), None)
         if self._unsynced is not None:
@@ -263,14 +250,12 @@ class Stream:
         self._send_control(WatchResponse(watch_id=_NO_WATCH), revision=self._hub.revision)
         return True
 
-    # Parts
-
     def _next_responses(self, watch: Watch) -> list[bytes]:
-        """The next response for this watch; more than one if it is in fragments, none if there is nothing to tell."""
+        """Advance a watch and return its next response, if any. The list has several items only for fragments."""
         if watch.is_closed:
             return []
         feed = watch.feed
-        if watch in feed.waiting:  # it is only here to be told of progress
+        if watch in feed.waiting:  # scheduled only for a progress notification
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
         if watch.next_revision < feed.start_revision or watch.partial.next_row:
             try:
@@ -306,7 +291,7 @@ class Stream:
         return [b"".join((prefix, *encoded))]
 
     def _is_synced(self, watch: Watch) -> bool:
-        """Whether it has received all that the hub has, and begins no later."""
+        """Return whether the watch has received all events and does not start at a future revision."""
         return watch in watch.feed.waiting and watch.next_revision <= self._hub.revision + 1
 
     def _remove(self, watch: Watch) -> None:
@@ -335,14 +320,13 @@ class Stream:
         return self._hub.encode_header(revision) + response.SerializeToString()
 
     def _enqueue_if_ready(self) -> None:
-        """Lets the hub come by, if there is something to look for and a client who wants it."""
         if self._is_ready and not self._is_queued and (self._control_responses or self._due):
             self._is_queued = True
             self._hub.enqueue(self)
 
 
 def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> list[bytes]:
-    """All but the last say that more belongs to them."""
+    """Split events into responses, setting `fragment` on all but the last."""
     fragment_flag = WatchResponse(fragment=True).SerializeToString()
     responses: list[bytes] = []
     part: list[bytes] = []
@@ -358,19 +342,20 @@ def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> li
 
 
 class Hub:
+    """All watches of a node. The driver calls `ingest` after applying changes, and `step` while `has_work`."""
+
     def __init__(self, backend: StateBackend, limits: WatchLimits = WatchLimits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
         self._backend = backend
-        self.revision = backend.store.revision
-        """The feeds have all events up to here."""
-        self._read_end = self.revision + 1  # changes from here on have not been taken in
+        self.revision = backend.store.revision  # the feeds are complete up to this revision
+        self._read_end = self.revision + 1  # the first revision that is not fully ingested
         self._read_row = 0  # where to continue inside revision `_read_end`; 0: at its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
         self._touched: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
         self._pin: Pin | None = None
         self._pinned_until = 0
         self._inbox: deque[Change] = deque()
-        self._inbox_bytes = 0  # of all that came since it was last empty
+        self._inbox_bytes = 0  # total added since the inbox was last empty
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
         self._watch_count = 0
         self._progress_watches: dict[Watch, None] = {}
@@ -380,21 +365,20 @@ class Hub:
         self._history = HistoryCache(backend, limits)
         self._cost = 0
         self._cached_header = (0, b"")
-        # Feeds forget by generations: once a new one is half of what may be kept, the one before it goes.
+        # Feeds are trimmed by generation: when the young one reaches half of the limit, the old one is dropped.
         self._young_feeds: dict[Feed, None] = {}
         self._old_feeds: dict[Feed, None] = {}
         self._young_start = self.revision + 1
         self._young_bytes = 0
 
-    # What the owner does
-
     def open(self, deliver: Callable[[list[bytes]], None]) -> Stream:
+        """Open a stream that passes its encoded responses to `deliver`."""
         return Stream(self, deliver)
 
     def ingest(self) -> None:
-        """After every turn that applied something: what it changed, as long as there is room for it.
+        """Copy newly applied changes to the inbox, up to its limit.
 
-        At once, so that a compaction can never come between a change and those who were waiting for it.
+        Call this right after applying, so that a compaction cannot remove a change before synced watches receive it.
         """
         store = self.store
         if not self._watch_count:
@@ -409,7 +393,7 @@ class Hub:
             self._read()
 
     def step(self) -> bool:
-        """Does some of what there is to do; True if there is more."""
+        """Do a bounded amount of matching and delivery. Return whether work remains."""
         self._cost = 0
         self._cached_header = (0, b"")
         if self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
@@ -429,29 +413,32 @@ class Hub:
 
     @property
     def has_work(self) -> bool:
+        """Whether `step` should be called."""
         return bool(self._inbox or self._woken or self._queue) or self._is_behind
 
     def notify_progress(self) -> None:
-        """Watches that asked for it, and have been sent nothing since the last time, are told how far they are."""
+        """Schedule a notification for each `progress_notify` watch that has been idle since the previous call."""
         for watch in self._progress_watches:
             if watch.is_idle and not watch.progress_due:
                 watch.progress_due = True
                 self._woken.append(watch)
             watch.is_idle = True
 
-    # What streams do
+    # Called by streams
 
     @property
     def store(self) -> Store:
+        """The local state machine."""
         return self._backend.store
 
     @property
     def is_full(self) -> bool:
+        """Whether the node has reached its limit on watches."""
         return self._watch_count >= self.limits.watches_max
 
     @property
     def has_budget(self) -> bool:
-        """Whether this step may go on."""
+        """Whether the current step may build more responses."""
         return self._cost < self.limits.step_responses_max
 
     def charge(self, *, size_bytes: int) -> None:
@@ -459,15 +446,15 @@ class Hub:
         self._cost += size_bytes // _BYTES_PER_COST
 
     def enqueue(self, stream: Stream) -> None:
-        """The stream will be served when it is its turn."""
+        """Queue a stream to be served by `step`."""
         self._queue.append(stream)
 
     def enable_progress(self, watch: Watch) -> None:
-        """It wants to be told of progress from time to time."""
+        """Include a watch in periodic progress notifications."""
         self._progress_watches[watch] = None
 
     def subscribe(self, selection: Selection) -> Feed:
-        """The feed of this selection, for one watch more."""
+        """Register one more watch for `selection`, and return its feed."""
         if not self._watch_count:
             self.ingest()
         self._watch_count += 1
@@ -482,6 +469,7 @@ class Hub:
         return feed
 
     def unsubscribe(self, watch: Watch) -> None:
+        """Unregister a watch, and drop its feed if no other watch uses it."""
         self._watch_count -= 1
         self._progress_watches.pop(watch, None)
         feed = watch.feed
@@ -489,26 +477,32 @@ class Hub:
         feed.watch_count -= 1
         if not feed.watch_count:
             feeds = self._feeds.get(feed.selection.keys)
-            assert feeds is not None, f"nobody knows the feed of {feed.selection}"
+            assert feeds is not None, f"no feed is registered for {feed.selection}"
             del feeds[feed.selection]
             if not feeds:
                 self._feeds.remove(feed.selection.keys)
 
     def request_progress(self, stream: Stream) -> None:
-        """The stream will be asked to tell it after each step, until it could."""
+        """Try to send the stream a progress response, now and after each step until that succeeds."""
         self._progress_requests[stream] = self.store.revision
         self._send_requested_progress()
 
     def remove_stream(self, stream: Stream) -> None:
+        """Drop the pending progress request of a closed stream."""
         self._progress_requests.pop(stream, None)
 
     def read_history(
         self, selection: Selection, revision: int, partial: PartialRevision, *, bytes_max: int
     ) -> tuple[list[bytes], int]:
-        """The selected events of a page from this revision on, and the revision to go on from. Raises Compacted.
+        """Read matching events from one history page, stopping after the revision that reaches `bytes_max`.
 
-        It ends with the revision in which ``bytes_max`` is reached. A revision is never divided: the events of
-        one that is incomplete are kept in `partial` for the next call.
+        A revision is never split: the events of an incomplete one stay in `partial` for the next call.
+
+        Returns:
+            The encoded events from `revision` on, and the revision to continue from.
+
+        Raises:
+            Compacted: If `revision` is no longer available.
         """
         self._cost += _PAGE_COST
         start = (revision, partial.next_row)
@@ -539,15 +533,13 @@ class Hub:
         return encoded, next_revision
 
     def encode_header(self, revision: int) -> bytes:
-        """The beginning of a response: its header, encoded."""
+        """Return an encoded `WatchResponse` with only a header, and charge one response to this step."""
         self._cost += 1
         if self._cached_header[0] != revision:
             cluster_id, member_id, raft_term = self._backend.header_fields()
             header = ResponseHeader(cluster_id=cluster_id, member_id=member_id, raft_term=raft_term, revision=revision)
             self._cached_header = (revision, WatchResponse(header=header).SerializeToString())
         return self._cached_header[1]
-
-    # Parts
 
     @property
     def _is_behind(self) -> bool:
@@ -575,7 +567,7 @@ class Hub:
                 del self._progress_requests[stream]
 
     def _distribute(self) -> None:
-        """Add events to the feeds that want them, and wake the watches if the step ends between two revisions."""
+        """Add events to the matching feeds, and wake their watches if the step ends between two revisions."""
         inbox, containing, store = self._inbox, self._feeds.containing, self.store
         touched, matches_max = self._touched, self.limits.step_matches_max
         matches, revision = 0, self._matched_revision
@@ -619,7 +611,7 @@ class Hub:
         self._young_bytes = 0
 
     def _skip_to(self, revision: int) -> None:
-        """The hub itself fell behind a compaction: the watches find out by themselves what they have missed."""
+        """Skip changes that were compacted before ingestion. Each watch detects the gap when it reads the history."""
         for feeds in self._feeds:
             for feed in feeds.values():
                 self._woken += feed.wake(revision=self.revision + 1)
@@ -627,7 +619,7 @@ class Hub:
         self._restart_at(revision)
 
     def _restart_at(self, revision: int) -> None:
-        """Discard the changes that were taken in, and continue with `revision`."""
+        """Discard the ingested changes and continue with `revision`."""
         self._inbox.clear()
         self._touched.clear()
         self._inbox_bytes = self._read_row = 0

@@ -1,9 +1,8 @@
-"""Finds the intervals that hold a key, among very many.
+"""An interval tree that finds the watched key ranges containing a given key.
 
-An interval of one key is found by its key. The others are in a treap: a binary search tree, ordered by start and end,
-whose shape comes from a random number per node, and each node of which knows how far its subtree reaches. So a look-up
-leaves out whole subtrees that end before the key: it costs O(log n) and as much again for each interval that it finds.
-Adding and removing cost O(log n), in whatever order intervals come and go.
+Single keys are kept in a dictionary. Ranges are kept in a treap ordered by (start, end), in which each node stores the
+largest end in its subtree so that a lookup can skip subtrees. Insertion and removal take O(log n) expected time, and a
+lookup takes O(log n) per result.
 """
 
 from collections.abc import Iterator
@@ -14,11 +13,11 @@ from kvstore.state.validation import Interval
 T = TypeVar("T")
 
 _End = tuple[bool, bytes]
-"""Orders the ends of intervals: no end is beyond every key."""
+"""Sort key of an interval's end: (is unbounded, end key)."""
 
 
 class IntervalTree(Generic[T]):
-    """One item per interval."""
+    """Maps key intervals to items."""
 
     def __init__(self) -> None:
         self._items: dict[Interval, T] = {}
@@ -29,15 +28,15 @@ class IntervalTree(Generic[T]):
         return len(self._items)
 
     def __iter__(self) -> Iterator[T]:
-        """All items, in the order in which they were added."""
         return iter(self._items.values())
 
     def get(self, span: Interval) -> T | None:
-        """The item of exactly this interval."""
+        """Return the item of exactly this interval, if any."""
         return self._items.get(span)
 
     def add(self, span: Interval, item: T) -> None:
-        assert span not in self._items, f"{span} is there already"
+        """Add an interval that is not in the tree yet."""
+        assert span not in self._items, f"duplicate interval {span}"
         self._items[span] = item
         if _is_one_key(span):
             self._keys[span.start] = item
@@ -45,6 +44,7 @@ class IntervalTree(Generic[T]):
             self._ranges = _insert(self._ranges, _Node(span, item))
 
     def remove(self, span: Interval) -> None:
+        """Remove an interval that is in the tree."""
         del self._items[span]
         if _is_one_key(span):
             del self._keys[span.start]
@@ -52,7 +52,7 @@ class IntervalTree(Generic[T]):
             self._ranges = _remove(self._ranges, _order(span))
 
     def containing(self, key: bytes) -> list[T]:
-        """The items of all intervals that hold the key."""
+        """Return the items of all intervals that contain `key`."""
         item = self._keys.get(key)
         found = [] if item is None else [item]
         if self._ranges is None:
@@ -86,15 +86,12 @@ class _Node(Generic[T]):
     def __init__(self, span: Interval, item: T) -> None:
         self.order = _order(span)
         self.item = item
-        self.priority = hash(
-            span
-        )  # Python salts the hashes of bytes: nobody can choose keys that make a list of the tree
+        self.priority = hash(span)  # hashes of bytes are salted, so clients cannot unbalance the tree
         self.max_end = self.order[1]
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None
 
     def update_max_end(self) -> "_Node[T]":
-        """Itself, once it knows again how far its subtree reaches."""
         max_end = self.order[1]
         for child in (self.left, self.right):
             if child is not None and child.max_end > max_end:
@@ -117,7 +114,7 @@ def _insert(tree: "_Node[T] | None", node: "_Node[T]") -> "_Node[T]":
 
 
 def _remove(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "_Node[T] | None":
-    assert tree is not None, f"{order} is not there"
+    assert tree is not None, f"interval {order} is not in the tree"
     if tree.order == order:
         return _merge(tree.left, tree.right)
     if order < tree.order:
@@ -128,7 +125,7 @@ def _remove(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "_Node[T] | N
 
 
 def _split(tree: "_Node[T] | None", order: tuple[bytes, _End]) -> "tuple[_Node[T] | None, _Node[T] | None]":
-    """What comes before ``order``, and what comes after."""
+    """Split a tree into the nodes before `order` and the rest."""
     if tree is None:
         return None, None
     if tree.order < order:

@@ -1,14 +1,9 @@
-"""How long watches rest between two steps, so that the event loop has time for everybody else. No clock.
+"""etcd's Watch service: connects gRPC streams to the hub and paces the hub's steps.
 
-They rest for as long as a step kept the processor busy, and so take half of the loop's time at most. That is too much
-for writers when one event wakes thousands of watches: so while somebody writes, a step that could not hand out all that
-was due is followed by a pause. The last of ten thousand watches hears of it two seconds later, and the writers do not
-notice. Where fewer watch than a step can serve, or nobody writes, nothing comes later than it must.
-
-The Watch service: streams of requests and responses around the hub.
-
-After each step of the hub the loop does its other work for as long as ``pace`` says. What happens meanwhile goes into
-the same responses.
+After each step the service pauses for as long as the step used the CPU, so watches take at most half of the event
+loop. That would still slow down writers when one event wakes thousands of watches. While writes are arriving, a step
+that exhausts its budget is therefore followed by at least `PAUSE_S`. The last of 10,000 watches then receives an event
+about two seconds late.
 """
 
 import asyncio
@@ -29,7 +24,7 @@ _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecon
 
 
 def step_delay_s(*, step_cpu_s: float, budget_spent: bool, had_writes: bool) -> float:
-    """After a step. ``was_full``: it handed out as much as a step may; ``was_written``: since the step before it."""
+    """Return the pause after a step. `had_writes` is whether anything was applied since the previous step."""
     if budget_spent and had_writes:
         return max(step_cpu_s, PAUSE_S)
     return step_cpu_s if step_cpu_s >= _DELAY_MIN_S else 0.0
@@ -47,7 +42,13 @@ class ServerStopped(ApiError):
 
 
 class WatchService(Service):
-    """``etcdserverpb.Watch``. All streams belong to one event loop."""
+    """Handler of `etcdserverpb.Watch`.
+
+    Args:
+        backend: The node whose changes are watched.
+        progress_interval_s: Interval between progress notifications to idle watches.
+        cpu_clock: Returns the CPU seconds used by the event loop's thread.
+    """
 
     def __init__(
         self,
@@ -56,7 +57,6 @@ class WatchService(Service):
         progress_interval_s: float = PROGRESS_INTERVAL_S,
         cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
-        """``worked_s``: for how long the loop's thread has kept the processor busy so far."""
         super().__init__(backend)
         self._hub = Hub(backend)
         self._calls: dict[_WatchCall, None] = {}
@@ -68,10 +68,7 @@ class WatchService(Service):
         backend.watch_applied(self._on_applied)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[bytes]:
-        """Encoded ``WatchResponse``s. Goes on after the client has closed its side, while it has watches.
-
-        Raises ApiError.
-        """
+        """Yield encoded `WatchResponse` messages. After a half-close, the stream continues while it has watches."""
         await self._check_call(context)
         if self._progress_timer is None:
             self._progress_timer = asyncio.get_running_loop().call_later(
@@ -95,11 +92,9 @@ class WatchService(Service):
             await asyncio.gather(reader, return_exceptions=True)
 
     def wake(self) -> None:
-        """The hub may have something to do."""
+        """Schedule a step if the hub has work and is not pausing."""
         if self._step_handle is None and self._hub.has_work:
             self._step_handle = asyncio.get_running_loop().call_soon(self._step)
-
-    # Parts
 
     def _on_applied(self) -> None:
         self._had_writes = True
@@ -110,11 +105,11 @@ class WatchService(Service):
         cpu_start_s = self._cpu_clock()
         try:
             self._hub.step()
-        except Exception as error:  # a damaged state, or a fault: whoever watches goes on elsewhere
+        except Exception as error:  # corruption or a bug: end all streams, so that clients resume elsewhere
             self._hub = Hub(self._backend)
             for call in list(self._calls):
                 call.fail(error)
-        # By the time that this is called, what the step handed out is on its way.
+        # Measure in a later callback, so that the CPU time includes sending the step's responses.
         self._step_handle = asyncio.get_running_loop().call_soon(self._pause, cpu_start_s)
 
     def _pause(self, cpu_start_s: float) -> None:
@@ -144,7 +139,7 @@ class WatchService(Service):
 
 
 class _WatchCall:
-    """A stream of the hub, between a client's requests and the responses that it is ready to take."""
+    """Adapts the callbacks of a hub `Stream` to the async iterators of one Watch RPC."""
 
     def __init__(self, service: WatchService, hub: Hub) -> None:
         self._service = service
@@ -155,7 +150,7 @@ class _WatchCall:
         self._drained = asyncio.Event()
 
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
-        """What the client wants, until it closes its side or this node stops."""
+        """Process requests until the client half-closes or the server stops."""
         stream, count = self.stream, 0
         async for request in requests:
             match request.WhichOneof("request_union"):
@@ -166,7 +161,7 @@ class _WatchCall:
                 case "progress_request":
                     stream.request_progress()
                 case _:
-                    pass  # a kind that a newer client knows: as in etcd, the stream goes on
+                    pass  # like etcd, ignore request types of newer clients
             self._service.wake()
             count += 1
             if not count % _REQUESTS_PER_YIELD:
@@ -189,7 +184,7 @@ class _WatchCall:
             self._waiter.set_result(None)
 
     async def next_responses(self) -> list[bytes] | None:
-        """The next responses; None once there will be none. Raises what ended the conversation."""
+        """Wait for the next responses. Return None at the end of the stream, or raise the error that ended it."""
         if self._error is not None:
             raise self._error
         if self._is_finished:

@@ -1,4 +1,4 @@
-"""HTTP/1.1 on the clients' port: the same services in JSON, and pages for probes and monitoring."""
+"""HTTP/1.1 on the client port: etcd's JSON gateway, health probes and metrics."""
 
 from kvstore.frontend.gateway.connection import HttpConnection, json_routes
 from kvstore.frontend.gateway.json_codec import Converter

@@ -1,10 +1,8 @@
-"""Where each method is in the JSON API: etcd's own paths, under ``/v3`` and its older names.
+"""The server side of an HTTP/1.1 connection, with the routes of etcd's JSON gateway.
 
-One client that speaks HTTP/1.1: a request at a time, answered in JSON.
-
-h11 reads and writes the protocol, strictly: what two readers could take for two different requests is refused, and the
-connection closed. A request has to come whole and soon, and the next is answered once the client has read. Streams take
-the JSON values of the body as their requests, and answer in chunks, each one JSON object with its line's end.
+Requests are handled one at a time, each after the previous response has drained. Ambiguous framing closes the
+connection, to prevent request smuggling. A streaming method takes the JSON values in the body as its requests and
+responds with chunked, newline-delimited JSON.
 """
 
 import asyncio
@@ -73,13 +71,9 @@ def json_routes(methods: Mapping[str, Method]) -> dict[str, Method]:
 
 logger = logging.getLogger(__name__)
 
-BODY_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX
-"""The largest message, and what base64 and names add to it."""
-
+BODY_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX  # allows for base64 and field names
 HEAD_BYTES_MAX: Final = 64 << 10
-_RECEIVED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
-"""Of a request, and of those that came before their turn."""
-
+_RECEIVED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX  # the current request plus pipelined ones
 REQUEST_TIMEOUT_S: Final = 30.0
 IDLE_TIMEOUT_S: Final = 300.0
 
@@ -94,7 +88,7 @@ _AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encod
 
 
 class HttpConnection(asyncio.Protocol):
-    """``gone`` is called when the connection has ended."""
+    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends."""
 
     def __init__(
         self,
@@ -125,41 +119,39 @@ class HttpConnection(asyncio.Protocol):
         self._can_write.set()
         self._closed: asyncio.Future[None] = self._loop.create_future()
 
-    # The end
-
     def half_close_streams(self) -> None:
-        """Those of JSON have their requests from the start; their handlers know that the server stops."""
+        """Do nothing: a JSON stream has received all of its requests before it starts."""
 
     def close(self) -> None:
-        """After the answer that is on its way."""
+        """Close an idle connection for shutdown. A busy one closes itself after its response."""
         if self._handler_task is None and self._transport is not None:
             self._transport.close()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
-        """Returns when nothing is left of it; cuts it off when the time is up."""
+        """Wait until the connection and its handler have ended, aborting them after `timeout_s`."""
         await asyncio.wait((self._closed,), timeout=timeout_s)
         if self._transport is not None:
             self._transport.abort()
         await asyncio.wait((self._closed, *((self._handler_task,) if self._handler_task else ())))
 
     def abort(self) -> None:
-        """At once, with all that waits for it."""
+        """Close the connection and discard its buffers."""
         assert self._transport is not None
         self._transport.abort()
 
     evict = abort
 
     def idle_since(self) -> float | None:
-        """Return the loop time of the last request, or None while one is being answered."""
+        """Return the loop time of the last request, or None while one is in progress."""
         assert self._transport is not None
         return None if self._handler_task or self._transport.get_write_buffer_size() else self._last_request_at
 
-    # The socket
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's are none by descent
+        """Store the transport."""
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
 
     def data_received(self, data: bytes) -> None:
+        """Parse received bytes, or abort the connection if they exceed its buffer limit."""
         if not self._receive_budget.add(len(data)) or self._receive_budget.bytes > _RECEIVED_BYTES_MAX:
             self._give_up()
             return
@@ -175,20 +167,23 @@ class HttpConnection(asyncio.Protocol):
         self._read()
 
     def eof_received(self) -> bool:
-        """Who closes its side may still wait for an answer; a stream would go on for nobody."""
+        """Stay open after a half-close only to send a unary response. A stream might never end."""
         self._http.receive_data(b"")
         self._read()
         return self._handler_task is not None and not self._is_streaming
 
     def pause_writing(self) -> None:
+        """Hold back responses while the socket's write buffer is full."""
         self._can_write.clear()
         self._report_buffered()
 
     def resume_writing(self) -> None:
+        """Continue sending responses."""
         self._can_write.set()
         self._report_buffered()
 
     def connection_lost(self, _error: Exception | None) -> None:
+        """Release the buffers and cancel the running handler."""
         self._timer.cancel()
         self._receive_budget.add(-self._receive_budget.bytes)
         self._dispatcher.buffers.update(self, 0)
@@ -198,7 +193,6 @@ class HttpConnection(asyncio.Protocol):
         self._on_closed()
 
     def _report_buffered(self) -> None:
-        """What it has not ended, or not read."""
         assert self._transport is not None
         unread_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
         self._dispatcher.buffers.update(self, self._receive_budget.bytes + unread_bytes)
@@ -211,10 +205,8 @@ class HttpConnection(asyncio.Protocol):
         self._timer.cancel()
         self._timer = self._loop.call_later(seconds, self._give_up)
 
-    # Requests
-
     def _read(self) -> None:
-        """Until there is a whole request, or nothing more to read."""
+        """Process parser events until a request is complete or more input is needed."""
         while self._handler_task is None:
             try:
                 event = self._http.next_event()
@@ -242,20 +234,18 @@ class HttpConnection(asyncio.Protocol):
                         return
                 case h11.EndOfMessage():
                     self._timer.cancel()
-                    assert self._request is not None, "it began"
-                    answering = self._handle_request(self._request, bytes(self._body))
-                    self._handler_task = self._loop.create_task(answering)
+                    assert self._request is not None, "end of message without a request"
+                    self._handler_task = self._loop.create_task(self._handle_request(self._request, bytes(self._body)))
                     self._body.clear()
                 case h11.ConnectionClosed():
                     self._close_transport()
                     return
-                case _:  # more has to come, or the answer comes first
+                case _:  # h11.NEED_DATA or h11.PAUSED
                     if self._http.they_are_waiting_for_100_continue:
                         self._send(h11.InformationalResponse(status_code=100, headers=[]))
                     return
 
     def _reject_and_close(self, response: HttpResponse) -> None:
-        """What cannot be understood, or is too much: the rest of it will not be read."""
         if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             self._send_response(response)
         self._close_transport()
@@ -293,7 +283,6 @@ class HttpConnection(asyncio.Protocol):
         self._start_next_request()
 
     def _start_next_request(self) -> None:
-        """To the next request, which may be here already."""
         if self._dispatcher.stopping.done() or self._http.our_state is not h11.DONE:
             self._close_transport()
             return
@@ -317,7 +306,7 @@ class HttpConnection(asyncio.Protocol):
         try:
             requests = await self._converter.decode_requests(body, method)
             if len(requests) != 1:
-                raise ApiError(Code.INVALID_ARGUMENT, f"{len(requests)} values in the body, where one is expected")
+                raise ApiError(Code.INVALID_ARGUMENT, f"expected one JSON value in the body, got {len(requests)}")
             response = await self._admission.call_unary(method, requests[0], len(body), context)
             return HttpResponse(200, _JSON, await self._converter.encode_message(response))
         except Exception as error:
@@ -349,8 +338,6 @@ class HttpConnection(asyncio.Protocol):
             self._send(_head(200, _JSON))
         self._send(h11.EndOfMessage())
 
-    # Answers
-
     def _send_response(self, response: HttpResponse) -> None:
         head = _head(response.status, response.content_type, len(response.body))
         if self._request is not None and self._request.method == b"HEAD":
@@ -359,7 +346,6 @@ class HttpConnection(asyncio.Protocol):
             self._send(head, h11.Data(data=response.body), h11.EndOfMessage())
 
     def _send(self, *events: h11.Event) -> None:
-        """In one piece."""
         assert self._transport is not None
         data = b"".join(self._http.send(event) or b"" for event in events)
         if not self._transport.is_closing():  # uvloop raises otherwise
@@ -368,7 +354,7 @@ class HttpConnection(asyncio.Protocol):
 
 @lru_cache(maxsize=256)
 def _head(status: int, content_type: str, length: int | None = None) -> h11.Response:
-    """Of an answer. Without a length, what follows goes in chunks."""
+    """Build a response head. Without a length, the body uses chunked encoding."""
     headers = [("Content-Type", content_type), ("X-Content-Type-Options", "nosniff")]
     if length is not None:
         headers.append(("Content-Length", str(length)))
@@ -381,7 +367,7 @@ async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:
 
 
 def _context(request: h11.Request, dispatcher: Dispatcher, converter: Converter) -> Context:
-    """Metadata come as etcd's gateway takes them: ``Grpc-Metadata-…``, and ``Authorization``."""
+    """Build a call context. As in etcd's gateway, `Grpc-Metadata-*` and `Authorization` headers become metadata."""
     metadata = []
     for name, value in request.headers:
         key = name.decode("ascii").removeprefix("grpc-metadata-")

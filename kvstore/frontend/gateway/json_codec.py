@@ -1,13 +1,9 @@
-"""Messages as JSON text, by protobuf's own mapping as etcd uses it.
+"""Conversion between protobuf messages and JSON, compatible with etcd's gateway.
 
-Names are those of the ``.proto`` files. 64-bit integers go out as strings, bytes as base64, enums by name, and what is
-zero is left out: a lease's ``"TTL": "0"`` would say that it lives. What comes in may be written in any way that the
-mapping knows, and fields that nobody knows are ignored. Values that nobody knows are not: protobuf's parser passes over
-them in silence, and a comparison by ``"GREATR"`` would be one for equality.
-
-JSON in and out, without holding up the event loop: what is large is converted in a thread, one text at a time.
-
-protobuf's mapping is written in Python: a large request takes seconds, in which a leader would have to be silent.
+Output uses the `.proto` field names, strings for 64-bit integers, base64 for bytes and names for enums. Zero values are
+omitted; clients would take `"TTL": "0"` to mean that a lease still exists. Input may use any form of the proto3 JSON
+mapping, and unknown fields are ignored. Unknown enum names and invalid base64 are rejected, because protobuf's parser
+drops them silently: a comparison with `"GREATR"` would test for equality.
 """
 
 import asyncio
@@ -39,25 +35,25 @@ _HTTP_STATUS: Final = {
     Code.UNAVAILABLE: 503,
     Code.UNAUTHENTICATED: 401,
 }
-"""As etcd's gateway has it; 500 for all others."""
 
-VALUES_MAX: Final = 1024
-"""In one body."""
+VALUES_MAX: Final = 1024  # JSON values in one request body
 
 _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
-_BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)
-"""Either alphabet; ends of lines are allowed, as by etcd."""
-
+_BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
 _decoder: Final = json.JSONDecoder()
 
 
 def encode_message(message: Message) -> bytes:
-    """One line, without its end."""
+    """Encode a message as one line of JSON, without a trailing newline."""
     return _dump(json_format.MessageToDict(message, preserving_proto_field_name=True))
 
 
 def decode_requests(body: bytes, method: Method) -> list[Message]:
-    """One message per JSON value; an empty body is an empty message. Raises ApiError."""
+    """Decode one request per JSON value in `body`. An empty body is one empty request.
+
+    Raises:
+        ApiError: If the body is invalid or has more than `VALUES_MAX` values.
+    """
     requests: list[Message] = []
     try:
         text, position = body.decode("utf-8"), 0
@@ -69,12 +65,12 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
             requests.append(json_format.ParseDict(value, method.request_class(), ignore_unknown_fields=True))
     except (json_format.ParseError, AttributeError, TypeError, ValueError, RecursionError) as error:
         name = method.request_class.__name__
-        raise ApiError(Code.INVALID_ARGUMENT, f"the body is no {name} in JSON: {error}") from None
+        raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON for {name}: {error}") from None
     return requests or [method.request_class()]
 
 
 def _check(value: object, descriptor: Any) -> None:
-    """Raises ValueError for text that protobuf's parser would drop, or drop parts of. ``kind`` is a descriptor."""
+    """Raise ValueError for enum names and base64 text that protobuf's parser would silently drop."""
     if not isinstance(value, dict):
         raise ValueError("an object is expected")
     fields = _checked_fields(descriptor)
@@ -91,7 +87,7 @@ def _check(value: object, descriptor: Any) -> None:
 
 @cache
 def _checked_fields(descriptor: Any) -> dict[str, Any]:
-    """What messages, enums and bytes are made of, by both names that JSON may call them: a descriptor, or a pattern."""
+    """Map both JSON names of each field to its descriptor (messages) or a pattern of valid text (enums, bytes)."""
     fields: dict[str, Any] = {}
     for field in descriptor.fields:
         if field.enum_type is not None:
@@ -104,16 +100,17 @@ def _checked_fields(descriptor: Any) -> dict[str, Any]:
 
 
 def http_status(api_error: ApiError) -> int:
+    """Return the HTTP status that etcd's gateway uses for the error's gRPC code."""
     return _HTTP_STATUS.get(api_error.code, 500)
 
 
 def encode_error(api_error: ApiError) -> bytes:
-    """As etcd's gateway says it: the text twice, and gRPC's number."""
+    """Encode the error of a unary call in etcd's format, which repeats the message."""
     return _dump({"error": api_error.message, "message": api_error.message, "code": api_error.code.value})
 
 
 def encode_stream_error(api_error: ApiError) -> bytes:
-    """The last object of a stream."""
+    """Encode the error that ends a stream."""
     code, http_code = api_error.code.value, http_status(api_error)
     return _dump({"error": {"grpc_code": code, "http_code": http_code, "message": api_error.message}})
 
@@ -129,7 +126,10 @@ Result = TypeVar("Result")
 
 
 class Converter:
-    """That of a server: all its clients wait in one line."""
+    """Converts large messages in one worker thread that all connections share.
+
+    Protobuf's JSON mapping is pure Python and can take seconds. On the event loop it would delay heartbeats.
+    """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="json")
@@ -140,10 +140,11 @@ class Converter:
         return self._queued_bytes <= _QUEUED_BYTES_MAX
 
     async def decode_requests(self, body: bytes, method: Method) -> list[Message]:
-        """Raises ApiError."""
+        """Run `decode_requests` without blocking the event loop."""
         return await self._run(len(body), lambda: decode_requests(body, method))
 
     async def encode_message(self, message: Message) -> bytes:
+        """Run `encode_message` without blocking the event loop."""
         return await self._run(message.ByteSize(), lambda: encode_message(message))
 
     async def _run(self, size: int, work: Callable[[], Result]) -> Result:

@@ -39,7 +39,7 @@ class HttpResponse(NamedTuple):
 
 
 class Probes:
-    """Answers GET requests.
+    """Serves the GET endpoints.
 
     Args:
         methods: The API's methods by path. They are looked up for every probe, because the server can suspend them.
@@ -60,7 +60,7 @@ class Probes:
         }
 
     async def get(self, path: str, query: str) -> HttpResponse | None:
-        """Return the page at `path`, or None if there is none."""
+        """Return the response for `path`, or None if there is no such endpoint."""
         parameters = parse_qs(query, keep_blank_values=True)
         excluded, verbose = parameters.get("exclude", []), "verbose" in parameters
         match path.split("/"):

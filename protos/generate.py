@@ -24,20 +24,20 @@ def main() -> int:
         return 0 if check else 1
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
-        wanted = contents(Path(scratch))
-    present = contents(HERE)
-    stale = sorted(name for name in wanted.keys() | present.keys() if wanted.get(name) != present.get(name))
+        expected = contents(Path(scratch))
+    actual = contents(HERE)
+    stale = sorted(name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name))
     for name in stale:
-        change = "is missing" if name not in present else "has no .proto file" if name not in wanted else "differs"
+        change = "is missing" if name not in actual else "has no .proto file" if name not in expected else "differs"
         print(f"protos/{name} {change}")
-        if not check and name in wanted:
-            (HERE / name).write_bytes(wanted[name])
+        if not check and name in expected:
+            (HERE / name).write_bytes(expected[name])
         elif not check:
             (HERE / name).unlink()
     if stale and check:
         print(f"run make protos (grpcio-tools {metadata.version('grpcio-tools')})")
         return 1
-    print(f"{len(wanted)} generated modules are up to date")
+    print(f"{len(expected)} generated modules are up to date")
     return 0
 
 

@@ -7,7 +7,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeVar
 
-from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 from kvproto.status import Code
@@ -16,10 +15,20 @@ from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
-_LEADER_KEY = "hasleader"
-_LEADER_VALUE = "true"
-_CLUSTER_ID_KEY = "kvstore-cluster-id"
-_FAIL_FAST = ("kvstore-fail-fast", "true")
+REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
+DEADLINE_CHECK_S: Final = 0.02
+NO_LEADER_DELAY_S: Final = 0.5
+
+_CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
+_BUSY_GRACE_S: Final = 2.0  # time for the calls that queued behind a long apply to complete after it
+_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
+_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
+_UNPACED_UNITS: Final = 64  # a read this cheap costs about as much as any request and is not charged to the budget
+_YIELD_PASSES: Final = 16
+_YIELD_MAX_S: Final = 0.05
+_GC_STEP_ROWS: Final = 1000
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -46,7 +55,7 @@ class Context:
             ApiError: If the metadata value is not hexadecimal.
         """
         for key, value in self.metadata:
-            if key == _CLUSTER_ID_KEY:
+            if key == "kvstore-cluster-id":
                 try:
                     return int(value, 16)
                 except ValueError:
@@ -58,21 +67,14 @@ class Context:
     def requires_leader(self) -> bool:
         """Whether the client wants an error if no leader gets elected. As in etcd, the first value counts."""
         for key, value in self.metadata:
-            if key == _LEADER_KEY:
-                return value == _LEADER_VALUE
+            if key == "hasleader":
+                return value == "true"
         return False
 
     @property
     def fails_fast(self) -> bool:
         """Whether a client that requires a leader would rather try another node than wait for an election."""
-        return _FAIL_FAST in self.metadata
-
-
-DEADLINE_CHECK_S: Final = 0.02
-_BUSY_GRACE_S: Final = 2.0
-"""Time for the calls that queued behind a long apply to complete after it."""
-
-T = TypeVar("T")
+        return ("kvstore-fail-fast", "true") in self.metadata
 
 
 class Deadlines:
@@ -107,12 +109,9 @@ class Deadlines:
         try:
             return await awaitable
         except BaseException as error:
-            # As asyncio.timeout does: this cancellation was ours, unless there is another one.
-            if (
-                task not in self._deadlines
-                and task.uncancel() <= cancelling
-                and isinstance(error, asyncio.CancelledError)
-            ):
+            # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
+            timed_out = task not in self._deadlines and task.uncancel() <= cancelling
+            if timed_out and isinstance(error, asyncio.CancelledError):
                 raise TimeoutError from None
             raise
         finally:
@@ -135,68 +134,45 @@ class Deadlines:
             self._is_scheduled = False
 
 
-NO_LEADER_DELAY_S: Final = 0.5
-
-
 class NoLeaderMonitor:
-    """Belongs to the event loop that it is made in, and watches as long as ``port`` lives."""
+    """Detects that the node has had no leader for so long that it is probably partitioned or has lost its quorum.
+
+    Args:
+        backend: The node to monitor.
+        waits_for_election: Wait for the node's election grace period instead of `NO_LEADER_DELAY_S`.
+    """
 
     def __init__(self, backend: Backend, *, waits_for_election: bool = False) -> None:
-        """With `waits_for_election`, the delay is the node's election grace period instead of `VACANT_AFTER_S`."""
+        self.is_leaderless = False
         self._waits_for_election = waits_for_election
         self._backend = backend
         self._timer: asyncio.TimerHandle | None = None
-        self._vacant = asyncio.Event()
-        self._subscribers: dict[object, Callable[[], None]] = {}
+        self._subscribers: dict[object, Callable[[], object]] = {}
         backend.watch_leadership(self._on_leadership_change)
         self._on_leadership_change()
 
-    @property
-    def is_leaderless(self) -> bool:
-        return self._vacant.is_set()
-
-    async def wait(self) -> None:
-        """Returns once it is long, at once if it is."""
-        await self._vacant.wait()
-
-    def subscribe(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """``became_long`` is called each time, until the returned function is."""
-        watcher = object()
-        self._subscribers[watcher] = callback
-
-        def stop() -> None:
-            self._subscribers.pop(watcher, None)
-
-        return stop
+    def subscribe(self, callback: Callable[[], object]) -> Callable[[], object]:
+        """Call `callback` each time `is_leaderless` becomes True. Return a function that unsubscribes."""
+        key = object()
+        self._subscribers[key] = callback
+        return lambda: self._subscribers.pop(key, None)
 
     def _on_leadership_change(self) -> None:
         status = self._backend.status()
         if status.leader is not None:
-            self._vacant.clear()
+            self.is_leaderless = False
             if self._timer is not None:
                 self._timer.cancel()
                 self._timer = None
-        elif self._timer is None and not self._vacant.is_set():
+        elif self._timer is None and not self.is_leaderless:
             delay_s = status.election_grace_s if self._waits_for_election else NO_LEADER_DELAY_S
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timeout)
 
     def _on_timeout(self) -> None:
         self._timer = None
-        self._vacant.set()
+        self.is_leaderless = True
         for callback in list(self._subscribers.values()):
             callback()
-
-
-REQUEST_TIMEOUT_S: Final = 7.0
-_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
-_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
-_UNPACED_UNITS: Final = 64
-"""A read this cheap costs about as much as handling any request, and does not use up the shared budget."""
-_YIELD_PASSES: Final = 16
-_YIELD_MAX_S: Final = 0.05
-_GC_STEP_ROWS: Final = 1000
-_CLIENT_TIMEOUT_FRACTION: Final = 0.95
-"""Of the client's time: the rest is for the way back."""
 
 
 class _Response(Protocol):
@@ -277,8 +253,10 @@ class Service:
         finally:
             stop_watching()
 
-    async def _write(self, entry: Entry, context: Context) -> Message:
-        return await self._with_deadline(self._backend.write(entry), context)
+    async def _write(self, entry: Entry, response_class: type[ResponseT], context: Context) -> ResponseT:
+        response = await self._with_deadline(self._backend.write(entry), context)
+        assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
+        return self._fill_header(response)
 
     async def _read_barrier(self, context: Context) -> None:
         await self._with_deadline(self._backend.read_barrier(), context)
@@ -313,8 +291,7 @@ class Service:
         finally:
             unsubscribe()
 
-    def _on_no_leader(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """``tell`` is called whenever nobody has led for long, until the returned function is."""
+    def _on_no_leader(self, callback: Callable[[], None]) -> Callable[[], object]:
         if self._no_leader is None:
             self._no_leader = NoLeaderMonitor(self._backend, waits_for_election=True)
         return self._no_leader.subscribe(callback)

@@ -1,30 +1,14 @@
 """etcd's Cluster service. Members come from the Paxos configuration; each publishes its own name and URLs."""
 
+from typing import NoReturn
+
 from kvproto.command_pb2 import PublishMember
-from kvproto.etcd.rpc_pb2 import (
-    Member,
-    MemberAddRequest,
-    MemberAddResponse,
-    MemberListRequest,
-    MemberListResponse,
-    MemberPromoteRequest,
-    MemberPromoteResponse,
-    MemberRemoveRequest,
-    MemberRemoveResponse,
-    MemberUpdateRequest,
-    MemberUpdateResponse,
-)
+from kvproto.etcd.rpc_pb2 import Member, MemberListRequest, MemberListResponse
 from kvproto.status import Code
 
 from kvstore.api.backend import ConfiguredMember
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
-
-
-class MembershipChangeUnsupported(ApiError):
-    def __init__(self) -> None:
-        message = "kvstore: members cannot be changed yet: a cluster keeps those that it was formed of"
-        super().__init__(Code.UNIMPLEMENTED, message)
 
 
 class ClusterService(Service):
@@ -43,17 +27,9 @@ class ClusterService(Service):
         response.header.revision = store.revision
         return self._fill_header(response)
 
-    async def member_add(self, _request: MemberAddRequest, _context: Context) -> MemberAddResponse:
-        raise MembershipChangeUnsupported
-
-    async def member_remove(self, _request: MemberRemoveRequest, _context: Context) -> MemberRemoveResponse:
-        raise MembershipChangeUnsupported
-
-    async def member_update(self, _request: MemberUpdateRequest, _context: Context) -> MemberUpdateResponse:
-        raise MembershipChangeUnsupported
-
-    async def member_promote(self, _request: MemberPromoteRequest, _context: Context) -> MemberPromoteResponse:
-        raise MembershipChangeUnsupported
+    async def change_members(self, _request: object, _context: Context) -> NoReturn:
+        """Reject MemberAdd, MemberRemove, MemberUpdate and MemberPromote, which are not implemented."""
+        raise ApiError(Code.UNIMPLEMENTED, "kvstore: members cannot be changed yet; membership is fixed at bootstrap")
 
 
 def _member(configured: ConfiguredMember, published: PublishMember | None) -> Member:

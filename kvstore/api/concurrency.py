@@ -55,6 +55,12 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
 
+WAITERS_MAX: Final = 1024
+_IMPLICIT_LEASE_TTL_S: Final = 60
+_RENEW_EVERY_S: Final = 20.0
+_DEQUEUE_RETRY_S: Final = 0.1
+_NOPUT: Final = WatchCreateRequest.NOPUT
+
 
 async def _watch_events(
     watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context
@@ -74,13 +80,6 @@ async def _watch_events(
                 return
             if response.events:
                 yield response
-
-
-WAITERS_MAX: Final = 1024
-_IMPLICIT_LEASE_TTL_S: Final = 60
-_RENEW_EVERY_S: Final = 20.0
-_DEQUEUE_RETRY_S: Final = 0.1
-_NOPUT: Final = WatchCreateRequest.NOPUT
 
 
 class KeyDeleted(ApiError):
@@ -270,25 +269,6 @@ class LockService:
         return UnlockResponse(header=response.header)
 
 
-class ElectionNoLeader(ApiError):
-    """Nobody stands in this election."""
-
-    def __init__(self) -> None:
-        super().__init__(Code.NOT_FOUND, "election: no leader")
-
-
-class ElectionNotLeader(ApiError):
-    """This leadership has ended."""
-
-    def __init__(self) -> None:
-        super().__init__(Code.FAILED_PRECONDITION, "election: not leader")
-
-
-class LeaderKeyMissing(ApiError):
-    def __init__(self) -> None:
-        super().__init__(Code.INVALID_ARGUMENT, '"leader" field must be provided')
-
-
 class ElectionService:
     """Handlers of `v3electionpb.Election`. These elections are among clients and unrelated to the Paxos leader."""
 
@@ -308,7 +288,7 @@ class ElectionService:
         put = PutRequest(key=leader.key, value=request.value, lease=leader.lease)
         response = await self._txn_if_leader(leader, RequestOp(request_put=put), context)
         if not response.succeeded:
-            raise ElectionNotLeader
+            raise ApiError(Code.FAILED_PRECONDITION, "election: not leader")
         return ProclaimResponse(header=response.header)
 
     async def resign(self, request: ResignRequest, context: Context) -> ResignResponse:
@@ -323,7 +303,7 @@ class ElectionService:
         query.sort_order, query.sort_target, query.limit = RangeRequest.ASCEND, RangeRequest.CREATE, 1
         response = await self._kv.range(query, context)
         if not response.kvs:
-            raise ElectionNoLeader
+            raise ApiError(Code.NOT_FOUND, "election: no leader")
         return LeaderResponse(header=response.header, kv=response.kvs[0])
 
     async def observe(self, requests: AsyncIterator[LeaderRequest], context: Context) -> AsyncIterator[LeaderResponse]:
@@ -357,7 +337,7 @@ class ElectionService:
 
     async def _txn_if_leader(self, leader: LeaderKey, operation: RequestOp, context: Context) -> TxnResponse:
         if not leader.key:
-            raise LeaderKeyMissing
+            raise ApiError(Code.INVALID_ARGUMENT, '"leader" field must be provided')
         key_exists = Compare(target=Compare.CREATE, key=leader.key, create_revision=leader.rev)
         return await self._kv.txn(TxnRequest(compare=[key_exists], success=[operation]), context)
 

@@ -22,7 +22,6 @@ from kvproto.etcd.rpc_pb2 import (
     PutResponse,
     RangeRequest,
     RangeResponse,
-    RequestOp,
     ResponseHeader,
     TxnRequest,
     TxnResponse,
@@ -34,6 +33,12 @@ from kvstore.state import txn_is_readonly
 from kvstore.state.errors import RequestRejected
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 from kvstore.state.work import Work, finish
+
+BATCH_REQUESTS_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 1 << 20  # a batch is one log entry, which cannot be split across slots
+
+BatchResponses = Iterator[bytes | ApiError]
+"""Each request's encoded response or error, in order. Built lazily, so consume it without yielding to the loop."""
 
 T = TypeVar("T")
 
@@ -65,9 +70,7 @@ class KvService(Service):
             check_size(request)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
-        response = await self._write(Entry(put=request), context)
-        assert isinstance(response, PutResponse), f"a put was answered with {type(response).__name__}"
-        return self._fill_header(response)
+        return await self._write(Entry(put=request), PutResponse, context)
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
         """Delete a key or a range of keys."""
@@ -77,9 +80,7 @@ class KvService(Service):
             check_size(request)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
-        response = await self._write(Entry(delete_range=request), context)
-        assert isinstance(response, DeleteRangeResponse), f"a delete was answered with {type(response).__name__}"
-        return self._fill_header(response)
+        return await self._write(Entry(delete_range=request), DeleteRangeResponse, context)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction. It bypasses the log if no branch can write."""
@@ -97,18 +98,15 @@ class KvService(Service):
             check_size(request)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
-        response = await self._write(Entry(txn=request), context)
-        assert isinstance(response, TxnResponse), f"a transaction was answered with {type(response).__name__}"
-        return self._fill_header(response)
+        return await self._write(Entry(txn=request), TxnResponse, context)
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
         await self._check_call(context)
-        response = await self._write(Entry(compaction=request), context)
-        assert isinstance(response, CompactionResponse), f"a compaction was answered with {type(response).__name__}"
+        response = await self._write(Entry(compaction=request), CompactionResponse, context)
         if request.physical:
             await self._collect_garbage()
-        return self._fill_header(response)
+        return self._fill_header(response)  # the term may have changed meanwhile
 
 
 def _with_capacity_check(work: Work[T], context: Context) -> Work[T]:
@@ -124,30 +122,15 @@ def _is_serializable(request: TxnRequest) -> bool:
     Unlike in etcd, a transaction with only comparisons is linearizable, because the client did not opt out.
     """
     ranges = list(_ranges(request))
-    return bool(ranges) and all(one.serializable for one in ranges)
+    return bool(ranges) and all(read.serializable for read in ranges)
 
 
-def _ranges(request: TxnRequest) -> list[RangeRequest]:
-    """Those of nested transactions included; ``validate`` bounds the depth."""
-    found: list[RangeRequest] = []
-    for branch in (request.success, request.failure):
-        for operation in branch:
-            found += _ranges_of(operation)
-    return found
-
-
-def _ranges_of(operation: RequestOp) -> list[RangeRequest]:
-    if operation.WhichOneof("request") == "request_txn":
-        return _ranges(operation.request_txn)
-    return [operation.request_range]
-
-
-BATCH_REQUESTS_MAX: Final = 256
-BATCH_BYTES_MAX: Final = 1 << 20
-"""Of a bunch, unless a single request is larger: it is one entry of the log, which is never cut."""
-
-BatchResponses = Iterator[bytes | ApiError]
-"""The encoded response to each request, in their order, or its refusal; made as they are taken, which must not wait."""
+def _ranges(request: TxnRequest) -> Iterator[RangeRequest]:
+    for operation in (*request.success, *request.failure):
+        if operation.WhichOneof("request") == "request_txn":
+            yield from _ranges(operation.request_txn)  # `check_txn` has bounded the depth
+        else:
+            yield operation.request_range
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,16 +42,12 @@ class LeaseService(Service):
         await self._check_call(context)
         if not request.ID:
             request.ID = random.SystemRandom().randrange(1, 1 << 63)
-        response = await self._write(Entry(lease_grant=request), context)
-        assert isinstance(response, LeaseGrantResponse), f"a grant was answered with {type(response).__name__}"
-        return self._fill_header(response)
+        return await self._write(Entry(lease_grant=request), LeaseGrantResponse, context)
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
         """Revoke a lease and delete its keys."""
         await self._check_call(context)
-        response = await self._write(Entry(lease_revoke=request), context)
-        assert isinstance(response, LeaseRevokeResponse), f"a revocation was answered with {type(response).__name__}"
-        return self._fill_header(response)
+        return await self._write(Entry(lease_revoke=request), LeaseRevokeResponse, context)
 
     async def keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], context: Context

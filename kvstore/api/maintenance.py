@@ -31,16 +31,6 @@ ETCD_API_VERSION = "3.4.0"
 """The etcd API version reported to clients, which parse and compare it. Not the version of this software."""
 
 
-class NotLeader(ApiError):
-    def __init__(self) -> None:
-        super().__init__(Code.FAILED_PRECONDITION, "etcdserver: not leader")
-
-
-class BadTransferee(ApiError):
-    def __init__(self) -> None:
-        super().__init__(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
-
-
 class MaintenanceService(Service):
     """Handlers of `etcdserverpb.Maintenance`."""
 
@@ -57,36 +47,27 @@ class MaintenanceService(Service):
             raftIndex=status.decided_end,
             raftAppliedIndex=store.applied_end,
             isLearner=status.is_learner,
-            errors=self._troubles(),
+            errors=[NoLeader().message] if status.leader is None else [],
         )
+        for alarm in store.alarms():  # in etcd's format, including the trailing space
+            response.errors.append(f"memberID:{alarm.memberID} alarm:{AlarmType.Name(alarm.alarm)} ")
         response.header.revision = store.revision
         self._fill_header(response)
         response.raftTerm = response.header.raft_term
         return response
 
-    def _troubles(self) -> list[str]:
-        """As etcd words them."""
-        troubles = [] if self._backend.status().leader is not None else [NoLeader().message]
-        return troubles + [
-            f"memberID:{one.memberID} alarm:{AlarmType.Name(one.alarm)} " for one in self._backend.store.alarms()
-        ]
-
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Activate, deactivate or list alarms."""
         await self._check_call(context)
-        if request.action == AlarmRequest.GET:  # a read, because `etcdctl endpoint health` sends it with every probe
-            await self._read_barrier(context)
-            listed = AlarmResponse(
-                alarms=[
-                    alarm
-                    for alarm in self._backend.store.alarms()
-                    if request.memberID in (0, alarm.memberID) and request.alarm in (AlarmType.NONE, alarm.alarm)
-                ]
-            )
-            listed.header.revision = self._backend.store.revision
-            return self._fill_header(listed)
-        response = await self._write(Entry(alarm=request), context)
-        assert isinstance(response, AlarmResponse), f"an alarm was answered with {type(response).__name__}"
+        if request.action != AlarmRequest.GET:
+            return await self._write(Entry(alarm=request), AlarmResponse, context)
+        # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
+        await self._read_barrier(context)
+        response = AlarmResponse()
+        for alarm in self._backend.store.alarms():
+            if request.memberID in (0, alarm.memberID) and request.alarm in (AlarmType.NONE, alarm.alarm):
+                response.alarms.append(alarm)
+        response.header.revision = self._backend.store.revision
         return self._fill_header(response)
 
     async def defragment(self, _request: DefragmentRequest, _context: Context) -> DefragmentResponse:
@@ -137,9 +118,11 @@ class MaintenanceService(Service):
         await self._check_call(context)
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
-            raise NotLeader
-        if not any(one.node_id == request.targetID and not one.is_learner for one in self._backend.configuration()):
-            raise BadTransferee
+            raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
+        if request.targetID not in (
+            member.node_id for member in self._backend.configuration() if not member.is_learner
+        ):
+            raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
         if request.targetID != leader:
             await self._with_deadline(self._backend.move_leader(request.targetID), context)
         return MoveLeaderResponse()

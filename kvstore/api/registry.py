@@ -5,9 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from google.protobuf.message import Message
-from kvproto.etcd import election_pb2 as election
-from kvproto.etcd import lock_pb2 as lock
-from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.api.backend import Backend
@@ -20,6 +18,9 @@ from kvstore.api.maintenance import MaintenanceService
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 from kvstore.state.validation import is_plain_put
+
+ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
+"""The generated module for each of etcd's protobuf packages, in dependency order."""
 
 StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes]]
 """Consumes requests and yields responses, as messages or already encoded. Fails by raising `ApiError`."""
@@ -58,85 +59,45 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
         watch_progress_s: Interval between progress notifications to idle watches.
     """
     kv = KvService(backend)
-    together = BatchedKvService(backend)
-    gets, puts = BatchHandler(is_plain_get, together.get), BatchHandler(is_plain_put, together.put)
+    batched = BatchedKvService(backend)
     maintenance = MaintenanceService(backend)
     cluster = ClusterService(backend)
     watches = WatchService(backend, progress_interval_s=watch_progress_s)
     leases = LeaseService(backend)
-    lines = WaitQueues(backend, kv, leases, watches)
-    locks = LockService(kv, lines)
-    elections = ElectionService(kv, lines, watches)
+    queues = WaitQueues(backend, kv, leases, watches)
+    locks = LockService(kv, queues)
+    elections = ElectionService(kv, queues, watches)
     methods = (
-        Method("/etcdserverpb.KV/Range", kv.range, rpc.RangeRequest, rpc.RangeResponse, batch_handler=gets),
-        Method("/etcdserverpb.KV/Put", kv.put, rpc.PutRequest, rpc.PutResponse, batch_handler=puts),
-        Method("/etcdserverpb.KV/DeleteRange", kv.delete_range, rpc.DeleteRangeRequest, rpc.DeleteRangeResponse),
-        Method("/etcdserverpb.KV/Txn", kv.txn, rpc.TxnRequest, rpc.TxnResponse),
-        Method("/etcdserverpb.KV/Compact", kv.compact, rpc.CompactionRequest, rpc.CompactionResponse),
-        _stream("/etcdserverpb.Watch/Watch", watches.watch, rpc.WatchRequest, rpc.WatchResponse),
-        Method("/etcdserverpb.Lease/LeaseGrant", leases.grant, rpc.LeaseGrantRequest, rpc.LeaseGrantResponse),
-        Method("/etcdserverpb.Lease/LeaseRevoke", leases.revoke, rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse),
-        _stream(
-            "/etcdserverpb.Lease/LeaseKeepAlive",
-            leases.keep_alive,
-            rpc.LeaseKeepAliveRequest,
-            rpc.LeaseKeepAliveResponse,
-        ),
-        Method(
-            "/etcdserverpb.Lease/LeaseTimeToLive",
-            leases.time_to_live,
-            rpc.LeaseTimeToLiveRequest,
-            rpc.LeaseTimeToLiveResponse,
-        ),
-        Method("/etcdserverpb.Lease/LeaseLeases", leases.leases, rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse),
-        Method("/v3lockpb.Lock/Lock", locks.lock, lock.LockRequest, lock.LockResponse),
-        Method("/v3lockpb.Lock/Unlock", locks.unlock, lock.UnlockRequest, lock.UnlockResponse),
-        Method(
-            "/v3electionpb.Election/Campaign", elections.campaign, election.CampaignRequest, election.CampaignResponse
-        ),
-        Method(
-            "/v3electionpb.Election/Proclaim", elections.proclaim, election.ProclaimRequest, election.ProclaimResponse
-        ),
-        Method("/v3electionpb.Election/Leader", elections.leader, election.LeaderRequest, election.LeaderResponse),
-        _stream("/v3electionpb.Election/Observe", elections.observe, election.LeaderRequest, election.LeaderResponse),
-        Method("/v3electionpb.Election/Resign", elections.resign, election.ResignRequest, election.ResignResponse),
-        Method("/etcdserverpb.Maintenance/Status", maintenance.status, rpc.StatusRequest, rpc.StatusResponse),
-        Method("/etcdserverpb.Maintenance/Alarm", maintenance.alarm, rpc.AlarmRequest, rpc.AlarmResponse),
-        Method(
-            "/etcdserverpb.Maintenance/Defragment",
-            maintenance.defragment,
-            rpc.DefragmentRequest,
-            rpc.DefragmentResponse,
-        ),
-        Method("/etcdserverpb.Maintenance/Hash", maintenance.hash, rpc.HashRequest, rpc.HashResponse),
-        Method("/etcdserverpb.Maintenance/HashKV", maintenance.hash_kv, rpc.HashKVRequest, rpc.HashKVResponse),
-        Method(
-            "/etcdserverpb.Maintenance/MoveLeader",
-            maintenance.move_leader,
-            rpc.MoveLeaderRequest,
-            rpc.MoveLeaderResponse,
-        ),
-        _stream("/etcdserverpb.Maintenance/Snapshot", maintenance.snapshot, rpc.SnapshotRequest, rpc.SnapshotResponse),
-        Method("/etcdserverpb.Cluster/MemberList", cluster.member_list, rpc.MemberListRequest, rpc.MemberListResponse),
-        Method("/etcdserverpb.Cluster/MemberAdd", cluster.member_add, rpc.MemberAddRequest, rpc.MemberAddResponse),
-        Method(
-            "/etcdserverpb.Cluster/MemberRemove",
-            cluster.member_remove,
-            rpc.MemberRemoveRequest,
-            rpc.MemberRemoveResponse,
-        ),
-        Method(
-            "/etcdserverpb.Cluster/MemberUpdate",
-            cluster.member_update,
-            rpc.MemberUpdateRequest,
-            rpc.MemberUpdateResponse,
-        ),
-        Method(
-            "/etcdserverpb.Cluster/MemberPromote",
-            cluster.member_promote,
-            rpc.MemberPromoteRequest,
-            rpc.MemberPromoteResponse,
-        ),
+        _method("/etcdserverpb.KV/Range", kv.range, batch_handler=BatchHandler(is_plain_get, batched.get)),
+        _method("/etcdserverpb.KV/Put", kv.put, batch_handler=BatchHandler(is_plain_put, batched.put)),
+        _method("/etcdserverpb.KV/DeleteRange", kv.delete_range),
+        _method("/etcdserverpb.KV/Txn", kv.txn),
+        _method("/etcdserverpb.KV/Compact", kv.compact, message_prefix="Compaction"),
+        _method("/etcdserverpb.Watch/Watch", stream_handler=watches.watch),
+        _method("/etcdserverpb.Lease/LeaseGrant", leases.grant),
+        _method("/etcdserverpb.Lease/LeaseRevoke", leases.revoke),
+        _method("/etcdserverpb.Lease/LeaseKeepAlive", stream_handler=leases.keep_alive),
+        _method("/etcdserverpb.Lease/LeaseTimeToLive", leases.time_to_live),
+        _method("/etcdserverpb.Lease/LeaseLeases", leases.leases),
+        _method("/v3lockpb.Lock/Lock", locks.lock),
+        _method("/v3lockpb.Lock/Unlock", locks.unlock),
+        _method("/v3electionpb.Election/Campaign", elections.campaign),
+        _method("/v3electionpb.Election/Proclaim", elections.proclaim),
+        _method("/v3electionpb.Election/Leader", elections.leader),
+        _method("/v3electionpb.Election/Observe", stream_handler=elections.observe, message_prefix="Leader"),
+        _method("/v3electionpb.Election/Resign", elections.resign),
+        _method("/etcdserverpb.Maintenance/Status", maintenance.status),
+        _method("/etcdserverpb.Maintenance/Alarm", maintenance.alarm),
+        _method("/etcdserverpb.Maintenance/Defragment", maintenance.defragment),
+        _method("/etcdserverpb.Maintenance/Hash", maintenance.hash),
+        _method("/etcdserverpb.Maintenance/HashKV", maintenance.hash_kv),
+        _method("/etcdserverpb.Maintenance/MoveLeader", maintenance.move_leader),
+        _method("/etcdserverpb.Maintenance/Snapshot", stream_handler=maintenance.snapshot),
+        _method("/etcdserverpb.Cluster/MemberList", cluster.member_list),
+        _method("/etcdserverpb.Cluster/MemberAdd", cluster.change_members),
+        _method("/etcdserverpb.Cluster/MemberRemove", cluster.change_members),
+        _method("/etcdserverpb.Cluster/MemberUpdate", cluster.change_members),
+        _method("/etcdserverpb.Cluster/MemberPromote", cluster.change_members),
     )
     return {method.path: method for method in methods}
 
@@ -144,10 +105,20 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
 def all_methods(backend: Backend, *, watch_progress_s: float) -> dict[str, Method]:
     """Return `etcd_methods` plus the session stream."""
     sessions = SessionService(backend)
-    stream = _stream("/kvstore.session.v1.Session/Stream", sessions.stream, ClientBatch, ServerBatch)
-    methods = etcd_methods(backend, watch_progress_s=watch_progress_s)
-    return methods | {stream.path: stream}
+    stream = Method("/kvstore.session.v1.Session/Stream", None, ClientBatch, ServerBatch, sessions.stream)
+    return etcd_methods(backend, watch_progress_s=watch_progress_s) | {stream.path: stream}
 
 
-def _stream(path: str, handler: StreamHandler, request_class: type[Message], response_class: type[Message]) -> Method:
-    return Method(path, None, request_class, response_class, stream_handler=handler)
+def _method(
+    path: str,
+    handler: Handler | None = None,
+    *,
+    stream_handler: StreamHandler | None = None,
+    batch_handler: BatchHandler | None = None,
+    message_prefix: str = "",
+) -> Method:
+    """Describe an etcd method. Its message classes are named after the method unless `message_prefix` is given."""
+    _, service, name = path.split("/")
+    module, prefix = ETCD_PACKAGES[service.partition(".")[0]], message_prefix or name
+    request_class, response_class = getattr(module, f"{prefix}Request"), getattr(module, f"{prefix}Response")
+    return Method(path, handler, request_class, response_class, stream_handler, batch_handler)

@@ -15,7 +15,7 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
@@ -31,14 +31,24 @@ from kvstore.state.errors import RequestRejected, ResponseDropped
 from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, check_delete_range, check_put, check_size, check_txn
 from kvstore.state.work import Work
 
+REQUESTS_MAX: Final = 4096
+BYTES_MAX: Final = 32 << 20
+PUT_BATCH_MAX: Final = 512  # a batch cannot be split across slots, and must leave space in its slot for other entries
 READ_BYTES_MAX: Final = 8 << 20
-"""Answers to reads beyond this wait until the client has read what is there."""
-
+"""With this many bytes of unsent responses to reads, further reads wait."""
 WRITE_BYTES_MAX: Final = 128 << 20
 """With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
 
+_GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values
+_WRITE_OVERHEAD_BYTES: Final = 256
+_OPEN_TIMEOUT_S: Final = 1.0
+_TOKEN_BYTES: Final = 16
+_SEQUENCE_END: Final = 2**63
 
-class ResponseBuffer:
+T = TypeVar("T")
+
+
+class _ResponseBuffer:
     """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake`."""
 
     def __init__(self) -> None:
@@ -82,30 +92,14 @@ def _fill_error(wire: Error, rejection: Rejection) -> None:
     wire.outcome_unknown = rejection.outcome_unknown
 
 
-_GET_OVERHEAD_BYTES: Final = 32
-"""Of an answer to a get beside its value, generously."""
-
-T = TypeVar("T")
-
-
-class Reader(Protocol):
-    """How the reads of all streams are done."""
-
-    async def confirm_reads(self) -> None:
-        """Returns when the state may serve the linearizable reads that are here now. Raises ApiError."""
-
-    async def read(self, start: Callable[[], Work[T]]) -> T:
-        """Raises Refused."""
-
-
 class _StreamReads:
     """Executes the reads of one stream. `on_complete` receives the number of reads that have just completed."""
 
     def __init__(
-        self, backend: Backend, reader: Reader, buffer: ResponseBuffer, on_complete: Callable[[int], None]
+        self, backend: Backend, service: "SessionService", buffer: _ResponseBuffer, on_complete: Callable[[int], None]
     ) -> None:
         self._backend = backend
-        self._reader = reader
+        self._service = service
         self._buffer = buffer
         self._on_complete = on_complete
         self._tasks: set[asyncio.Task[None]] = set()
@@ -141,7 +135,7 @@ class _StreamReads:
         if not (linearizable or gets.numbers):
             return
         try:
-            await self._reader.confirm_reads()
+            await self._service.confirm_reads()
         except ApiError as error:
             self._reject([*gets.numbers, *(read.number for read in linearizable)], Rejection(error.code, error.message))
             return
@@ -216,7 +210,7 @@ class _StreamReads:
         def start_unless_full() -> Work[T | None]:
             return None if self._buffer.is_full else (yield from start())
 
-        while (response := await self._reader.read(start_unless_full)) is None:
+        while (response := await self._service.read(start_unless_full)) is None:
             await self._buffer.wait_for_read_capacity()
         return response
 
@@ -227,17 +221,6 @@ class _StreamReads:
             _fill_error(response.error, rejection)
             self._on_complete(1)
         self._buffer.wake()
-
-
-REQUESTS_MAX: Final = 4096
-BYTES_MAX: Final = 32 << 20
-PUT_BATCH_MAX: Final = 512
-"""Puts in one entry, which is never cut: it must leave room for others in a slot."""
-
-_WRITE_OVERHEAD_BYTES: Final = 256  # approximate memory of an answer without keys and values
-_OPEN_TIMEOUT_S: Final = 1.0
-_TOKEN_BYTES: Final = 16
-_SEQUENCE_END: Final = 2**63
 
 
 class SessionService(Service):
@@ -326,11 +309,7 @@ class SessionService(Service):
         if self.leader_monitor.is_leaderless:
             raise NoLeader
         barrier = asyncio.ensure_future(self._read_barrier(Context()))
-
-        def cancel() -> None:
-            barrier.cancel()
-
-        unsubscribe = self.leader_monitor.subscribe(cancel)
+        unsubscribe = self.leader_monitor.subscribe(barrier.cancel)
         try:
             await barrier
         except asyncio.CancelledError:
@@ -352,7 +331,7 @@ class _Stream:
         self._backend = backend
         self._session = session
         self._leader_monitor = service.leader_monitor
-        self.buffer = ResponseBuffer()
+        self.buffer = _ResponseBuffer()
         self.reads = _StreamReads(
             backend, service, self.buffer, on_complete=lambda count: self._add_in_flight(-count, 0)
         )
@@ -380,13 +359,8 @@ class _Stream:
             if reader.done():
                 reader.result()
             batch = self._take_batch()
-            if (
-                batch.put_sequences
-                or batch.writes
-                or batch.reads
-                or batch.get_results.numbers
-                or batch.HasField("leader")
-            ):
+            has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.numbers
+            if has_responses or batch.HasField("leader"):
                 yield batch
             if reader.done() and not self._in_flight:
                 return
@@ -397,9 +371,8 @@ class _Stream:
         if not self._leader_known:
             batch.leader.CopyFrom(self._backend.leader())
             self._leader_known = bool(batch.leader.client_urls)
-        fields = self._backend.header_fields()
         header = batch.header
-        header.cluster_id, header.member_id, header.raft_term = fields
+        header.cluster_id, header.member_id, header.raft_term = self._backend.header_fields()
         header.revision = self._backend.store.revision
         return batch
 

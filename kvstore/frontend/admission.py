@@ -22,6 +22,15 @@ from kvstore.net.http2 import BufferQuota
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.validation import REQUEST_BYTES_MAX
 
+logger = logging.getLogger(__name__)
+
+IN_FLIGHT_MAX: Final = 4096
+IN_FLIGHT_BYTES_MAX: Final = 512 << 20
+BUFFERED_BYTES_MAX: Final = 512 << 20
+STREAMS_MAX: Final = 10_000
+MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
+"""Above the request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
+
 
 class Quota:
     """A server-wide limit on a resource, and its current usage."""
@@ -64,11 +73,6 @@ class QuotaShare:
         assert self.used >= 0, f"released {-self.used} more units than were acquired"
 
 
-logger = logging.getLogger(__name__)
-
-BUFFERED_BYTES_MAX: Final = 512 << 20
-
-
 class _Abortable(Protocol):
     def abort(self) -> None:
         """Close the connection and discard its buffers."""
@@ -94,15 +98,6 @@ class BufferTracker:
             )
             self.bytes -= self._by_connection.pop(largest)
             largest.abort()
-
-
-IN_FLIGHT_MAX: Final = 4096
-IN_FLIGHT_BYTES_MAX: Final = 512 << 20
-STREAMS_MAX: Final = 10_000
-MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
-"""Half a MiB beyond what a request may have, so that one slightly too large gets etcd's own answer."""
-
-_INTERNAL_ERROR: Final = "kvstore: internal error; the server's log has the details"
 
 
 class Stopping(ApiError):

@@ -32,6 +32,12 @@ from kvstore.net.http2 import (
     RequestHead,
 )
 
+UNREAD_BYTES_MAX: Final = 64 << 20
+"""A connection with more unsent response bytes than this has its reads rejected."""
+STALL_CHECK_S: Final = 30.0
+"""A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
+_LARGE_BYTES: Final = 64 << 10
+
 
 class _CallTasks:
     """The handler tasks of one connection, keyed by stream id or batch. Each task calls `remove` when it ends."""
@@ -69,7 +75,7 @@ class _CallTasks:
             await asyncio.wait(self._cancelled)
 
 
-class StreamCall(StreamWriter):
+class _StreamCall(StreamWriter):
     """One streaming call. Its handler iterates over this object to receive the requests."""
 
     def __init__(
@@ -109,7 +115,7 @@ class StreamCall(StreamWriter):
         """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
         timeout_s = self.head.timeout_s
         responses = handle(self, Context(timeout_s, self.head.metadata, stopping))
-        async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # generators all
+        async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
                 await self.send(response if isinstance(response, bytes) else response.SerializeToString())
 
@@ -139,119 +145,8 @@ class _Batch:
         self.size = 0
 
 
-class UnaryCalls:
-    """Of one connection. ``answer`` and ``refuse`` reach its client, ``has_room`` tells whether that reads."""
-
-    def __init__(
-        self,
-        dispatcher: Dispatcher,
-        admission: Admission,
-        tasks: _CallTasks,
-        *,
-        send_response: Callable[[int, bytes], None],
-        send_error: Callable[[int, ApiError], None],
-        has_capacity: Callable[[], bool],
-    ) -> None:
-        self._dispatcher = dispatcher
-        self._admission = admission
-        self._tasks = tasks
-        self._send_response = send_response
-        self._send_error = send_error
-        self._has_capacity = has_capacity
-        self._groups: dict[int, _CallGroup] = {}
-        """By the identity of the head: calls with equal headers share it."""
-
-    def add(self, stream_id: int, method: Method, head: RequestHead, message: bytes) -> None:
-        """It is answered after ``start``."""
-        group = self._groups.get(id(head))
-        if group is None:
-            group = self._groups[id(head)] = _CallGroup(method, head, [])
-        group.calls.append((stream_id, message))
-
-    def start(self) -> None:
-        """No more have come."""
-        if self._groups:
-            groups, self._groups = self._groups, {}
-            for method, head, calls in groups.values():
-                self._start(method, head, calls)
-
-    def _start(self, method: Method, head: RequestHead, calls: list[tuple[int, bytes]]) -> None:
-        batch_handler = method.batch_handler if len(calls) > 1 else None
-        batch = _Batch(method, head)
-        for stream_id, message in calls:
-            try:
-                request = parse_request(method, message)
-            except ApiError as error:
-                self._send_error(stream_id, self._dispatcher.record_failure(error, method))
-                continue
-            size = len(message)
-            if batch_handler is None or not batch_handler.accepts(request):
-                self._start_single(stream_id, method, head, request, size)
-                continue
-            if len(batch.requests) == BATCH_REQUESTS_MAX or batch.size + size > BATCH_BYTES_MAX:
-                self._start_batch(batch)
-                batch = _Batch(method, head)
-            batch.stream_ids.append(stream_id)
-            batch.requests.append(request)
-            batch.size += size
-        if batch.requests:
-            self._start_batch(batch)
-
-    def _start_batch(self, batch: _Batch) -> None:
-        """Each alone where there are no others, or not enough room for all."""
-        count, size = len(batch.requests), batch.size
-        if count > 1 and self._admission.try_acquire(count, size):
-            task = self._tasks.start(batch, self._run_batch(batch))
-            task.add_done_callback(lambda _: self._admission.release(count, size))
-            return
-        for stream_id, request in zip(batch.stream_ids, batch.requests, strict=True):
-            self._start_single(stream_id, batch.method, batch.head, request, request.ByteSize())
-
-    def _start_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
-        self._tasks.start(stream_id, self._run_single(stream_id, method, head, request, size))
-
-    def _context(self, head: RequestHead) -> Context:
-        return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_capacity)
-
-    async def _run_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
-        try:
-            response = await self._admission.call_unary(method, request, size, self._context(head))
-            self._send_response(stream_id, response.SerializeToString())
-        except Exception as error:
-            self._send_error(stream_id, self._dispatcher.record_failure(error, method))
-        finally:
-            self._tasks.remove(stream_id)
-
-    async def _run_batch(self, batch: _Batch) -> None:
-        method, stream_ids = batch.method, batch.stream_ids
-        assert method.batch_handler is not None, f"{method.path} answers each call alone"
-        completed = failures = 0
-        try:
-            responses = await method.batch_handler.handle(batch.requests, self._context(batch.head))
-            for stream_id, response in zip(stream_ids, responses, strict=True):
-                if isinstance(response, ApiError):
-                    failures += 1
-                    self._send_error(stream_id, self._dispatcher.record_failure(response, method))
-                else:
-                    self._send_response(stream_id, response)
-                completed += 1
-        except Exception as error:
-            api_error = self._dispatcher.record_failure(error, method, calls=len(stream_ids) - completed)
-            for stream_id in stream_ids[completed:]:
-                self._send_error(stream_id, api_error)
-        finally:
-            self._dispatcher.completed[method.path, "OK"] += completed - failures
-            self._tasks.remove(batch)
-
-
-UNREAD_BYTES_MAX: Final = 64 << 20
-STALL_CHECK_S: Final = 30.0
-"""A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
-_LARGE_BYTES: Final = 64 << 10
-
-
-class GrpcConnection(Http2Socket[StreamCall]):
-    """``gone`` is called when the connection has ended."""
+class GrpcConnection(Http2Socket[_StreamCall]):
+    """Serves one gRPC connection, and calls `on_closed` when it ends."""
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
         super().__init__(Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=dispatcher.receive_budget), on_closed)
@@ -259,14 +154,7 @@ class GrpcConnection(Http2Socket[StreamCall]):
         self._buffered_bytes = 0
         self._tasks = _CallTasks()
         self._admission = Admission(dispatcher)
-        self._unary = UnaryCalls(
-            dispatcher,
-            self._admission,
-            self._tasks,
-            send_response=self._send_response,
-            send_error=self._send_error,
-            has_capacity=self._has_capacity,
-        )
+        self._groups: dict[int, _CallGroup] = {}  # by id(head): calls with equal headers share one head object
         self._last_request_at = 0.0
         self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, self._connection.incomplete())
 
@@ -302,12 +190,16 @@ class GrpcConnection(Http2Socket[StreamCall]):
                 case HalfClosed(stream_id):
                     self._on_half_close(stream_id)
                 case Cancelled(stream_id):
-                    self._on_cancel(stream_id)
+                    self._streams.pop(stream_id, None)
+                    self._tasks.cancel(stream_id)
                 case Drained(stream_id):
                     self._streams[stream_id].resume()
                 case _:
                     assert_never(event)
-        self._unary.start()
+        if self._groups:
+            groups, self._groups = self._groups, {}
+            for method, head, calls in groups.values():
+                self._start_group(method, head, calls)
         self._flush_soon()
 
     def pause_writing(self) -> None:
@@ -355,29 +247,101 @@ class GrpcConnection(Http2Socket[StreamCall]):
     def _on_complete_call(self, stream_id: int, head: RequestHead, message: bytes) -> None:
         method = self._dispatcher.methods.get(head.path)
         if method is not None and method.handler is not None:
-            self._unary.add(stream_id, method, head, message)
+            if (group := self._groups.get(id(head))) is None:
+                group = self._groups[id(head)] = _CallGroup(method, head, [])
+            group.calls.append((stream_id, message))
         else:
             self._on_call_started(stream_id, head)
             self._on_message(stream_id, message)
             self._on_half_close(stream_id)
 
+    def _start_group(self, method: Method, head: RequestHead, calls: list[tuple[int, bytes]]) -> None:
+        batch_handler = method.batch_handler if len(calls) > 1 else None
+        batch = _Batch(method, head)
+        for stream_id, message in calls:
+            try:
+                request = parse_request(method, message)
+            except ApiError as error:
+                self._send_error(stream_id, self._dispatcher.record_failure(error, method))
+                continue
+            size = len(message)
+            if batch_handler is None or not batch_handler.accepts(request):
+                self._start_single(stream_id, method, head, request, size)
+                continue
+            if len(batch.requests) == BATCH_REQUESTS_MAX or batch.size + size > BATCH_BYTES_MAX:
+                self._start_batch(batch)
+                batch = _Batch(method, head)
+            batch.stream_ids.append(stream_id)
+            batch.requests.append(request)
+            batch.size += size
+        if batch.requests:
+            self._start_batch(batch)
+
+    def _start_batch(self, batch: _Batch) -> None:
+        """Run the calls as a batch, or individually if there is only one or the quota does not cover them all."""
+        count, size = len(batch.requests), batch.size
+        if count > 1 and self._admission.try_acquire(count, size):
+            task = self._tasks.start(batch, self._run_batch(batch))
+            task.add_done_callback(lambda _: self._admission.release(count, size))
+            return
+        for stream_id, request in zip(batch.stream_ids, batch.requests, strict=True):
+            self._start_single(stream_id, batch.method, batch.head, request, request.ByteSize())
+
+    def _start_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
+        self._tasks.start(stream_id, self._run_single(stream_id, method, head, request, size))
+
+    def _context(self, head: RequestHead) -> Context:
+        return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_capacity)
+
+    async def _run_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
+        try:
+            response = await self._admission.call_unary(method, request, size, self._context(head))
+            self._send_response(stream_id, response.SerializeToString())
+        except Exception as error:
+            self._send_error(stream_id, self._dispatcher.record_failure(error, method))
+        finally:
+            self._tasks.remove(stream_id)
+
+    async def _run_batch(self, batch: _Batch) -> None:
+        method, stream_ids = batch.method, batch.stream_ids
+        assert method.batch_handler is not None, f"{method.path} has no batch handler"
+        completed = failures = 0
+        try:
+            responses = await method.batch_handler.handle(batch.requests, self._context(batch.head))
+            for stream_id, response in zip(stream_ids, responses, strict=True):
+                if isinstance(response, ApiError):
+                    failures += 1
+                    self._send_error(stream_id, self._dispatcher.record_failure(response, method))
+                else:
+                    self._send_response(stream_id, response)
+                completed += 1
+        except Exception as error:
+            api_error = self._dispatcher.record_failure(error, method, calls=len(stream_ids) - completed)
+            for stream_id in stream_ids[completed:]:
+                self._send_error(stream_id, api_error)
+        finally:
+            self._dispatcher.completed[method.path, "OK"] += completed - failures
+            self._tasks.remove(batch)
+
+    # Streaming calls
+
     def _on_call_started(self, stream_id: int, head: RequestHead) -> None:
         method = self._dispatcher.methods.get(head.path)
-        self._streams[stream_id] = StreamCall(stream_id, method, head, self._calls, self._flush_soon)
+        self._streams[stream_id] = _StreamCall(stream_id, method, head, self._calls, self._flush_soon)
 
     def _on_message(self, stream_id: int, message: bytes) -> None:
         stream = self._streams.get(stream_id)
         if stream is not None:
             stream.add_message(message)
-            self._start(stream_id, stream)
+            self._start_stream(stream_id, stream)
 
     def _on_half_close(self, stream_id: int) -> None:
         stream = self._streams.get(stream_id)
         if stream is not None:
             stream.half_close()
-            self._start(stream_id, stream)
+            self._start_stream(stream_id, stream)
 
-    def _start(self, stream_id: int, stream: StreamCall) -> None:
+    def _start_stream(self, stream_id: int, stream: _StreamCall) -> None:
         """Start the handler once a message or half-close arrives. grpcio loses the status of a call ended earlier."""
         if stream.method is None:
             del self._streams[stream_id]
@@ -385,19 +349,7 @@ class GrpcConnection(Http2Socket[StreamCall]):
         elif stream_id not in self._tasks:
             self._tasks.start(stream_id, self._run_stream(stream_id, stream.method, stream))
 
-    def _on_cancel(self, stream_id: int) -> None:
-        self._streams.pop(stream_id, None)
-        self._tasks.cancel(stream_id)
-
-    def _send_response(self, stream_id: int, data: bytes) -> None:
-        """With the only message."""
-        self._calls.respond(stream_id, data)
-        if len(data) > _LARGE_BYTES:
-            self._flush()  # so that it counts as unread
-        else:
-            self._flush_soon()
-
-    async def _run_stream(self, stream_id: int, method: Method, stream: StreamCall) -> None:
+    async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
         try:
             with self._admission.track_stream(method):
                 await stream.run(self._admission.stream_handler(method), self._dispatcher.stopping)
@@ -409,6 +361,15 @@ class GrpcConnection(Http2Socket[StreamCall]):
         finally:
             self._tasks.remove(stream_id)
             self._streams.pop(stream_id, None)
+            self._flush_soon()
+
+    # Responses
+
+    def _send_response(self, stream_id: int, data: bytes) -> None:
+        self._calls.respond(stream_id, data)
+        if len(data) > _LARGE_BYTES:
+            self._flush()  # so that `_has_capacity` counts it before the next read runs
+        else:
             self._flush_soon()
 
     def _has_capacity(self) -> bool:

@@ -22,6 +22,10 @@ from kvstore.net.http2 import PREFACE
 from kvstore.state.errors import StateCorrupt
 
 SNIFF_TIMEOUT_S: Final = 10.0
+TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
+_DRAIN_POLL_S: Final = 0.01
+_DRAIN_IDLE_POLLS: Final = 20  # counting polls instead of time extends the drain on an overloaded machine
+_LINGER_S: Final = 0.2
 
 
 class _Connection(Protocol):
@@ -101,16 +105,6 @@ class _ProtocolSniffer(asyncio.Protocol):
         assert self._transport is not None
         self._timer.cancel()
         self._connections.sniffing.discard(self._transport)
-
-
-TCP_TIMEOUT_S: Final = 60
-"""So long a client may acknowledge nothing, or give no room for what waits for it."""
-
-_DRAIN_POLL_S: Final = 0.01
-_DRAIN_IDLE_POLLS: Final = 20
-"""Without a request at so many looks in a row, nobody is on the way any more. On a starved machine they take longer."""
-
-_LINGER_S: Final = 0.2
 
 
 class Frontend:

@@ -12,11 +12,12 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from grpc_reflection.v1alpha.reflection import SERVICE_NAME, aio  # type: ignore[attr-defined] # it is there
+from grpc_reflection.v1alpha.reflection import SERVICE_NAME, aio  # type: ignore[attr-defined] # missing from the stubs
 from kvproto import command_pb2, session_pb2
-from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
+from kvproto.etcd import rpc_pb2
 
 from kvstore.api import Method
+from kvstore.api.registry import ETCD_PACKAGES
 
 
 def reflection_method(methods: Collection[Method]) -> Method:
@@ -36,7 +37,7 @@ def _pool(methods: Collection[Method]) -> DescriptorPool:
     pool = DescriptorPool()
     for module in (health_pb2, reflection_pb2, rpc_pb2, command_pb2, session_pb2):
         pool.AddSerializedFile(module.DESCRIPTOR.serialized_pb)
-    for package, module in _ETCD_PACKAGES.items():
+    for package, module in ETCD_PACKAGES.items():
         pool.AddSerializedFile(_etcd_file(package, module.DESCRIPTOR, methods).SerializeToString())
     return pool
 
@@ -77,16 +78,13 @@ def _type_names(package: str, types: Iterable[Descriptor | EnumDescriptor]) -> I
             yield from _type_names(package, (*descriptor.nested_types, *descriptor.enum_types))
 
 
-_ETCD_PACKAGES: Final = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
-"""The modules by the packages that they have on the wire; each after those that it needs."""
-
 _FILE_NAMES: Final = {
     module.DESCRIPTOR.name: f"{package}/{module.DESCRIPTOR.name.rpartition('/')[2]}"
-    for package, module in _ETCD_PACKAGES.items()
+    for package, module in ETCD_PACKAGES.items()
 }
 _TYPE_NAMES: Final = {
     original: wire_name
-    for package, module in _ETCD_PACKAGES.items()
+    for package, module in ETCD_PACKAGES.items()
     for original, wire_name in _type_names(
         package, (*module.DESCRIPTOR.message_types_by_name.values(), *module.DESCRIPTOR.enum_types_by_name.values())
     )

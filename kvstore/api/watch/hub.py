@@ -18,6 +18,7 @@ up to which the watch has received everything, not the store's revision, which m
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Final
 
 from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchResponse
@@ -97,34 +98,20 @@ class Feed:
             self.start_revision = before
 
 
+@dataclass(slots=True, eq=False)
 class Watch:
-    """``next_revision``: all before it was sent, or was not asked for."""
+    """The state of one watch."""
 
-    __slots__ = (
-        "encoded_id",
-        "feed",
-        "fragment",
-        "id",
-        "is_closed",
-        "is_idle",
-        "next_revision",
-        "partial",
-        "progress_due",
-        "stream",
-    )
-
-    def __init__(self, stream: "Stream", watch_id: int, feed: Feed, *, next_revision: int, fragment: bool) -> None:
-        self.stream = stream
-        self.id = watch_id
-        self.feed = feed
-        self.next_revision = next_revision
-        self.partial = PartialRevision()
-        self.fragment = fragment
-        self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
-        self.is_closed = False
-        self.is_idle = True
-        """Nothing was sent since progress was last due."""
-        self.progress_due = False
+    stream: "Stream"
+    id: int
+    encoded_id: bytes
+    feed: Feed
+    next_revision: int  # the first revision that has not been sent
+    fragment: bool
+    partial: PartialRevision = field(default_factory=PartialRevision)
+    is_closed: bool = False
+    is_idle: bool = True  # no event was sent in the current progress interval
+    progress_due: bool = False
 
 
 class Stream:
@@ -187,6 +174,7 @@ class Stream:
             watch = Watch(
                 self,
                 watch_id,
+                WatchResponse(watch_id=watch_id).SerializeToString(),
                 self._hub.subscribe(selection),
                 next_revision=start or store.revision + 1,
                 fragment=request.fragment,

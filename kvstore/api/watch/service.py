@@ -19,8 +19,10 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.watch.hub import Hub
 
+PROGRESS_INTERVAL_S: Final = 600.0
 PAUSE_S: Final = 0.0125
 _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
+_REQUESTS_PER_YIELD: Final = 4
 
 
 def step_delay_s(*, step_cpu_s: float, budget_spent: bool, had_writes: bool) -> float:
@@ -28,17 +30,6 @@ def step_delay_s(*, step_cpu_s: float, budget_spent: bool, had_writes: bool) -> 
     if budget_spent and had_writes:
         return max(step_cpu_s, PAUSE_S)
     return step_cpu_s if step_cpu_s >= _DELAY_MIN_S else 0.0
-
-
-PROGRESS_INTERVAL_S: Final = 600.0
-_REQUESTS_PER_YIELD: Final = 4
-
-
-class ServerStopped(ApiError):
-    """This node stops. The watch can go on at another one, after the last revision that the client has received."""
-
-    def __init__(self) -> None:
-        super().__init__(Code.UNAVAILABLE, "etcdserver: server stopped")
 
 
 class WatchService(Service):
@@ -171,7 +162,7 @@ class _WatchCall:
                 await self._drained.wait()
         if stopping is not None and (stream.watch_count or stopping.done()):
             await asyncio.wait((stopping,))
-            raise ServerStopped
+            raise ApiError(Code.UNAVAILABLE, "etcdserver: server stopped")
 
     def on_reader_done(self, reader: "asyncio.Future[None]") -> None:
         if reader.cancelled():

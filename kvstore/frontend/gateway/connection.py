@@ -23,6 +23,8 @@ from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_
 from kvstore.frontend.gateway.probes import HttpResponse, Probes
 from kvstore.net.http2 import BufferQuota
 
+logger = logging.getLogger(__name__)
+
 PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
 
 _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
@@ -58,19 +60,6 @@ _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 
 
-def json_routes(methods: Mapping[str, Method]) -> dict[str, Method]:
-    """The methods that are served, by each of their paths."""
-    return {
-        prefix + path: methods[f"/{name}"]
-        for name, paths in _PATHS.items()
-        if f"/{name}" in methods
-        for path in paths
-        for prefix in PREFIXES
-    }
-
-
-logger = logging.getLogger(__name__)
-
 BODY_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX  # allows for base64 and field names
 HEAD_BYTES_MAX: Final = 64 << 10
 _RECEIVED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX  # the current request plus pipelined ones
@@ -85,6 +74,17 @@ _HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too La
 _TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
 _INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
 _AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
+
+
+def json_routes(methods: Mapping[str, Method]) -> dict[str, Method]:
+    """Map the gateway's URL paths to the corresponding gRPC methods."""
+    return {
+        prefix + path: methods[f"/{name}"]
+        for name, paths in _PATHS.items()
+        if f"/{name}" in methods
+        for path in paths
+        for prefix in PREFIXES
+    }
 
 
 class HttpConnection(asyncio.Protocol):
@@ -112,7 +112,7 @@ class HttpConnection(asyncio.Protocol):
         self._receive_budget = BufferQuota(dispatcher.receive_budget)
         self._handler_task: asyncio.Task[None] | None = None
         self._is_streaming = False
-        self._timer = self._loop.call_later(REQUEST_TIMEOUT_S, self._give_up)
+        self._timer = self._loop.call_later(REQUEST_TIMEOUT_S, self.abort)
         self._is_between_requests = False
         self._last_request_at = 0.0
         self._can_write = asyncio.Event()
@@ -153,7 +153,7 @@ class HttpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, or abort the connection if they exceed its buffer limit."""
         if not self._receive_budget.add(len(data)) or self._receive_budget.bytes > _RECEIVED_BYTES_MAX:
-            self._give_up()
+            self.abort()
             return
         self._report_buffered()
         assert self._transport is not None
@@ -197,13 +197,9 @@ class HttpConnection(asyncio.Protocol):
         unread_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
         self._dispatcher.buffers.update(self, self._receive_budget.bytes + unread_bytes)
 
-    def _give_up(self) -> None:
-        """A request that does not come whole, or none at all, or too much at once."""
-        self.abort()
-
     def _set_timeout(self, seconds: float) -> None:
         self._timer.cancel()
-        self._timer = self._loop.call_later(seconds, self._give_up)
+        self._timer = self._loop.call_later(seconds, self.abort)
 
     def _read(self) -> None:
         """Process parser events until a request is complete or more input is needed."""
@@ -216,11 +212,9 @@ class HttpConnection(asyncio.Protocol):
             match event:
                 case h11.Request():
                     self._request = event
-                    # h11 bounds a head only while its end has not come.
-                    if (
-                        len(event.target) + sum(len(name) + len(value) for name, value in event.headers)
-                        > HEAD_BYTES_MAX
-                    ):
+                    # h11 limits only the size of an incomplete head.
+                    header_bytes = sum(len(name) + len(value) for name, value in event.headers)
+                    if len(event.target) + header_bytes > HEAD_BYTES_MAX:
                         self._reject_and_close(_HEAD_TOO_LARGE)
                         return
                     names = {name for name, _ in event.headers}
@@ -319,7 +313,7 @@ class HttpConnection(asyncio.Protocol):
             handle = self._admission.stream_handler(method)
             requests = _async_iter(await self._converter.decode_requests(body, method))
             with self._admission.track_stream(method):
-                async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # generators all
+                async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
                     async for item in responses:
                         response = method.response_class.FromString(item) if isinstance(item, bytes) else item
                         if not head_sent:

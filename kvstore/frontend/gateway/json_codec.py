@@ -37,10 +37,14 @@ _HTTP_STATUS: Final = {
 }
 
 VALUES_MAX: Final = 1024  # JSON values in one request body
+_LARGE_BYTES: Final = 16 << 10
+_QUEUED_BYTES_MAX: Final = 128 << 20
 
 _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
 _decoder: Final = json.JSONDecoder()
+
+Result = TypeVar("Result")
 
 
 def encode_message(message: Message) -> bytes:
@@ -117,12 +121,6 @@ def encode_stream_error(api_error: ApiError) -> bytes:
 
 def _dump(value: object) -> bytes:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode("utf-8")
-
-
-_LARGE_BYTES: Final = 16 << 10
-_QUEUED_BYTES_MAX: Final = 128 << 20
-
-Result = TypeVar("Result")
 
 
 class Converter:

@@ -1,6 +1,8 @@
-"""Suite-wide configuration: external tools, test order and Hypothesis defaults."""
+"""Suite-wide configuration: external tools, test order, async tests and Hypothesis defaults."""
 
+import asyncio
 import gc
+import inspect
 import logging
 import shutil
 import signal
@@ -56,6 +58,15 @@ def pytest_collection_finish() -> None:
     """Exempt the collected tests from garbage collection: scanning them pauses in-process nodes for too long."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run each `async def` test in a new event loop."""
+    test = pyfuncitem.obj
+    if not inspect.iscoroutinefunction(test):
+        return None
+    asyncio.run(test(**{name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}))
+    return True
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

@@ -1,7 +1,7 @@
-"""Session streams as their clients hold them."""
+"""A minimal client that calls the session stream handler directly."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 from kvproto.command_pb2 import Entry
@@ -10,8 +10,7 @@ from kvproto.session_pb2 import ClientBatch, Gets, Open, Read, ServerBatch, Writ
 from kvstore.api import Context
 from kvstore.api.session import SessionService
 from tests.api.fake_replica import FakeReplica
-
-WAIT_S = 20.0
+from tests.waiting import WAIT_S
 
 
 class SessionClient:
@@ -71,7 +70,3 @@ async def session_client(replica: FakeReplica, *, resume: Open | None = None) ->
         yield client
     finally:
         await client.close()
-
-
-def run(scenario: Callable[[], Awaitable[None]]) -> None:
-    asyncio.run(asyncio.wait_for(scenario(), WAIT_S))

@@ -1,4 +1,4 @@
-"""A replica of one node without a log: what is written is applied at once, unless the test holds it back."""
+"""An in-memory `Backend` for API tests: a real state machine without consensus or a log."""
 
 import asyncio
 import sqlite3
@@ -7,15 +7,21 @@ from contextlib import asynccontextmanager
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
+from kvproto.etcd.rpc_pb2 import ResponseHeader
 from kvproto.session_pb2 import Leader
 
-from kvstore.api import ApiError, ConfiguredMember, HeaderFields, NodeStatus, SessionSink
+from kvstore.api import ApiError, ConfiguredMember, Context, HeaderFields, NodeStatus, SessionSink
 from kvstore.state import PutBatchResult, Rejection, Result, SessionOpened, Store
+
+REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))
+
+
+def header(revision: int = 1) -> ResponseHeader:
+    """Return the response header that `FakeReplica` produces at `revision`."""
+    return ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=revision)
 
 
 class FakeSnapshot:
-    """A ``StateCopy`` in memory."""
-
     def __init__(self, content: bytes) -> None:
         self._content = content
         self.size_bytes = len(content)
@@ -26,7 +32,7 @@ class FakeSnapshot:
 
 
 class FakeReplica:
-    """``go`` cleared: writes and linearizable reads wait, as without a quorum. ``leads`` False: no leader is known."""
+    """Applies writes immediately. While `quorum` is cleared, writes, read barriers and lease requests block."""
 
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:")
@@ -64,8 +70,8 @@ class FakeReplica:
         await self._wait()
         result = self.apply(entry)
         assert isinstance(result, PutBatchResult)
-        refusals = {index: ApiError(refusal.code, refusal.message) for index, refusal in result.rejections.items()}
-        return [refusals.get(index, revision) for index, revision in enumerate(result.revisions)]
+        errors = {index: ApiError(rejection.code, rejection.message) for index, rejection in result.rejections.items()}
+        return [errors.get(index, revision) for index, revision in enumerate(result.revisions)]
 
     async def open_session(self, token_hash: bytes) -> int:
         await self._wait()
@@ -109,7 +115,7 @@ class FakeReplica:
         return {lease_id: ttls.get(lease_id, -1) for lease_id in lease_ids}
 
     async def time_to_live(self, lease_id: int) -> int:
-        """Every lease has lived for a second."""
+        """Pretend that every lease is one second old."""
         await self._wait()
         lease = self.store.lease(lease_id)
         return -1 if lease is None else lease.ttl_s - 1
@@ -119,7 +125,6 @@ class FakeReplica:
         await self._wait()
 
     def notify_leadership(self) -> None:
-        """Whoever watches hears that it may have changed."""
         for callback in list(self.watchers):
             callback()
 
@@ -149,7 +154,7 @@ class FakeReplica:
         return result
 
     def apply_all(self, entries: Sequence[Entry]) -> list[Result]:
-        """In one slot."""
+        """Apply `entries` as one slot."""
         batch = CommandBatch()
         batch.entries.extend(entries)
         self.store.begin()

@@ -1,4 +1,4 @@
-"""The Lease service: what it asks of the replica, how it answers, when its streams end."""
+"""The Lease service, including its keep-alive stream."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -13,7 +13,6 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeResponse,
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
-    ResponseHeader,
 )
 from kvproto.status import Code
 
@@ -21,15 +20,10 @@ from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
 from kvstore.api.lease import LeaseService
 from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import REQUIRE_LEADER
+from tests.api.fake_replica import header
 from tests.state.helpers import grant, put, revoke
 from tests.waiting import start_task, until
-
-CONTEXT = Context()
-HAS_LEADER = Context(metadata=(("hasleader", "true"),))
-
-
-def header(revision: int = 1) -> ResponseHeader:
-    return ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=revision)
 
 
 async def renewals(*lease_ids: int) -> AsyncIterator[LeaseKeepAliveRequest]:
@@ -37,41 +31,35 @@ async def renewals(*lease_ids: int) -> AsyncIterator[LeaseKeepAliveRequest]:
         yield LeaseKeepAliveRequest(ID=lease_id)
 
 
-def endless(*lease_ids: int) -> tuple[AsyncIterator[LeaseKeepAliveRequest], Callable[[], None]]:
-    """Requests of a client that then keeps the stream open, until the function is called."""
+def open_stream(*lease_ids: int) -> tuple[AsyncIterator[LeaseKeepAliveRequest], Callable[[], None]]:
+    """Return a request stream that stays open after `lease_ids`, and a function that closes it."""
     closed = asyncio.Event()
 
     async def requests() -> AsyncIterator[LeaseKeepAliveRequest]:
-        async for one in renewals(*lease_ids):
-            yield one
+        async for request in renewals(*lease_ids):
+            yield request
         await closed.wait()
 
     return requests(), closed.set
 
 
-def test_a_lease_is_granted_and_revoked():
-    async def story() -> None:
-        replica = FakeReplica()
-        leases = LeaseService(replica)
+async def test_grant_and_revoke():
+    replica = FakeReplica()
+    leases = LeaseService(replica)
 
-        assert await leases.grant(grant(7), CONTEXT) == LeaseGrantResponse(header=header(), ID=7, TTL=60)
-        assert await leases.revoke(revoke(7), CONTEXT) == LeaseRevokeResponse(header=header())
-        assert replica.store.leases() == []
-
-    asyncio.run(story())
+    assert await leases.grant(grant(7), Context()) == LeaseGrantResponse(header=header(), ID=7, TTL=60)
+    assert await leases.revoke(revoke(7), Context()) == LeaseRevokeResponse(header=header())
+    assert replica.store.leases() == []
 
 
-def test_a_client_without_an_id_in_mind_gets_one():
-    async def story() -> None:
-        replica = FakeReplica()
-        leases = LeaseService(replica)
+async def test_grant_assigns_missing_id():
+    replica = FakeReplica()
+    leases = LeaseService(replica)
 
-        granted = [await leases.grant(grant(0), CONTEXT) for _ in range(3)]
+    grants = [await leases.grant(grant(0), Context()) for _ in range(3)]
 
-        assert sorted(one.ID for one in granted) == [lease.id for lease in replica.store.leases()]
-        assert all(0 < one.ID < 1 << 63 for one in granted)
-
-    asyncio.run(story())
+    assert sorted(item.ID for item in grants) == [lease.id for lease in replica.store.leases()]
+    assert all(0 < item.ID < 1 << 63 for item in grants)
 
 
 @pytest.mark.parametrize(
@@ -81,129 +69,122 @@ def test_a_client_without_an_id_in_mind_gets_one():
         (9_000_000_001, Code.OUT_OF_RANGE, "etcdserver: too large lease TTL"),
     ],
 )
-def test_what_cannot_be_granted(ttl_s, code, text):
+def test_invalid_grant_is_rejected(ttl_s, code, text):
     replica = FakeReplica()
     replica.apply(Entry(lease_grant=grant(7)))
 
     with pytest.raises(ApiError) as caught:
-        asyncio.run(LeaseService(replica).grant(grant(7, ttl_s), CONTEXT))
+        asyncio.run(LeaseService(replica).grant(grant(7, ttl_s), Context()))
 
     assert (caught.value.code, caught.value.message) == (code, text)
 
 
-def test_renewals_are_answered_in_their_order_until_the_client_closes_its_side():
-    async def story() -> None:
-        replica = FakeReplica()
-        replica.apply_all([Entry(lease_grant=grant(7)), Entry(lease_grant=grant(8, 10))])
+async def test_keep_alive_responses_keep_request_order():
+    replica = FakeReplica()
+    replica.apply_all([Entry(lease_grant=grant(7)), Entry(lease_grant=grant(8, 10))])
 
-        answers = [one async for one in LeaseService(replica).keep_alive(renewals(8, 9, 7), CONTEXT)]
+    responses = [item async for item in LeaseService(replica).keep_alive(renewals(8, 9, 7), Context())]
 
-        assert answers == [
-            LeaseKeepAliveResponse(header=header(), ID=8, TTL=10),
-            LeaseKeepAliveResponse(header=header(), ID=9, TTL=0),
-            LeaseKeepAliveResponse(header=header(), ID=7, TTL=60),
-        ]
-
-    asyncio.run(story())
+    assert responses == [
+        LeaseKeepAliveResponse(header=header(), ID=8, TTL=10),
+        LeaseKeepAliveResponse(header=header(), ID=9, TTL=0),
+        LeaseKeepAliveResponse(header=header(), ID=7, TTL=60),
+    ]
 
 
-def test_renewals_that_came_while_others_were_answered_go_together(monkeypatch):
-    """And the client is not read on for ever meanwhile."""
+async def test_keep_alive_batches_are_bounded(monkeypatch):
     monkeypatch.setattr(lease_service, "RENEWALS_MAX", 3)
+    replica = FakeReplica()
+    replica.quorum.clear()
+    responses = LeaseService(replica).keep_alive(renewals(*range(1, 9)), Context())
+    first = asyncio.ensure_future(anext(responses))
+    await until(lambda: replica.waiting)
+    in_flight = replica.waiting
 
-    async def story() -> None:
-        replica = FakeReplica()
-        replica.quorum.clear()
-        answers = LeaseService(replica).keep_alive(renewals(*range(1, 9)), CONTEXT)
-        first = asyncio.ensure_future(anext(answers))
-        await until(lambda: replica.waiting)
-        waited = replica.waiting
+    replica.quorum.set()
+    lease_ids = [(await first).ID] + [item.ID async for item in responses]
 
-        replica.quorum.set()
-        told = [(await first).ID] + [one.ID async for one in answers]
-
-        assert waited <= 3
-        assert told == list(range(1, 9))
-
-    asyncio.run(story())
+    assert in_flight <= 3
+    assert lease_ids == list(range(1, 9))
 
 
-def test_an_open_stream_ends_for_who_wants_a_leader_once_nobody_has_led_for_long():
-    async def story() -> None:
-        replica = FakeReplica()
-        replica.apply(Entry(lease_grant=grant(7)))
-        leases = LeaseService(replica)
-        requests, close = endless(7)
-        careful = leases.keep_alive(endless(7)[0], HAS_LEADER)
-        careless = leases.keep_alive(requests, CONTEXT)
-        assert (await anext(careful)).TTL == (await anext(careless)).TTL == 60
+async def test_leader_loss_ends_only_require_leader_streams():
+    replica = FakeReplica()
+    replica.apply(Entry(lease_grant=grant(7)))
+    leases = LeaseService(replica)
+    requests, close = open_stream(7)
+    strict = leases.keep_alive(open_stream(7)[0], REQUIRE_LEADER)
+    lenient = leases.keep_alive(requests, Context())
+    assert (await anext(strict)).TTL == (await anext(lenient)).TTL == 60
 
-        waiting = await start_task(anext(careless, None))
-        replica.has_leader = False
-        replica.notify_leadership()
-        with pytest.raises(ApiError, match="etcdserver: no leader"):
-            await anext(careful)
+    waiter = await start_task(anext(lenient, None))
+    replica.has_leader = False
+    replica.notify_leadership()
+    with pytest.raises(ApiError, match="etcdserver: no leader"):
+        await anext(strict)
 
-        assert not waiting.done()
-        close()
-        assert await waiting is None
-
-    asyncio.run(story())
+    assert not waiter.done()
+    close()
+    assert await waiter is None
 
 
-def test_a_stream_without_a_leader_is_not_begun_for_who_wants_one():
+async def test_require_leader_stream_is_rejected_without_leader():
     replica = FakeReplica()
     replica.has_leader = False
-
-    async def story() -> None:
-        with pytest.raises(ApiError, match="etcdserver: no leader"):
-            await anext(LeaseService(replica).keep_alive(renewals(7), HAS_LEADER))
-
-    asyncio.run(story())
+    with pytest.raises(ApiError, match="etcdserver: no leader"):
+        await anext(LeaseService(replica).keep_alive(renewals(7), REQUIRE_LEADER))
 
 
-def test_a_renewal_that_takes_too_long_ends_the_stream():
-    async def story() -> None:
-        replica = FakeReplica()
-        replica.quorum.clear()
-        with pytest.raises(ApiError, match="etcdserver: request timed out"):
-            await anext(LeaseService(replica, request_timeout_s=0.01).keep_alive(renewals(7), CONTEXT))
-
-    asyncio.run(story())
+async def test_renewal_timeout_ends_stream():
+    replica = FakeReplica()
+    replica.quorum.clear()
+    with pytest.raises(ApiError, match="etcdserver: request timed out"):
+        await anext(LeaseService(replica, request_timeout_s=0.01).keep_alive(renewals(7), Context()))
 
 
-def test_how_long_a_lease_has_left_and_what_goes_with_it():
-    """Of one that is not there, −1 and no error."""
+async def test_time_to_live():
+    replica = FakeReplica()
+    replica.apply(Entry(lease_grant=grant(7)))
+    replica.apply_all([Entry(put=put(key, lease=7)) for key in (b"b", b"a")])
+    leases = LeaseService(replica)
 
-    async def story() -> None:
-        replica = FakeReplica()
-        replica.apply(Entry(lease_grant=grant(7)))
-        replica.apply_all([Entry(put=put(key, lease=7)) for key in (b"b", b"a")])
-        leases = LeaseService(replica)
+    def expected(**fields: object) -> LeaseTimeToLiveResponse:
+        return LeaseTimeToLiveResponse(header=header(3), **fields)
 
-        def told(**fields: object) -> LeaseTimeToLiveResponse:
-            return LeaseTimeToLiveResponse(header=header(3), **fields)
+    without_keys = await leases.time_to_live(LeaseTimeToLiveRequest(ID=7), Context())
+    with_keys = await leases.time_to_live(LeaseTimeToLiveRequest(ID=7, keys=True), Context())
+    absent = await leases.time_to_live(LeaseTimeToLiveRequest(ID=8, keys=True), Context())
 
-        alone = await leases.time_to_live(LeaseTimeToLiveRequest(ID=7), CONTEXT)
-        with_keys = await leases.time_to_live(LeaseTimeToLiveRequest(ID=7, keys=True), CONTEXT)
-        absent = await leases.time_to_live(LeaseTimeToLiveRequest(ID=8, keys=True), CONTEXT)
-
-        assert alone == told(ID=7, TTL=59, grantedTTL=60)
-        assert with_keys == told(ID=7, TTL=59, grantedTTL=60, keys=[b"a", b"b"])
-        assert absent == told(ID=8, TTL=-1)
-
-    asyncio.run(story())
+    assert without_keys == expected(ID=7, TTL=59, grantedTTL=60)
+    assert with_keys == expected(ID=7, TTL=59, grantedTTL=60, keys=[b"a", b"b"])
+    assert absent == expected(ID=8, TTL=-1)
 
 
-def test_all_leases_are_listed_after_a_confirmation():
-    async def story() -> None:
-        replica = FakeReplica()
-        replica.apply_all([Entry(lease_grant=grant(lease)) for lease in (9, 7)])
+async def test_listing_leases_is_linearizable():
+    replica = FakeReplica()
+    replica.apply_all([Entry(lease_grant=grant(lease)) for lease in (9, 7)])
 
-        listed = await LeaseService(replica).leases(LeaseLeasesRequest(), CONTEXT)
+    response = await LeaseService(replica).leases(LeaseLeasesRequest(), Context())
 
-        assert [one.ID for one in listed.leases] == [7, 9]
-        assert listed.header == header()
-        assert replica.read_barriers == 1
+    assert [item.ID for item in response.leases] == [7, 9]
+    assert response.header == header()
+    assert replica.read_barriers == 1
 
-    asyncio.run(story())
+
+async def test_stalled_renewal_does_not_block_other_leases_on_its_stream():
+    revoked = asyncio.Event()
+
+    class RevokingReplica(FakeReplica):
+        async def keep_alive(self, lease_ids):
+            if 1 in lease_ids:
+                await revoked.wait()
+            return await super().keep_alive(lease_ids)
+
+    async def requests():
+        for lease_id in (1, 2):
+            yield LeaseKeepAliveRequest(ID=lease_id)
+
+    responses = LeaseService(RevokingReplica()).keep_alive(requests(), Context())
+    assert (await anext(responses)).ID == 2
+    revoked.set()
+    assert [response.ID async for response in responses] == [1]

@@ -1,4 +1,4 @@
-"""The session stream: batches in, batches out, each request answered once, within its limits."""
+"""The session stream: writes, reads, leader changes, protocol violations and flow control."""
 
 from collections.abc import AsyncIterator
 
@@ -8,266 +8,215 @@ from kvproto.session_pb2 import ClientBatch, Read
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
-from kvstore.api.session import PUT_BATCH_MAX, REQUESTS_MAX, SessionService
+from kvstore.api.session import PUT_BATCH_MAX
+from kvstore.api.session import READ_BYTES_MAX
+from kvstore.api.session import REQUESTS_MAX
+from kvstore.api.session import SessionService
 from kvstore.state.validation import REQUEST_BYTES_MAX
-from tests.api.conversations import SessionClient, run, session_client
+from tests.api.conversations import SessionClient, session_client
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import delete, get, put, txn
+from tests.waiting import until
 
 
-def test_a_stream_opens_a_session_in_the_log_and_says_its_limits_and_who_leads():
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            opened = await talk.open()
-            assert opened.opened.session in replica.store._sessions
-            assert (opened.opened.requests_max, opened.leader.is_this_node) == (REQUESTS_MAX, True)
-            assert list(opened.leader.client_urls) == replica.leader_urls
-            assert (opened.header.cluster_id, opened.header.member_id, opened.header.raft_term) == (0xC1, 1, 7)
-
-    run(story)
+async def test_open_reports_limits_and_leader():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        batch = await client.open()
+        assert batch.opened.session in replica.store._sessions
+        assert (batch.opened.requests_max, batch.leader.is_this_node) == (REQUESTS_MAX, True)
+        assert list(batch.leader.client_urls) == replica.leader_urls
+        assert (batch.header.cluster_id, batch.header.member_id, batch.header.raft_term) == (0xC1, 1, 7)
 
 
-def test_the_puts_of_a_batch_are_answered_in_columns():
-    async def story() -> None:
-        async with session_client(FakeReplica()) as talk:
-            await talk.open()
-            talk.send(*(talk.write(n, put=put(b"k%d" % n)) for n in (1, 2, 3)))
-            answers = await talk.receive()
-            assert (list(answers.put_sequences), list(answers.put_revisions)) == ([1, 2, 3], [2, 3, 4])
-            assert not answers.writes
-            assert answers.header.revision == 4
-
-    run(story)
+async def test_plain_puts_use_compact_responses():
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        client.send(*(client.write(n, put=put(b"k%d" % n)) for n in (1, 2, 3)))
+        responses = await client.receive()
+        assert (list(responses.put_sequences), list(responses.put_revisions)) == ([1, 2, 3], [2, 3, 4])
+        assert not responses.writes
+        assert responses.header.revision == 4
 
 
-def run_of(talk: SessionClient, sequence: int, *keys: bytes, values: int | None = None) -> Entry:
-    run = PutBatch(keys=keys, values=[b"v"] * (len(keys) if values is None else values))
-    return talk.write(sequence, put_batch=run)
+def put_batch(client: SessionClient, sequence: int, *keys: bytes, values: int | None = None) -> Entry:
+    return client.write(
+        sequence, put_batch=PutBatch(keys=keys, values=[b"v"] * (len(keys) if values is None else values))
+    )
 
 
-def test_a_run_of_puts_is_answered_as_a_run():
-    """One that was applied in part before gets the first answers, and a refused put is told by itself."""
-
-    async def story() -> None:
-        async with session_client(FakeReplica()) as talk:
-            await talk.open()
-            talk.send(run_of(talk, 1, b"a", b"b", b"c"))
-            first = await talk.receive()
-            assert (first.put_sequences, first.put_revisions, first.put_counts) == ([1], [2], [3])
-            talk.send(run_of(talk, 3, b"c", b"d", b"", b"e"))
-            again = await talk.receive()
-            assert (again.put_sequences, again.put_revisions, again.put_counts) == ([3, 4, 6], [4, 5, 6], [1, 1, 1])
-            (refused,) = again.writes
-            assert (refused.sequence, refused.error.message) == (5, "etcdserver: key is not provided")
-
-    run(story)
+async def test_put_batch_results_are_run_length_encoded():
+    """The second batch overlaps the first and contains an invalid put."""
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        client.send(put_batch(client, 1, b"a", b"b", b"c"))
+        first = await client.receive()
+        assert (first.put_sequences, first.put_revisions, first.put_counts) == ([1], [2], [3])
+        client.send(put_batch(client, 3, b"c", b"d", b"", b"e"))
+        retry = await client.receive()
+        assert (retry.put_sequences, retry.put_revisions, retry.put_counts) == ([3, 4, 6], [4, 5, 6], [1, 1, 1])
+        (failure,) = retry.writes
+        assert (failure.sequence, failure.error.message) == (5, "etcdserver: key is not provided")
 
 
 @pytest.mark.parametrize(("keys", "values"), [(0, 0), (1, 2), (2, 1), (PUT_BATCH_MAX + 1, PUT_BATCH_MAX + 1)])
-def test_a_run_of_no_length_of_two_or_too_long_ends_the_stream(keys, values):
-    async def story() -> None:
-        async with session_client(FakeReplica()) as talk:
-            await talk.open()
-            talk.send(run_of(talk, 1, *(b"k" for _ in range(keys)), values=values))
-            with pytest.raises(ApiError, match=f"a run of {keys} keys and {values} values"):
-                await talk.receive()
-
-    run(story)
+async def test_malformed_put_batch_ends_stream(keys, values):
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        client.send(put_batch(client, 1, *(b"k" for _ in range(keys)), values=values))
+        with pytest.raises(ApiError, match=f"{keys} keys and {values} values"):
+            await client.receive()
 
 
-def test_a_run_that_is_too_large_is_refused_put_by_put():
-    async def story() -> None:
-        async with session_client(FakeReplica()) as talk:
-            await talk.open()
-            large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
-            talk.send(talk.write(7, put_batch=large))
-            answers = await talk.receive()
-            assert [(one.sequence, one.error.message) for one in answers.writes] == [
-                (7, "etcdserver: request is too large"),
-                (8, "etcdserver: request is too large"),
-            ]
-
-    run(story)
+async def test_oversized_put_batch_rejects_every_put():
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
+        client.send(client.write(7, put_batch=large))
+        responses = await client.receive()
+        assert [(one.sequence, one.error.message) for one in responses.writes] == [
+            (7, "etcdserver: request is too large"),
+            (8, "etcdserver: request is too large"),
+        ]
 
 
-def test_other_writes_are_answered_whole():
-    async def story() -> None:
-        async with session_client(FakeReplica()) as talk:
-            await talk.open()
-            talk.send(
-                talk.write(1, put=put(b"a", b"1", prev_kv=True)),
-                talk.write(2, put=put(b"a", b"2", prev_kv=True)),
-                talk.write(3, txn=txn(success=[put(b"b"), get(b"a")])),
-                talk.write(4, delete_range=delete(b"a", b"\0")),
-            )
-            answers = await talk.receive()
-            assert list(answers.put_sequences) == [1]
-            second, third, fourth = answers.writes
-            assert (second.sequence, second.put.prev_kv.value) == (2, b"1")
-            assert (third.sequence, third.txn.responses[1].response_range.kvs[0].value) == (3, b"2")
-            assert (fourth.sequence, fourth.delete_range.deleted) == (4, 2)
-
-    run(story)
+async def test_other_writes_get_full_responses():
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        client.send(
+            client.write(1, put=put(b"a", b"1", prev_kv=True)),
+            client.write(2, put=put(b"a", b"2", prev_kv=True)),
+            client.write(3, txn=txn(success=[put(b"b"), get(b"a")])),
+            client.write(4, delete_range=delete(b"a", b"\0")),
+        )
+        responses = await client.receive()
+        assert list(responses.put_sequences) == [1]
+        second, third, fourth = responses.writes
+        assert (second.sequence, second.put.prev_kv.value) == (2, b"1")
+        assert (third.sequence, third.txn.responses[1].response_range.kvs[0].value) == (3, b"2")
+        assert (fourth.sequence, fourth.delete_range.deleted) == (4, 2)
 
 
-def test_a_request_sent_again_is_answered_again_and_applied_once():
-    """Also on another stream that goes on with the session (L12)."""
-
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            session = (await talk.open()).opened.session
-            talk.send(talk.write(1, put=put(b"a")))
-            first = await talk.receive()
-        async with session_client(replica, resume=talk.credentials) as talk:
-            assert (await talk.open()).opened.session == session
-            talk.send(talk.write(1, put=put(b"a")), talk.write(2, put=put(b"a")))
-            again = await talk.receive()
-        assert list(first.put_revisions) == [2]
-        assert list(again.put_revisions) == [2, 3]
-
-    run(story)
+async def test_retry_on_resumed_session_is_applied_once():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        session = (await client.open()).opened.session
+        client.send(client.write(1, put=put(b"a")))
+        first = await client.receive()
+    async with session_client(replica, resume=client.credentials) as client:
+        assert (await client.open()).opened.session == session
+        client.send(client.write(1, put=put(b"a")), client.write(2, put=put(b"a")))
+        retry = await client.receive()
+    assert list(first.put_revisions) == [2]
+    assert list(retry.put_revisions) == [2, 3]
 
 
-def test_what_could_not_succeed_is_refused_at_once_and_costs_no_slot():
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            await talk.open()
-            talk.send(talk.write(1, put=put(b"")), talk.write(2, put=put(b"a")))
-            answers = await talk.receive()
-            if not answers.put_sequences:
-                answers.MergeFrom(await talk.receive())
-            (refused,) = answers.writes
-            assert (refused.sequence, refused.error.code) == (1, 3)
-            assert refused.error.message == "etcdserver: key is not provided"
-            assert list(answers.put_sequences) == [2]
-            assert [entry.sequence for entry in replica.proposed] == [2]
-
-    run(story)
+async def test_invalid_write_is_not_proposed():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        client.send(client.write(1, put=put(b"")), client.write(2, put=put(b"a")))
+        responses = await client.receive()
+        if not responses.put_sequences:
+            responses.MergeFrom(await client.receive())
+        (failure,) = responses.writes
+        assert (failure.sequence, failure.error.code) == (1, 3)
+        assert failure.error.message == "etcdserver: key is not provided"
+        assert list(responses.put_sequences) == [2]
+        assert [entry.sequence for entry in replica.proposed] == [2]
 
 
-def test_an_expired_session_says_so():
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            await talk.open()
-            replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
-            talk.send(talk.write(1, put=put(b"a")))
-            (answer,) = (await talk.receive()).writes
-            assert (answer.sequence, answer.error.session_expired, answer.error.code) == (1, True, 9)
-
-    run(story)
+async def test_write_reports_expired_session():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
+        client.send(client.write(1, put=put(b"a")))
+        (response,) = (await client.receive()).writes
+        assert (response.sequence, response.error.session_expired, response.error.code) == (1, True, 9)
 
 
-def test_a_changed_leader_is_told_at_once():
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            await talk.open()
-            replica.leader_urls = ["http://127.0.0.1:2389"]
-            replica.notify_leadership()
-            assert list((await talk.receive()).leader.client_urls) == ["http://127.0.0.1:2389"]
-        assert not replica.sinks
-
-    run(story)
-
-
-def test_a_write_that_nobody_leads_is_handed_back_as_not_done():
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            await talk.open()
-            replica.quorum.clear()
-            replica.has_leader = False
-            talk.send(talk.write(1, put=put(b"a")))
-            await replica.has_waiters.wait()
-            replica.notify_leadership()
-            answer = await talk.receive_write()
-            assert (answer.sequence, answer.error.code, answer.error.message) == (1, 14, "etcdserver: no leader")
-            assert not answer.error.outcome_unknown
-            assert replica.withdrawn == [(1, 1)]
-
-    run(story)
-
-
-def test_where_nobody_has_led_for_long_a_new_stream_hands_back_at_once():
-    """However new the stream is: the node knows, and no copy is left waiting at the client's deadline."""
-
-    async def story() -> None:
-        replica = FakeReplica()
-        sessions = SessionService(replica)
-        first = SessionClient(sessions.stream)
-        await first.open()
-        replica.has_leader = False
+async def test_leader_change_is_pushed_to_client():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        replica.leader_urls = ["http://127.0.0.1:2389"]
         replica.notify_leadership()
-        await sessions.leader_monitor.wait()
-        await first.close()
-
-        second = SessionClient(sessions.stream, resume=first.credentials)
-        await second.open()
-        second.send(second.write(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
-        answer = await second.receive_write()
-        assert answer.error.message == "etcdserver: no leader"
-        assert not replica.proposed
-
-        replica.has_leader = True
-        replica.notify_leadership()
-        second.send(second.write(1, put=put(b"a")))
-        while not (batch := await second.receive()).put_sequences:
-            pass
-        assert list(batch.put_sequences) == [1]
-        await second.close()
-
-    run(story)
+        assert list((await client.receive()).leader.client_urls) == ["http://127.0.0.1:2389"]
+    assert not replica.sinks
 
 
-def test_without_a_leader_no_session_is_opened_and_the_client_hears_so():
-    async def story() -> None:
-        replica = FakeReplica()
+async def test_leader_loss_rejects_unproposed_write():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
         replica.quorum.clear()
         replica.has_leader = False
-        async with session_client(replica) as talk:
-            with pytest.raises(ApiError, match="etcdserver: no leader"):
-                await talk.open()
-
-    run(story)
-
-
-def test_a_client_that_closes_its_side_still_gets_its_answers():
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            await talk.open()
-            replica.quorum.clear()
-            talk.send(talk.write(1, put=put(b"a")))
-            talk.half_close()
-            await replica.has_waiters.wait()
-            replica.quorum.set()
-            assert list((await talk.receive()).put_sequences) == [1]
-            assert await talk.at_eof()
-
-    run(story)
+        client.send(client.write(1, put=put(b"a")))
+        await replica.has_waiters.wait()
+        replica.notify_leadership()
+        response = await client.receive_write()
+        assert (response.sequence, response.error.code, response.error.message) == (1, 14, "etcdserver: no leader")
+        assert not response.error.outcome_unknown
+        assert replica.withdrawn == [(1, 1)]
 
 
-@pytest.mark.parametrize(
-    ("batch", "code"),
-    [
-        (ClientBatch(), Code.INVALID_ARGUMENT),
-        (ClientBatch(entries=[Entry(session=1, sequence=1, put=put(b"a"))]), Code.INVALID_ARGUMENT),
-    ],
-)
-def test_a_stream_that_does_not_begin_with_open_ends(batch, code):
-    async def story() -> None:
-        async def batches() -> AsyncIterator[ClientBatch]:
-            yield batch
+async def test_new_stream_on_leaderless_node_rejects_writes_immediately():
+    replica = FakeReplica()
+    sessions = SessionService(replica)
+    first = SessionClient(sessions.stream)
+    await first.open()
+    replica.has_leader = False
+    replica.notify_leadership()
+    await until(lambda: sessions.leader_monitor.is_leaderless)
+    await first.close()
 
-        with pytest.raises(ApiError) as caught:
-            await anext(SessionService(FakeReplica()).stream(batches(), Context()))
-        assert caught.value.code is code
+    second = SessionClient(sessions.stream, resume=first.credentials)
+    await second.open()
+    second.send(second.write(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
+    response = await second.receive_write()
+    assert response.error.message == "etcdserver: no leader"
+    assert not replica.proposed
 
-    run(story)
+    replica.has_leader = True
+    replica.notify_leadership()
+    second.send(second.write(1, put=put(b"a")))
+    while not (batch := await second.receive()).put_sequences:
+        pass
+    assert list(batch.put_sequences) == [1]
+    await second.close()
+
+
+async def test_open_fails_without_leader():
+    replica = FakeReplica()
+    replica.quorum.clear()
+    replica.has_leader = False
+    async with session_client(replica) as client:
+        with pytest.raises(ApiError, match="etcdserver: no leader"):
+            await client.open()
+
+
+async def test_pending_responses_are_sent_after_half_close():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        replica.quorum.clear()
+        client.send(client.write(1, put=put(b"a")))
+        client.half_close()
+        await replica.has_waiters.wait()
+        replica.quorum.set()
+        assert list((await client.receive()).put_sequences) == [1]
+        assert await client.at_eof()
+
+
+@pytest.mark.parametrize("batch", [ClientBatch(), ClientBatch(entries=[Entry(session=1, sequence=1, put=put(b"a"))])])
+async def test_first_batch_must_be_open(batch):
+    async def batches() -> AsyncIterator[ClientBatch]:
+        yield batch
+
+    with pytest.raises(ApiError) as caught:
+        await anext(SessionService(FakeReplica()).stream(batches(), Context()))
+    assert caught.value.code is Code.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize(
@@ -281,36 +230,143 @@ def test_a_stream_that_does_not_begin_with_open_ends(batch, code):
     ],
     ids=["another session", "no sequence", "not a client's command", "no command", "sequence overflow"],
 )
-def test_a_client_that_breaks_the_protocol_ends_its_own_stream(entry):
-    async def story() -> None:
-        async with session_client(FakeReplica()) as talk:
-            assert (await talk.open()).opened.session == 1
-            talk.send(entry)
-            with pytest.raises(ApiError) as caught:
-                await talk.receive()
-            assert caught.value.code is Code.INVALID_ARGUMENT
-
-    run(story)
+async def test_protocol_violation_ends_stream(entry):
+    async with session_client(FakeReplica()) as client:
+        assert (await client.open()).opened.session == 1
+        client.send(entry)
+        with pytest.raises(ApiError) as caught:
+            await client.receive()
+        assert caught.value.code is Code.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize("excess", [0, 1])
-def test_more_unanswered_requests_than_allowed_end_the_stream(excess):
-    """At the limit all is well; one more is refused, and nothing of that batch is proposed."""
+async def test_in_flight_request_limit(excess):
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        replica.quorum.clear()
+        client.send(*(client.write(n, put=put(b"a")) for n in range(1, REQUESTS_MAX + 1 + excess)))
+        if excess:
+            with pytest.raises(ApiError) as caught:
+                await client.receive()
+            assert caught.value.code is Code.RESOURCE_EXHAUSTED
+            assert not replica.proposed
+        else:
+            await replica.has_waiters.wait()
+            replica.quorum.set()
+            assert len((await client.receive()).put_sequences) == REQUESTS_MAX
 
-    async def story() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as talk:
-            await talk.open()
-            replica.quorum.clear()
-            talk.send(*(talk.write(n, put=put(b"a")) for n in range(1, REQUESTS_MAX + 1 + excess)))
-            if excess:
-                with pytest.raises(ApiError) as caught:
-                    await talk.receive()
-                assert caught.value.code is Code.RESOURCE_EXHAUSTED
-                assert not replica.proposed
-            else:
-                await replica.has_waiters.wait()
-                replica.quorum.set()
-                assert len((await talk.receive()).put_sequences) == REQUESTS_MAX
 
-    run(story)
+async def test_large_write_responses_are_dropped_when_buffer_is_full(monkeypatch):
+    monkeypatch.setattr("kvstore.api.session.WRITE_BYTES_MAX", 2_000_000)
+    replica = FakeReplica()
+    replica.apply(Entry(put=put(b"large", bytes(1_000_000))))
+    request = txn(success=[put(b"a"), get(b"large")])
+    async with session_client(replica) as client:
+        await client.open()
+        client.send(*(client.write(n, txn=request) for n in range(1, 5)))
+        assert [write.error.outcome_unknown for write in (await client.receive()).writes] == [False, False, True, True]
+        client.send(client.write(5, txn=request))
+        assert (await client.receive_write()).txn.succeeded
+
+
+async def test_writes_wait_while_responses_are_unread(monkeypatch):
+    monkeypatch.setattr("kvstore.api.session.WRITE_BYTES_MAX", 1)
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        for sequence in (1, 2):
+            client.send(client.write(sequence, put=put(b"a")))
+        await until(lambda: replica.proposed)
+        assert len(replica.proposed) == 1
+        assert [(await client.receive()).put_sequences for _ in range(2)] == [[1], [2]]
+
+
+async def test_reads_of_a_batch_share_one_barrier():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        client.send(client.write(1, put=put(b"a", b"1")))
+        await client.receive()
+        before = replica.read_barriers
+        reads = tuple(Read(number=n, range=get(b"a")) for n in range(1, 51))
+        client.send(reads=(*reads, Read(number=51, txn=txn(success=[get(b"a")]))))
+        responses = await client.receive()
+        assert replica.read_barriers == before + 1
+        assert [response.number for response in responses.reads] == list(range(1, 52))
+        assert {response.range.kvs[0].value for response in responses.reads[:50]} == {b"1"}
+        assert responses.reads[50].txn.responses[0].response_range.kvs[0].value == b"1"
+
+
+async def test_gets_of_existing_deleted_invalid_and_missing_keys():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        for key, value in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
+            replica.apply(Entry(put=put(key, value)))
+        replica.apply(Entry(delete_range=delete(b"b")))
+        before = replica.read_barriers
+        client.get([1, 2, 3, 4], [b"a", b"b", b"", b"c"])
+        responses = await client.receive()
+        assert replica.read_barriers == before + 1
+        results = responses.get_results
+        columns = (results.values, results.create_revisions, results.mod_revisions, results.versions, results.leases)
+        assert list(zip(results.numbers, *columns, strict=True)) == [
+            (1, b"3", 2, 4, 2, 0),
+            (2, b"", 0, 0, 0, 0),
+            (4, b"", 0, 0, 0, 0),
+        ]
+        (failure,) = responses.reads
+        assert (failure.number, failure.error.message) == (3, "etcdserver: key is not provided")
+
+
+async def test_get_results_are_bounded_per_batch():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        replica.apply(Entry(put=put(b"a", b"v" * (1 << 20))))
+        client.get(range(1, 11), [b"a"] * 10)
+        numbers = []
+        while len(numbers) < 10:
+            results = (await client.receive()).get_results
+            assert sum(map(len, results.values)) <= READ_BYTES_MAX + (1 << 20)
+            assert len(results.numbers) < 10
+            numbers += results.numbers
+        assert numbers == list(range(1, 11))
+
+
+async def test_malformed_gets_end_stream():
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        client.get([1, 2], [b"a"])
+        with pytest.raises(ApiError, match="1 keys but 2 request numbers"):
+            await client.receive()
+
+
+async def test_serializable_read_overtakes_linearizable_read():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        replica.quorum.clear()
+        client.send(reads=(Read(number=1, range=get(b"a")), Read(number=2, range=get(b"a", serializable=True))))
+        (response,) = (await client.receive()).reads
+        assert response.number == 2
+        replica.quorum.set()
+        (response,) = (await client.receive()).reads
+        assert response.number == 1
+
+
+@pytest.mark.parametrize(
+    ("read", "text"),
+    [
+        (Read(number=1, range=get(b"a", revision=99)), "required revision is a future revision"),
+        (Read(number=1, txn=txn(success=[put(b"a")])), "a read must not write"),
+        (Read(number=1), "no range or txn"),
+    ],
+)
+async def test_invalid_read_is_rejected(read, text):
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        client.send(reads=(read,))
+        (response,) = (await client.receive()).reads
+        assert text in response.error.message

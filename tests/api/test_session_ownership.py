@@ -9,7 +9,8 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api.kv import KvService
 from kvstore.api.session import SessionService
-from tests.api.conversations import SessionClient, run, session_client
+from tests.api.conversations import SessionClient
+from tests.api.conversations import session_client
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import put
 from tests.waiting import until
@@ -28,83 +29,68 @@ from tests.waiting import until
         ({"session": 2**64 - 1}, Code.NOT_FOUND),
     ],
 )
-def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code):
-    async def scenario() -> None:
-        replica = FakeReplica()
-        replica.apply(Entry(open_session=OpenSession()))
-        sessions = SessionService(replica)
-        owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]
-        for owner in owners:
-            await owner.open()
-        request = owners[1].credentials
-        for field, value in forged.items():
-            setattr(request, field, value)
-        with pytest.raises(ApiError) as caught:
-            await SessionClient(sessions.stream, resume=request).open()
-        assert caught.value.code is code
-        for owner in owners:
-            owner.send(owner.write(1, put=put(b"key")))
-            assert (await owner.receive()).put_sequences == [1]
-            await owner.close()
-
-    run(scenario)
+async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code):
+    replica = FakeReplica()
+    replica.apply(Entry(open_session=OpenSession()))
+    sessions = SessionService(replica)
+    owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]
+    for owner in owners:
+        await owner.open()
+    request = owners[1].credentials
+    for field, value in forged.items():
+        setattr(request, field, value)
+    with pytest.raises(ApiError) as caught:
+        await SessionClient(sessions.stream, resume=request).open()
+    assert caught.value.code is code
+    for owner in owners:
+        owner.send(owner.write(1, put=put(b"key")))
+        assert (await owner.receive()).put_sequences == [1]
+        await owner.close()
 
 
-def test_token_is_absent_from_backups_and_expires_with_its_session():
-    async def scenario() -> None:
-        replica = FakeReplica()
-        async with session_client(replica) as owner:
-            token = (await owner.open()).opened.token
-        async with replica.snapshot() as snapshot:
-            backup = b"".join([chunk async for chunk in snapshot])
-        assert token not in backup
-        assert token.hex().encode() not in backup
-        replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
-        async with session_client(replica, resume=owner.credentials) as late:
-            with pytest.raises(ApiError, match="cannot resume session"):
-                await late.open()
-
-    run(scenario)
+async def test_token_is_absent_from_backups_and_expires_with_its_session():
+    replica = FakeReplica()
+    async with session_client(replica) as owner:
+        token = (await owner.open()).opened.token
+    async with replica.snapshot() as snapshot:
+        backup = b"".join([chunk async for chunk in snapshot])
+    assert token not in backup
+    assert token.hex().encode() not in backup
+    replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
+    async with session_client(replica, resume=owner.credentials) as late:
+        with pytest.raises(ApiError, match="cannot resume session"):
+            await late.open()
 
 
-def test_lagging_node_catches_up_before_it_rejects_a_resume():
-    async def scenario() -> None:
-        leader, follower = FakeReplica(), FakeReplica()
-        async with session_client(leader) as owner:
-            await owner.open()
-        follower.quorum.clear()
-        async with session_client(follower, resume=owner.credentials) as resumed:
-            opening = asyncio.create_task(resumed.open())
-            await until(lambda: follower.waiting or opening.done())
-            follower.apply(Entry(open_session=OpenSession(token_hash=leader.store.session_token_hash(owner.session))))
-            follower.quorum.set()
-            assert (await opening).opened.session == owner.session
-
-    run(scenario)
+async def test_lagging_node_catches_up_before_it_rejects_a_resume():
+    leader, follower = FakeReplica(), FakeReplica()
+    async with session_client(leader) as owner:
+        await owner.open()
+    follower.quorum.clear()
+    async with session_client(follower, resume=owner.credentials) as resumed:
+        opening = asyncio.create_task(resumed.open())
+        await until(lambda: follower.waiting or opening.done())
+        follower.apply(Entry(open_session=OpenSession(token_hash=leader.store.session_token_hash(owner.session))))
+        follower.quorum.set()
+        assert (await opening).opened.session == owner.session
 
 
-def test_resume_ends_the_previous_stream():
-    async def scenario() -> None:
-        sessions = SessionService(FakeReplica())
-        old = SessionClient(sessions.stream)
-        await old.open()
-        new = SessionClient(sessions.stream, resume=old.credentials)
-        await new.open()
-        with pytest.raises(ApiError, match="resumed on another stream"):
-            await old.receive()
-        new.send(new.write(1, put=put(b"key")))
-        assert (await new.receive()).put_sequences == [1]
-        await new.close()
-
-    run(scenario)
+async def test_resume_ends_the_previous_stream():
+    sessions = SessionService(FakeReplica())
+    old = SessionClient(sessions.stream)
+    await old.open()
+    new = SessionClient(sessions.stream, resume=old.credentials)
+    await new.open()
+    with pytest.raises(ApiError, match="resumed on another stream"):
+        await old.receive()
+    new.send(new.write(1, put=put(b"key")))
+    assert (await new.receive()).put_sequences == [1]
+    await new.close()
 
 
 @pytest.mark.parametrize(("value", "error"), [("c2", "changed from c2 to c1"), ("xyz", "must be hexadecimal")])
-def test_unary_write_for_another_cluster_is_not_proposed(value, error):
-    async def scenario() -> None:
-        replica = FakeReplica()
-        with pytest.raises(ApiError, match=error):
-            await KvService(replica).put(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
-        assert not replica.proposed
-
-    run(scenario)
+async def test_unary_write_for_another_cluster_is_not_proposed(value, error):
+    replica = FakeReplica()
+    with pytest.raises(ApiError, match=error):
+        await KvService(replica).put(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
+    assert not replica.proposed

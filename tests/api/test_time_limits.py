@@ -1,73 +1,179 @@
-"""One timer for all calls cuts each off as a timeout of its own would."""
+"""Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads."""
 
 import asyncio
+import weakref
 
 import pytest
+from kvproto.etcd.rpc_pb2 import WatchCreateRequest
+from kvproto.session_pb2 import Read
 
+from kvstore.api import Context, NoLeader, base
 from kvstore.api.base import Deadlines
+from kvstore.api.concurrency import _watch_events
+from kvstore.api.kv import KvService
+from kvstore.api.watch import WatchService
+from kvstore.state import ranges
+from kvstore.state.work import BYTES_PER_UNIT
+from tests.api.conversations import session_client
+from tests.api.fake_replica import FakeReplica
+from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
 
+MB = 1_000_000
+LEADER_METADATA = (("hasleader", "true"),)
 
-def test_what_ends_in_time_is_returned_or_raised():
+
+async def test_deadline_passes_results_and_errors_through():
     async def fail() -> None:
         raise ValueError("a fault")
 
-    async def story() -> None:
-        limits = Deadlines()
-        assert await limits.wait(asyncio.sleep(0, "done"), 60) == "done"
-        with pytest.raises(ValueError, match="a fault"):
-            await limits.wait(fail(), 60)
-
-    asyncio.run(story())
+    deadlines = Deadlines()
+    assert await deadlines.wait(asyncio.sleep(0, "done"), 60) == "done"
+    with pytest.raises(ValueError, match="a fault"):
+        await deadlines.wait(fail(), 60)
 
 
-def test_each_has_its_own_time():
-    async def story() -> None:
-        limits = Deadlines()
-        never = [await start_task(limits.wait(asyncio.Event().wait(), timeout_s)) for timeout_s in (0.01, 60, 0.05)]
-        for short in (never[0], never[2]):
-            with pytest.raises(TimeoutError):
-                await short
-            assert short.cancelling() == 0
-        assert not never[1].done()
-        never[1].cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await never[1]
-
-    asyncio.run(story())
+async def test_deadlines_are_independent():
+    deadlines = Deadlines()
+    tasks = [await start_task(deadlines.wait(asyncio.Event().wait(), timeout_s)) for timeout_s in (0.01, 60, 0.05)]
+    for short in (tasks[0], tasks[2]):
+        with pytest.raises(TimeoutError):
+            await short
+        assert short.cancelling() == 0
+    assert not tasks[1].done()
+    tasks[1].cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await tasks[1]
 
 
-def test_what_a_call_says_when_it_is_cut_off_is_what_counts():
+async def test_error_raised_on_cancellation_replaces_timeout():
     async def write() -> None:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
             raise ValueError("certainly not done") from None
 
-    async def story() -> None:
-        call = asyncio.create_task(Deadlines().wait(write(), 0.01))
-        with pytest.raises(ValueError, match="certainly not done"):
-            await call
-        assert call.cancelling() == 0
-
-    asyncio.run(story())
+    call = asyncio.create_task(Deadlines().wait(write(), 0.01))
+    with pytest.raises(ValueError, match="certainly not done"):
+        await call
+    assert call.cancelling() == 0
 
 
-def test_a_clean_up_after_a_cancellation_has_its_time_too():
-    async def story() -> None:
-        limits = Deadlines()
+async def test_deadline_applies_during_cleanup_of_cancelled_task():
+    deadlines = Deadlines()
 
-        async def work() -> str:
-            try:
-                await limits.wait(asyncio.Event().wait(), 60)
-            finally:
-                with pytest.raises(TimeoutError):
-                    await limits.wait(asyncio.Event().wait(), 0.01)
-            return "unreachable"
+    async def work() -> str:
+        try:
+            await deadlines.wait(asyncio.Event().wait(), 60)
+        finally:
+            with pytest.raises(TimeoutError):
+                await deadlines.wait(asyncio.Event().wait(), 0.01)
+        return "unreachable"
 
-        task = await start_task(work())
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
+    task = await start_task(work())
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
 
-    asyncio.run(story())
+
+async def test_calls_and_streams_outlast_an_election(monkeypatch):
+    monkeypatch.setattr(base, "NO_LEADER_DELAY_S", 0)  # the shorter delay of sessions must not apply
+    replica, context = FakeReplica(), Context(metadata=LEADER_METADATA)
+    watches, creates = WatchService(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
+    streams = [_watch_events(watches, creates, context) for _ in range(2)]
+    old_watch = await start_task(anext(streams[0]))
+    replica.has_leader, replica.election_grace_s = False, 600
+    replica.notify_leadership()
+    new_watch = await start_task(anext(streams[1]))
+    call = await start_task(KvService(replica).put(put(b"a"), context))
+    done, _ = await asyncio.wait((old_watch, new_watch, call), timeout=0.02)
+    assert not done
+
+    replica.has_leader = True
+    replica.notify_leadership()
+
+    assert (await call).header.revision == 2
+    assert (await old_watch).events == (await new_watch).events
+    for stream in streams:
+        await stream.aclose()
+
+
+@pytest.mark.parametrize(
+    ("grace_s", "context"),
+    [
+        (0.01, Context(metadata=LEADER_METADATA)),
+        (600, Context(0.02, LEADER_METADATA)),
+        (600, Context(metadata=(*LEADER_METADATA, ("kvstore-fail-fast", "true")))),
+    ],
+    ids=["grace period", "deadline", "fail fast"],
+)
+def test_wait_for_a_leader_is_bounded(grace_s, context):
+    replica = FakeReplica()
+    replica.has_leader, replica.election_grace_s = False, grace_s
+    with pytest.raises(NoLeader):
+        asyncio.run(asyncio.wait_for(KvService(replica).put(put(b"a"), context), 60))
+    assert (replica.proposed, replica.watchers) == ([], [])
+
+
+async def test_concurrent_reads_share_one_budget_per_iteration():
+    replica = FakeReplica()
+    replica.apply_all([entry(put(b"k%d" % n)) for n in range(900)])
+    kv, request = KvService(replica), get(b"k", b"l", serializable=True)
+    reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(20)]
+    reads += [asyncio.create_task(kv.txn(txn(success=[request]), Context())) for _ in range(20)]
+    iterations = 0
+    while not all(read.done() for read in reads):
+        await asyncio.sleep(0)
+        iterations += 1
+    await asyncio.gather(*reads)
+    assert iterations >= 10
+
+
+async def test_small_reads_are_not_paced():
+    kv, request = KvService(FakeReplica()), get(b"k", b"l", serializable=True)
+    reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(200)]
+    await asyncio.sleep(0)
+    assert [read.result().count for read in reads] == [0] * 200
+
+
+def test_server_timeout_is_extended_during_a_long_apply():
+    deadlines = Deadlines(is_busy=lambda: True)
+    assert asyncio.run(deadlines.wait(asyncio.sleep(0.1, "done"), 0.01, busy_s=60)) == "done"
+
+
+def replica_with_data(megabytes: int) -> FakeReplica:
+    replica = FakeReplica()
+    replica.apply_all([entry(put(b"k%d" % n, bytes(MB))) for n in range(megabytes)])
+    return replica
+
+
+async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
+    scans, memory_samples = weakref.WeakSet(), []
+    step = ranges.RangeScan.step
+
+    def measured_step(scan):
+        scans.add(scan)
+        memory_samples.append(sum(active.memory_bytes for active in scans))
+        return step(scan)
+
+    monkeypatch.setattr(ranges.RangeScan, "step", measured_step)
+    monkeypatch.setattr(base, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_UNIT)
+    kv = KvService(replica_with_data(10))
+
+    async def count() -> int:
+        return len((await kv.range(get(b"k", b"l"), Context())).kvs)
+
+    assert await asyncio.gather(*(count() for _ in range(12))) == [10] * 12
+    assert max(memory_samples) < 27 * MB
+
+
+async def test_queued_session_reads_all_complete(monkeypatch):
+    monkeypatch.setattr(base, "_SHARED_READ_UNITS", MB // BYTES_PER_UNIT)
+    async with session_client(replica_with_data(9)) as client:
+        await client.open()
+        for number in range(6):
+            client.send(reads=(Read(number=number, range=get(b"k", b"l")),))
+        counts = []
+        while len(counts) < 6:
+            counts += [len(response.range.kvs) for response in (await client.receive()).reads]
+        assert counts == [9] * 6

@@ -1,7 +1,10 @@
-"""A front over a fake replica on a real loopback port, and a channel to it."""
+"""A frontend over a fake replica on a loopback port, with gRPC, HTTP and raw socket clients."""
 
+import asyncio
+import http.client
+import json
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 import grpc
@@ -10,7 +13,12 @@ from google.protobuf.message import Message
 
 from kvstore.api import Method, etcd_methods
 from kvstore.frontend import Frontend
+from kvstore.net.http2.frames import END_HEADERS, HEADERS, PREFACE, SETTINGS, frame
 from tests.api.fake_replica import FakeReplica
+from tests.net.http2.peer import block
+from tests.state.helpers import get
+
+HTTP2_HANDSHAKE = PREFACE + frame(SETTINGS, 0, 0)
 
 
 @dataclass
@@ -22,7 +30,7 @@ class Server:
     methods: Mapping[str, Method]
 
     def call(self, name: str, request: Message, **options):
-        """The RPC of that name, for example ``KV/Put``."""
+        """Start a unary RPC, named like `KV/Put`."""
         method = self.methods[f"/etcdserverpb.{name}"]
         stub = self.channel.unary_unary(
             method.path,
@@ -50,9 +58,55 @@ async def serve(*, more_methods: tuple[Method, ...] = (), **options) -> AsyncIte
 
 
 async def rpc_error(call) -> tuple[grpc.StatusCode, str]:
-    """The status with which the call fails."""
+    """Await a call that must fail, and return its status code and message."""
     try:
         await call
     except grpc.aio.AioRpcError as error:
         return error.code(), error.details()
-    raise AssertionError("it was answered")
+    raise AssertionError("the call succeeded")
+
+
+def headers_frame(method: str, *extra: tuple[str, str], stream_id: int = 1) -> bytes:
+    """Return the HTTP/2 frame that starts a call of `method`, named like `KV/Put`."""
+    headers = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{method}")]
+    headers += [("content-type", "application/grpc"), ("te", "trailers"), *extra]
+    return frame(HEADERS, END_HEADERS, stream_id, block(*headers))
+
+
+async def until_closed(reader: asyncio.StreamReader) -> None:
+    with suppress(ConnectionError):
+        await asyncio.wait_for(reader.read(), 20)
+
+
+async def assert_serving(server: Server) -> None:
+    assert (await server.call("KV/Range", get(b"still"))).header.cluster_id == 0xC1
+
+
+@asynccontextmanager
+async def connect(server: Server):
+    reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+    try:
+        yield reader, writer
+    finally:
+        writer.close()
+
+
+async def http_request(server: Server, method: str, path: str, body: object = None) -> tuple[int, object]:
+    """Send one HTTP request. Return the status and the body, which is parsed if it is JSON."""
+
+    def work() -> tuple[int, object]:
+        connection = http.client.HTTPConnection("127.0.0.1", server.port, timeout=60)
+        connection.request(method, path, body if isinstance(body, str | bytes | None) else json.dumps(body))
+        response = connection.getresponse()
+        data = response.read()
+        connection.close()
+        return response.status, json.loads(data) if response.getheader("content-type") == "application/json" else data
+
+    return await asyncio.to_thread(work)
+
+
+async def exchange(server: Server, sent: bytes) -> bytes:
+    """Send raw bytes, and return everything received until the server closes the connection."""
+    async with connect(server) as (reader, writer):
+        writer.write(sent)
+        return await reader.read()

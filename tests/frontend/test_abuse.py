@@ -1,247 +1,181 @@
-"""Hostile and clumsy connections on a real port: they lose their own, and the others do not notice."""
+"""A misbehaving gRPC client may lose its connection, but must not affect other clients."""
 
 import asyncio
 import os
 import resource
 import socket
-from contextlib import asynccontextmanager, suppress
 
 import grpc
 import psutil
 import pytest
 import uvloop
-from kvproto.etcd.rpc_pb2 import RangeRequest
 from prometheus_client import CollectorRegistry
 
 from kvstore.frontend import admission, grpc_connection, listener
 from kvstore.frontend.listener import TCP_TIMEOUT_S
-from kvstore.net.http2.frames import DATA, END_HEADERS, END_STREAM, HEADERS, PING, PREFACE, SETTINGS, frame
-from tests.frontend.fronts import Server, rpc_error, serve
-from tests.net.http2.peer import block
+from kvstore.net.http2.frames import DATA, END_STREAM, PING, PREFACE, SETTINGS, WINDOW_UPDATE, frame
+from tests.frontend.fronts import (
+    HTTP2_HANDSHAKE,
+    Server,
+    assert_serving,
+    connect,
+    headers_frame,
+    rpc_error,
+    serve,
+    until_closed,
+)
+from tests.net.http2.peer import message
 from tests.state.helpers import get, put
 from tests.waiting import until
 
-HELLO = PREFACE + frame(SETTINGS, 0, 0)
+
+def range_call(key: bytes, stream_id: int = 1) -> bytes:
+    request = message(get(key).SerializeToString())
+    return headers_frame("KV/Range", stream_id=stream_id) + frame(DATA, END_STREAM, stream_id, request)
 
 
-async def still_answers(served: Server) -> None:
-    assert (await served.call("KV/Range", get(b"still"))).header.cluster_id == 0xC1
-
-
-@asynccontextmanager
-async def connected(served: Server):
-    reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
-    try:
-        yield reader, writer
-    finally:
-        writer.close()
-
-
-@pytest.mark.parametrize("said", [b"", b"P", PREFACE[:-1]])
-def test_who_does_not_say_what_it_speaks_is_disconnected(monkeypatch, said):
+@pytest.mark.parametrize("prefix", [b"", b"P", PREFACE[:-1]])
+async def test_protocol_detection_times_out(monkeypatch, prefix):
     monkeypatch.setattr(listener, "SNIFF_TIMEOUT_S", 0.05)
-
-    async def story() -> None:
-        async with serve() as served, connected(served) as (reader, writer):
-            writer.write(said)
-            assert await reader.read() == b""
-            await still_answers(served)
-
-    asyncio.run(story())
+    async with serve() as server, connect(server) as (reader, writer):
+        writer.write(prefix)
+        assert await reader.read() == b""
+        await assert_serving(server)
 
 
-def test_who_leaves_without_a_word_is_noticed_by_the_kernel():
-    async def story() -> None:
-        async with serve() as served, connected(served):
-            await until(lambda: served.frontend._connections.sniffing)
-            (transport,) = served.frontend._connections.sniffing
-            accepted = transport.get_extra_info("socket")
-            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
-            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
-            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == TCP_TIMEOUT_S * 1000
-
-    asyncio.run(story())
+async def test_accepted_sockets_have_keepalive_options():
+    async with serve() as server, connect(server):
+        await until(lambda: server.frontend._connections.sniffing)
+        (transport,) = server.frontend._connections.sniffing
+        accepted = transport.get_extra_info("socket")
+        assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == TCP_TIMEOUT_S * 1000
 
 
-def test_garbage_and_floods_end_their_own_connections():
+async def test_garbage_and_floods_end_their_own_connections():
     garbage = os.urandom(100_000)
-    floods = [garbage, HELLO + garbage, HELLO + frame(PING, 0, 0, bytes(8)) * 100_000]
+    floods = [garbage, HTTP2_HANDSHAKE + garbage, HTTP2_HANDSHAKE + frame(PING, 0, 0, bytes(8)) * 100_000]
 
-    async def abuse(served: Server, sent: bytes) -> None:
-        async with connected(served) as (reader, writer):
+    async def abuse(server: Server, sent: bytes) -> None:
+        async with connect(server) as (reader, writer):
             writer.write(sent)
-            try:
-                while await reader.read(1 << 20):
-                    pass
-            except ConnectionResetError:
-                pass  # it had not read all that was sent
+            await until_closed(reader)
 
-    async def story() -> None:
-        async with serve() as served:
-            abusing = [asyncio.ensure_future(abuse(served, sent)) for sent in floods]
-            for _ in range(20):
-                await still_answers(served)
-            await asyncio.gather(*abusing)
-            await until(lambda: served.frontend.connections == 1)
-
-    asyncio.run(story())
+    async with serve() as server:
+        tasks = [asyncio.ensure_future(abuse(server, sent)) for sent in floods]
+        for _ in range(20):
+            await assert_serving(server)
+        await asyncio.gather(*tasks)
+        await until(lambda: server.frontend.connections == 1)
 
 
-def test_who_dies_amid_a_call_leaves_no_trace(caplog):
-    """On uvloop, whose transports refuse what is written after their end."""
-    asked = frame(HEADERS, END_HEADERS, 1, block(*_headers("/etcdserverpb.KV/Range")))
-    data = get(b"a").SerializeToString()
-    asked += frame(DATA, END_STREAM, 1, b"\0" + len(data).to_bytes(4, "big") + data)
+def test_disconnect_during_call_logs_no_error(caplog):
+    """Runs on uvloop, whose transports raise on a write after close."""
 
-    async def story() -> None:
-        async with serve() as served:
-            served.replica.quorum.clear()
-            async with connected(served) as (_, writer):
-                writer.write(HELLO + asked)
-                await served.replica.has_waiters.wait()
+    async def scenario() -> None:
+        async with serve() as server:
+            server.replica.quorum.clear()
+            async with connect(server) as (_, writer):
+                writer.write(HTTP2_HANDSHAKE + range_call(b"a"))
+                await server.replica.has_waiters.wait()
                 writer.transport.abort()
-            await served.replica.no_waiters.wait()
-            served.replica.quorum.set()
-            await still_answers(served)
+            await server.replica.no_waiters.wait()
+            server.replica.quorum.set()
+            await assert_serving(server)
 
-    uvloop.run(story())
+    uvloop.run(scenario())
     assert caplog.records == []
 
 
-def test_who_asks_for_much_and_reads_nothing_is_refused_the_rest(monkeypatch):
-    """A thousand small requests for a large value, in one breath: what waits for the client stays bounded."""
+async def test_reads_are_rejected_while_responses_are_unread(monkeypatch):
     monkeypatch.setattr(grpc_connection, "UNREAD_BYTES_MAX", 5 << 20)
-    request = get(b"large").SerializeToString()
-    data = b"\0" + len(request).to_bytes(4, "big") + request
-    path = block(*_headers("/etcdserverpb.KV/Range"))
-    asked = b"".join(frame(HEADERS, END_HEADERS, call, path) + frame(0, 1, call, data) for call in range(1, 2000, 2))
-    no_windows = frame(SETTINGS, 0, 0, b"\0\4\x7f\xff\xff\xff") + frame(8, 0, 0, b"\x7f\xff\0\0")
-
-    async def story() -> None:
-        metrics = CollectorRegistry()
-        labels = {"method": "etcdserverpb.KV/Range", "code": "RESOURCE_EXHAUSTED"}
-        async with serve(metrics=metrics) as served:
-            await served.call("KV/Put", put(b"large", bytes(1 << 20)))
-            async with connected(served) as (_, writer):
-                writer.write(PREFACE + no_windows + asked)
-                await until(lambda: (metrics.get_sample_value("kvstore_requests_total", labels) or 0) > 900)
-                await still_answers(served)
-
-    asyncio.run(story())
+    requests = b"".join(range_call(b"large", stream_id) for stream_id in range(1, 2000, 2))
+    max_windows = frame(SETTINGS, 0, 0, b"\0\4\x7f\xff\xff\xff") + frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\0\0")
+    metrics = CollectorRegistry()
+    labels = {"method": "etcdserverpb.KV/Range", "code": "RESOURCE_EXHAUSTED"}
+    async with serve(metrics=metrics) as server:
+        await server.call("KV/Put", put(b"large", bytes(1 << 20)))
+        async with connect(server) as (_, writer):
+            writer.write(PREFACE + max_windows + requests)
+            await until(lambda: (metrics.get_sample_value("kvstore_requests_total", labels) or 0) > 900)
+            await assert_serving(server)
 
 
-def test_when_too_much_is_unread_in_all_the_slowest_client_goes(monkeypatch):
-    """Neither gives a window for what it asks for; the second has asked for less."""
-    monkeypatch.setattr(admission, "UNREAD_BYTES_MAX", 4_500_000)
-    request = get(b"large").SerializeToString()
-    data = b"\0" + len(request).to_bytes(4, "big") + request
-    path = block(*_headers("/etcdserverpb.KV/Range"))
-    asked = [frame(HEADERS, END_HEADERS, call, path) + frame(0, 1, call, data) for call in (1, 3, 5)]
-
-    async def story() -> None:
-        async with serve() as served:
-            all_unread = served.frontend._dispatcher.buffers
-            await served.call("KV/Put", put(b"large", bytes(1_000_000)))
-            async with connected(served) as (greedy, first), connected(served) as (_, second):
-                first.write(HELLO + b"".join(asked))
-                await until(lambda: all_unread.bytes > 2_900_000)
-                second.write(HELLO + b"".join(asked[:2]))
-                with suppress(ConnectionResetError):
-                    while await greedy.read(1 << 20):
-                        pass
-                await until(lambda: 1_900_000 < all_unread.bytes < 2_000_100)
-                assert served.frontend.connections == 2, "the channel's and the second"
-                await still_answers(served)
-            await until(lambda: all_unread.bytes == 0)
-
-    asyncio.run(story())
+async def test_unread_responses_evict_largest_connection(monkeypatch):
+    """Neither client opens its flow-control window."""
+    monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 4_500_000)
+    requests = [range_call(b"large", stream_id) for stream_id in (1, 3, 5)]
+    async with serve() as server:
+        buffers = server.frontend._dispatcher.buffers
+        await server.call("KV/Put", put(b"large", bytes(1_000_000)))
+        async with connect(server) as (greedy, first), connect(server) as (_, second):
+            first.write(HTTP2_HANDSHAKE + b"".join(requests))
+            await until(lambda: buffers.bytes > 2_900_000)
+            second.write(HTTP2_HANDSHAKE + b"".join(requests[:2]))
+            await until_closed(greedy)
+            await until(lambda: 1_900_000 < buffers.bytes < 2_000_100)
+            assert server.frontend.connections == 2  # `server.channel` and `second`
+            await assert_serving(server)
+        await until(lambda: buffers.bytes == 0)
 
 
-def test_when_too_much_is_begun_in_all_who_has_most_of_it_goes(monkeypatch):
-    """Others can still send what is large."""
-    monkeypatch.setattr(admission, "UNREAD_BYTES_MAX", 1_500_000)
-    began = frame(HEADERS, END_HEADERS, 1, block(*_headers("/etcdserverpb.KV/Put")))
-    began += frame(DATA, 0, 1, b"\0" + (2_000_000).to_bytes(4, "big"))
-    piece = frame(DATA, 0, 1, bytes(10_000))
-
-    async def story() -> None:
-        async with serve() as served:
-            all_unread = served.frontend._dispatcher.buffers
-            async with connected(served) as (greedy, first), connected(served) as (_, second):
-                first.write(HELLO + began + piece * 100)
-                await until(lambda: all_unread.bytes > 1_000_000)
-                second.write(HELLO + began + piece * 80)
-                with suppress(ConnectionResetError):
-                    while await greedy.read(1 << 20):
-                        pass
-                await until(lambda: 800_000 < all_unread.bytes < 801_000)
-                await served.call("KV/Put", put(b"large", bytes(500_000)))
-                assert served.frontend.connections == 2, "the channel's and the second"
-            await until(lambda: all_unread.bytes == 0)
-
-    asyncio.run(story())
-
-
-def _headers(path: str) -> list[tuple[str, str]]:
-    return [
-        (":method", "POST"),
-        (":scheme", "http"),
-        (":path", path),
-        ("content-type", "application/grpc"),
-        ("te", "trailers"),
-    ]
+async def test_incomplete_requests_evict_largest_connection(monkeypatch):
+    monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 1_500_000)
+    start = headers_frame("KV/Put") + frame(DATA, 0, 1, b"\0" + (2_000_000).to_bytes(4, "big"))
+    chunk = frame(DATA, 0, 1, bytes(10_000))
+    async with serve() as server:
+        buffers = server.frontend._dispatcher.buffers
+        async with connect(server) as (greedy, first), connect(server) as (_, second):
+            first.write(HTTP2_HANDSHAKE + start + chunk * 100)
+            await until(lambda: buffers.bytes > 1_000_000)
+            second.write(HTTP2_HANDSHAKE + start + chunk * 80)
+            await until_closed(greedy)
+            await until(lambda: 800_000 < buffers.bytes < 801_000)
+            await server.call("KV/Put", put(b"large", bytes(500_000)))
+            assert server.frontend.connections == 2  # `server.channel` and `second`
+        await until(lambda: buffers.bytes == 0)
 
 
 @pytest.mark.slow
-def test_thousands_of_idle_connections_cost_little():
+async def test_idle_connections_use_little_memory():
     idle_max = 5000
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < 2 * idle_max + 200:
-        pytest.skip(f"this process may have {hard} files open, and each connection takes two")
+        pytest.skip(f"the file descriptor limit of {hard} is too low")
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2 * idle_max + 200), hard))
 
     def resident_bytes() -> int:
         return psutil.Process().memory_info().rss
 
-    async def story() -> None:
-        async with serve() as served:
-            await still_answers(served)
-            before = resident_bytes()
-            idle = []
-            for _ in range(idle_max):
-                reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
-                writer.write(HELLO)
-                await reader.readexactly(9)
-                idle.append(writer)
-            assert served.frontend.connections == idle_max + 1
-            # Both ends of each, in one process.
-            assert resident_bytes() - before < idle_max * 64 << 10
-            await still_answers(served)
-            for writer in idle:
-                writer.transport.abort()
-            await until(lambda: served.frontend.connections == 1)
-
-    asyncio.run(story())
+    async with serve() as server:
+        await assert_serving(server)
+        before = resident_bytes()
+        idle = []
+        for _ in range(idle_max):
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+            writer.write(HTTP2_HANDSHAKE)
+            await reader.readexactly(9)
+            idle.append(writer)
+        assert server.frontend.connections == idle_max + 1
+        # This process holds both ends of each connection.
+        assert resident_bytes() - before < idle_max * 64 << 10
+        await assert_serving(server)
+        for writer in idle:
+            writer.transport.abort()
+        await until(lambda: server.frontend.connections == 1)
 
 
-def test_a_call_too_many_on_one_connection_is_refused_alone(monkeypatch):
+async def test_calls_beyond_http2_stream_limit_complete(monkeypatch):
     monkeypatch.setattr("kvstore.net.http2.calls.STREAMS_MAX", 2)
     monkeypatch.setattr("kvstore.net.http2.connection.STREAMS_MAX", 2)
-
-    async def story() -> None:
-        async with serve() as served:
-            served.replica.quorum.clear()
-            calls = [asyncio.ensure_future(_ranged(served)) for _ in range(10)]
-            await served.replica.has_waiters.wait()
-            served.replica.quorum.set()
-            await asyncio.gather(*calls)
-            assert await rpc_error(served.call_raw("/nothing", b"")) == (
-                grpc.StatusCode.UNIMPLEMENTED,
-                "unknown method /nothing",
-            )
-
-    asyncio.run(story())
-
-
-async def _ranged(served: Server) -> None:
-    await served.call("KV/Range", RangeRequest(key=b"a"))
+    async with serve() as server:
+        server.replica.quorum.clear()
+        calls = [server.call("KV/Range", get(b"a")) for _ in range(10)]
+        await server.replica.has_waiters.wait()
+        server.replica.quorum.set()
+        await asyncio.gather(*calls)
+        assert await rpc_error(server.call_raw("/nothing", b"")) == (
+            grpc.StatusCode.UNIMPLEMENTED,
+            "unknown method /nothing",
+        )

@@ -1,4 +1,4 @@
-"""Calls that come in one breath are answered together, and each client call gets what it would have got alone."""
+"""Batching of unary calls that arrive in one socket read, and each connection's share of the request quota."""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -8,7 +8,7 @@ from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 
 from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.sim.workloads.actions import expand_entries
-from tests.frontend.fronts import Server, serve
+from tests.frontend.fronts import Server, connect, serve
 from tests.net.http2.peer import HEADERS, Peer
 from tests.state.helpers import entry, get, put
 from tests.waiting import until
@@ -17,18 +17,17 @@ GET = tuple((name, value.replace("Put", "Range")) for name, value in HEADERS)
 
 
 class Client(Peer):
-    """The client's half, over a socket."""
+    """An HTTP/2 client that sends all queued calls in one write."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         super().__init__()
         self._reader, self._writer = reader, writer
 
     def send(self) -> None:
-        """All at once."""
         self._writer.write(self.client.data_to_send())
 
-    async def answered(self, *calls: int) -> list[str]:
-        """The status of each call, once all have ended."""
+    async def statuses(self, *calls: int) -> list[str]:
+        """Send the queued calls, and wait for the gRPC status of each of `calls`."""
         self.send()
         while not set(calls) <= set(self.ended):
             for event in self.client.receive_data(await self._reader.read(1 << 20)):
@@ -37,121 +36,98 @@ class Client(Peer):
 
 
 @asynccontextmanager
-async def client_of(served: Server):
-    reader, writer = await asyncio.open_connection("127.0.0.1", served.port)
-    try:
+async def http2_client(server: Server):
+    async with connect(server) as (reader, writer):
         yield Client(reader, writer)
-    finally:
-        writer.close()
 
 
-def puts_proposed(served: Server) -> list[bytes]:
-    return [one.put.key for one in expand_entries(served.replica.proposed)]
+def puts_proposed(server: Server) -> list[bytes]:
+    return [proposal.put.key for proposal in expand_entries(server.replica.proposed)]
 
 
-def test_puts_and_gets_of_one_breath_share_a_write_and_a_confirmation():
-    async def story() -> None:
-        async with serve() as served, client_of(served) as client:
-            puts = [client.call(put(b"k%d" % number, b"v").SerializeToString()) for number in range(5)]
-            assert await client.answered(*puts) == ["0"] * 5
-            assert len(served.replica.proposed) == 1
-            answers = [PutResponse.FromString(client.messages(call)[0]) for call in puts]
-            assert [answer.header.revision for answer in answers] == [2, 3, 4, 5, 6]
-            assert {answer.header.cluster_id for answer in answers} == {0xC1}
+async def test_batch_shares_one_entry_or_read_barrier():
+    async with serve() as server, http2_client(server) as client:
+        puts = [client.call(put(b"k%d" % number, b"v").SerializeToString()) for number in range(5)]
+        assert await client.statuses(*puts) == ["0"] * 5
+        assert len(server.replica.proposed) == 1
+        responses = [PutResponse.FromString(client.messages(call)[0]) for call in puts]
+        assert [response.header.revision for response in responses] == [2, 3, 4, 5, 6]
+        assert {response.header.cluster_id for response in responses} == {0xC1}
 
-            gets = [client.call(get(b"k%d" % number).SerializeToString(), headers=GET) for number in range(6)]
-            assert await client.answered(*gets) == ["0"] * 6
-            assert served.replica.read_barriers == 1
-            read = [RangeResponse.FromString(client.messages(call)[0]) for call in gets]
-            assert [answer.count for answer in read] == [1, 1, 1, 1, 1, 0]
-            assert read[4].kvs[0].mod_revision == 6
-
-    asyncio.run(story())
+        gets = [client.call(get(b"k%d" % number).SerializeToString(), headers=GET) for number in range(6)]
+        assert await client.statuses(*gets) == ["0"] * 6
+        assert server.replica.read_barriers == 1
+        ranges = [RangeResponse.FromString(client.messages(call)[0]) for call in gets]
+        assert [response.count for response in ranges] == [1, 1, 1, 1, 1, 0]
+        assert ranges[4].kvs[0].mod_revision == 6
 
 
-def test_one_that_is_no_request_or_asks_for_more_is_answered_by_itself():
-    async def story() -> None:
-        async with serve() as served, client_of(served) as client:
-            before = put(b"a", b"1", prev_kv=True).SerializeToString()
-            calls = [client.call(data) for data in (put(b"a").SerializeToString(), b"\xff", before, b"")]
-            calls.append(client.call(put(b"b").SerializeToString()))
-            assert await client.answered(*calls) == ["0", "13", "0", "3", "0"]
-            assert sorted(puts_proposed(served)) == [b"a", b"a", b"b"]
-
-    asyncio.run(story())
+async def test_invalid_and_non_plain_requests_run_individually():
+    async with serve() as server, http2_client(server) as client:
+        with_prev_kv = put(b"a", b"1", prev_kv=True).SerializeToString()
+        calls = [client.call(data) for data in (put(b"a").SerializeToString(), b"\xff", with_prev_kv, b"")]
+        calls.append(client.call(put(b"b").SerializeToString()))
+        assert await client.statuses(*calls) == ["0", "13", "0", "3", "0"]
+        assert sorted(puts_proposed(server)) == [b"a", b"a", b"b"]
 
 
-def test_each_put_among_others_may_be_refused():
-    async def story() -> None:
-        async with serve() as served, client_of(served) as client:
-            served.replica.apply(entry(PublishMember(node_id=1)))
-            served.replica.apply(entry(AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")))
-            calls = [client.call(put(b"k%d" % number).SerializeToString()) for number in range(3)]
-            assert await client.answered(*calls) == ["8"] * 3
-            assert client.headers[calls[1]]["grpc-message"] == "etcdserver: mvcc: database space exceeded"
-
-    asyncio.run(story())
+async def test_rejection_reaches_every_put_of_batch():
+    async with serve() as server, http2_client(server) as client:
+        server.replica.apply(entry(PublishMember(node_id=1)))
+        server.replica.apply(entry(AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")))
+        calls = [client.call(put(b"k%d" % number).SerializeToString()) for number in range(3)]
+        assert await client.statuses(*calls) == ["8"] * 3
+        assert client.headers[calls[1]]["grpc-message"] == "etcdserver: mvcc: database space exceeded"
 
 
-def test_a_call_that_is_cancelled_among_others_takes_none_of_them_along():
-    async def story() -> None:
-        async with serve() as served, client_of(served) as client:
-            served.replica.quorum.clear()
-            first, second, third = (client.call(put(b"k%d" % number).SerializeToString()) for number in range(3))
+async def test_cancelling_one_call_does_not_cancel_batch():
+    async with serve() as server, http2_client(server) as client:
+        server.replica.quorum.clear()
+        first, second, third = (client.call(put(b"k%d" % number).SerializeToString()) for number in range(3))
+        client.send()
+        await server.replica.has_waiters.wait()
+        client.client.reset_stream(second)
+        client.send()
+        server.replica.quorum.set()
+        assert await client.statuses(first, third) == ["0", "0"]
+        await until(lambda: server.frontend.in_flight == 0)
+
+
+async def test_disconnect_releases_batch_quota(caplog):
+    async with serve() as server:
+        server.replica.quorum.clear()
+        async with http2_client(server) as client:
+            for number in range(3):
+                client.call(put(b"k%d" % number).SerializeToString())
             client.send()
-            await served.replica.has_waiters.wait()
-            client.client.reset_stream(second)
-            client.send()
-            served.replica.quorum.set()
-            assert await client.answered(first, third) == ["0", "0"]
-            await until(lambda: served.frontend.in_flight == 0)
-
-    asyncio.run(story())
-
-
-def test_who_leaves_amid_many_calls_frees_their_places(caplog):
-    async def story() -> None:
-        async with serve() as served:
-            served.replica.quorum.clear()
-            async with client_of(served) as client:
-                for number in range(3):
-                    client.call(put(b"k%d" % number).SerializeToString())
-                client.send()
-                await until(lambda: served.frontend.in_flight == 3)
-            await until(lambda: served.frontend.in_flight == 0)
-            assert served.replica.waiting == 0
-
-    asyncio.run(story())
+            await until(lambda: server.frontend.in_flight == 3)
+        await until(lambda: server.frontend.in_flight == 0)
+        assert server.replica.waiting == 0
     assert caplog.records == []
 
 
-def test_who_fills_its_share_leaves_room_for_others():
-    """One connection asks for all that a node answers at once; its share is half, and whoever comes is served."""
-
-    async def story() -> None:
-        async with serve(in_flight_max=8) as served, client_of(served) as greedy, client_of(served) as modest:
-            served.replica.quorum.clear()
-            asked = [greedy.call(put(b"g").SerializeToString()) for _ in range(10)]
-            assert await greedy.answered(*asked[4:]) == ["8"] * 6
-            assert served.frontend.in_flight == 4
-            others = [modest.call(put(b"m").SerializeToString()) for _ in range(2)]
-            modest.send()
-            await until(lambda: served.frontend.in_flight == 6)
-            served.replica.quorum.set()
-            assert await greedy.answered(*asked[:4]) == ["0"] * 4
-            assert await modest.answered(*others) == ["0"] * 2
-
-    asyncio.run(story())
+async def test_one_connection_gets_half_of_quota():
+    async with serve(in_flight_max=8) as server, http2_client(server) as greedy, http2_client(server) as modest:
+        server.replica.quorum.clear()
+        calls = [greedy.call(put(b"g").SerializeToString()) for _ in range(10)]
+        assert await greedy.statuses(*calls[4:]) == ["8"] * 6
+        assert server.frontend.in_flight == 4
+        others = [modest.call(put(b"m").SerializeToString()) for _ in range(2)]
+        modest.send()
+        await until(lambda: server.frontend.in_flight == 6)
+        server.replica.quorum.set()
+        assert await greedy.statuses(*calls[:4]) == ["0"] * 4
+        assert await modest.statuses(*others) == ["0"] * 2
 
 
-def test_however_many_take_all_they_can_something_is_left():
-    stock = Quota(4096)
-    taken = []
+def test_each_new_share_gets_half_of_remainder():
+    quota = Quota(4096)
+    usage = []
     for _ in range(8):
-        share = QuotaShare(stock)
+        share = QuotaShare(quota)
         while share.try_acquire(1):
             pass
-        taken.append(share.used)
-    assert taken == [2048, 1024, 512, 256, 128, 64, 32, 16]
+        usage.append(share.used)
+    assert usage == [2048, 1024, 512, 256, 128, 64, 32, 16]
     share.release(16)
-    assert stock.used == 4096 - 32
+    assert quota.used == 4096 - 32

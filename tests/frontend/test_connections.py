@@ -11,51 +11,40 @@ import uvloop
 from kvstore.frontend import Frontend, grpc_connection
 from kvstore.frontend.gateway import connection
 from kvstore.net import Listener
-from kvstore.net.http2.frames import CONTINUATION, DATA, END_HEADERS, HEADERS, PING, PREFACE, frame
-from tests.frontend.fronts import serve
-from tests.frontend.test_abuse import HELLO, _headers, connected, still_answers
-from tests.net.http2.peer import block
+from kvstore.net.http2.frames import CONTINUATION, DATA, HEADERS, PING, PREFACE, frame
+from tests.frontend.fronts import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve, until_closed
 from tests.state.helpers import put
 
 GET = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"
-OPEN_CALL = HELLO + frame(HEADERS, END_HEADERS, 1, block(*_headers("/etcdserverpb.KV/Range")))
-
-
-async def until_closed(reader: asyncio.StreamReader) -> None:
-    with suppress(ConnectionError):
-        await asyncio.wait_for(reader.read(), 20)
+OPEN_CALL = HTTP2_HANDSHAKE + headers_frame("KV/Range")
 
 
 @pytest.mark.parametrize(
-    "sent", [b"", HELLO, OPEN_CALL, b"GET /", GET], ids=["silent", "http2", "empty call", "partial", "keep-alive"]
+    "sent",
+    [b"", HTTP2_HANDSHAKE, OPEN_CALL, b"GET /", GET],
+    ids=["silent", "http2", "empty call", "partial", "keep-alive"],
 )
-def test_new_client_replaces_an_idle_connection(sent):
-    async def scenario() -> None:
-        async with serve(connections_max=3) as served, AsyncExitStack() as stack:
-            for _ in range(3):
-                reader, writer = await stack.enter_async_context(connected(served))
-                writer.write(sent)
-                if sent == GET:
-                    await reader.readline()
-            await still_answers(served)
-            assert served.frontend.connections <= 3
-
-    asyncio.run(scenario())
+async def test_new_client_replaces_an_idle_connection(sent):
+    async with serve(connections_max=3) as server, AsyncExitStack() as stack:
+        for _ in range(3):
+            reader, writer = await stack.enter_async_context(connect(server))
+            writer.write(sent)
+            if sent == GET:
+                await reader.readline()
+        await assert_serving(server)
+        assert server.frontend.connections <= 3
 
 
-def test_connection_in_use_is_never_evicted():
-    async def scenario() -> None:
-        async with serve(connections_max=1) as served:
-            served.replica.quorum.clear()
-            call = served.call("KV/Put", put(b"a"))
-            await served.replica.has_waiters.wait()
-            await asyncio.sleep(0.15)  # long enough to count as idle otherwise
-            async with connected(served) as (reader, _):
-                await until_closed(reader)
-            served.replica.quorum.set()
-            assert (await call).header.revision == 2
-
-    asyncio.run(scenario())
+async def test_connection_in_use_is_never_evicted():
+    async with serve(connections_max=1) as server:
+        server.replica.quorum.clear()
+        call = server.call("KV/Put", put(b"a"))
+        await server.replica.has_waiters.wait()
+        await asyncio.sleep(0.15)  # long enough to count as idle otherwise
+        async with connect(server) as (reader, _):
+            await until_closed(reader)
+        server.replica.quorum.set()
+        assert (await call).header.revision == 2
 
 
 SLOW_SENDERS = {
@@ -67,38 +56,30 @@ SLOW_SENDERS = {
     "chunked body": (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", b"1\r\n \r\n"),
     "http2 preface": (PREFACE, b""),
     "http2 frame": (OPEN_CALL + frame(DATA, 0, 1, bytes(16000))[:9], b"\0"),
-    "http2 headers": (HELLO + frame(HEADERS, 0, 1, b""), frame(CONTINUATION, 0, 1, b"\0")),
+    "http2 headers": (HTTP2_HANDSHAKE + frame(HEADERS, 0, 1, b""), frame(CONTINUATION, 0, 1, b"\0")),
     "grpc message": (OPEN_CALL + frame(DATA, 0, 1, b"\0\0\1\0\0"), frame(DATA, 0, 1, b"\0")),
 }
 
 
 @pytest.mark.parametrize(("start", "drip"), SLOW_SENDERS.values(), ids=SLOW_SENDERS)
-def test_slow_sender_is_disconnected(monkeypatch, start, drip):
+async def test_slow_sender_is_disconnected(monkeypatch, start, drip):
     monkeypatch.setattr(connection, "REQUEST_TIMEOUT_S", 0.1)
     monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.03)
-
-    async def scenario() -> None:
-        async with serve() as served, connected(served) as (reader, writer):
-            writer.write(start)
-            closed = asyncio.create_task(until_closed(reader))
-            while not (await asyncio.wait([closed], timeout=0.01))[0]:
-                writer.write(drip)
-            await closed
-
-    asyncio.run(scenario())
+    async with serve() as server, connect(server) as (reader, writer):
+        writer.write(start)
+        closed = asyncio.create_task(until_closed(reader))
+        while not (await asyncio.wait([closed], timeout=0.01))[0]:
+            writer.write(drip)
+        await closed
 
 
-def test_quiet_http2_connection_stays_open(monkeypatch):
+async def test_quiet_http2_connection_stays_open(monkeypatch):
     monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.01)
-
-    async def scenario() -> None:
-        async with serve() as served, connected(served) as (reader, writer):
-            writer.write(OPEN_CALL)
-            await asyncio.sleep(0.1)
-            writer.write(frame(PING, 0, 0, b"12345678"))
-            await reader.readuntil(b"12345678")
-
-    asyncio.run(scenario())
+    async with serve() as server, connect(server) as (reader, writer):
+        writer.write(OPEN_CALL)
+        await asyncio.sleep(0.1)
+        writer.write(frame(PING, 0, 0, b"12345678"))
+        await reader.readuntil(b"12345678")
 
 
 def has_ipv6_loopback() -> bool:
@@ -110,15 +91,15 @@ def has_ipv6_loopback() -> bool:
 @pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
 def test_wildcard_accepts_both_address_families(wildcard):
     async def scenario() -> None:
-        front = Frontend({})
-        port = front.listen(f"{wildcard}:0")
-        await front.start()
+        frontend = Frontend({})
+        port = frontend.listen(f"{wildcard}:0")
+        await frontend.start()
         for host in ("127.0.0.1", "::1") if has_ipv6_loopback() else ("127.0.0.1",):
             reader, writer = await asyncio.open_connection(host, port)
             writer.write(GET)
             assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
             writer.close()
-        await front.stop(grace_s=0)
+        await frontend.stop(grace_s=0)
 
     uvloop.run(scenario())
 

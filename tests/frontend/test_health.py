@@ -1,6 +1,4 @@
-"""The health service: what it answers, and that all who watch hear of every lasting change."""
-
-import asyncio
+"""The gRPC health service."""
 
 import grpc
 import pytest
@@ -13,8 +11,8 @@ from tests.frontend.fronts import rpc_error, serve
 Response = health_pb2.HealthCheckResponse
 
 
-async def only(one):
-    yield one
+async def stream_of(item):
+    yield item
 
 
 def request(service: str = "") -> health_pb2.HealthCheckRequest:
@@ -22,85 +20,66 @@ def request(service: str = "") -> health_pb2.HealthCheckRequest:
 
 
 @pytest.mark.parametrize("service", ["", "etcdserverpb.KV", "etcdserverpb.Maintenance", "etcdserverpb.Cluster"])
-def test_it_is_green_only_while_it_serves(service):
-    async def story() -> None:
-        async with serve() as served:
-            stub = health_pb2_grpc.HealthStub(served.channel)
-            seen = [(await stub.Check(request(service))).status]
-            for serving in (True, False):
-                served.frontend.set_serving(serving)
-                seen.append((await stub.Check(request(service))).status)
-            assert seen == [Response.NOT_SERVING, Response.SERVING, Response.NOT_SERVING]
-
-    asyncio.run(story())
+async def test_check_follows_serving_status(service):
+    async with serve() as server:
+        stub = health_pb2_grpc.HealthStub(server.channel)
+        statuses = [(await stub.Check(request(service))).status]
+        for serving in (True, False):
+            server.frontend.set_serving(serving)
+            statuses.append((await stub.Check(request(service))).status)
+        assert statuses == [Response.NOT_SERVING, Response.SERVING, Response.NOT_SERVING]
 
 
-def test_an_unknown_service_has_no_health():
-    async def story() -> None:
-        async with serve() as served:
-            stub = health_pb2_grpc.HealthStub(served.channel)
-            code, _ = await rpc_error(stub.Check(request("etcdserverpb.Nothing")))
-            assert code is grpc.StatusCode.NOT_FOUND
-            assert (await stub.Watch(request("etcdserverpb.Nothing")).read()).status == Response.SERVICE_UNKNOWN
-
-    asyncio.run(story())
+async def test_unknown_service():
+    async with serve() as server:
+        stub = health_pb2_grpc.HealthStub(server.channel)
+        code, _ = await rpc_error(stub.Check(request("etcdserverpb.Nothing")))
+        assert code is grpc.StatusCode.NOT_FOUND
+        assert (await stub.Watch(request("etcdserverpb.Nothing")).read()).status == Response.SERVICE_UNKNOWN
 
 
-def test_those_who_watch_hear_of_changes_though_another_leaves():
-    async def story() -> None:
-        async with serve() as served:
-            stub = health_pb2_grpc.HealthStub(served.channel)
-            stays, leaves = stub.Watch(request()), stub.Watch(request())
-            assert (await stays.read()).status == (await leaves.read()).status == Response.NOT_SERVING
-            leaves.cancel()
+async def test_watcher_gets_updates_after_another_cancels():
+    async with serve() as server:
+        stub = health_pb2_grpc.HealthStub(server.channel)
+        watcher, other = stub.Watch(request()), stub.Watch(request())
+        assert (await watcher.read()).status == (await other.read()).status == Response.NOT_SERVING
+        other.cancel()
 
-            served.frontend.set_serving(True)
-            assert (await stays.read()).status == Response.SERVING
-            served.frontend.set_serving(True)
-            served.frontend.set_serving(False)
-            assert (await stays.read()).status == Response.NOT_SERVING
-
-    asyncio.run(story())
+        server.frontend.set_serving(True)
+        assert (await watcher.read()).status == Response.SERVING
+        server.frontend.set_serving(True)
+        server.frontend.set_serving(False)
+        assert (await watcher.read()).status == Response.NOT_SERVING
 
 
-def test_stopping_ends_the_watches_instead_of_waiting_for_them():
-    async def story() -> None:
-        async with serve() as served:
-            served.frontend.set_serving(True)
-            watch = health_pb2_grpc.HealthStub(served.channel).Watch(request())
-            assert (await watch.read()).status == Response.SERVING
+async def test_shutdown_ends_watches():
+    async with serve() as server:
+        server.frontend.set_serving(True)
+        watch = health_pb2_grpc.HealthStub(server.channel).Watch(request())
+        assert (await watch.read()).status == Response.SERVING
 
-            await served.frontend.stop(grace_s=3600)
+        await server.frontend.stop(grace_s=3600)
 
-            assert (await watch.read()).status == Response.NOT_SERVING
-            assert await watch.read() is grpc.aio.EOF
-
-    asyncio.run(story())
+        assert (await watch.read()).status == Response.NOT_SERVING
+        assert await watch.read() is grpc.aio.EOF
 
 
-def test_a_watch_whose_answer_is_on_its_way_when_the_server_stops_tells_of_that_too():
-    async def story() -> None:
-        stopping = health.HealthService(())
-        stopping.set_serving(True)
-        _, method = stopping.methods()
-        watch = method.stream_handler(only(request()), Context())
-        assert (await anext(watch)).status == Response.SERVING
-        stopping.close()
-        assert [answer.status async for answer in watch] == [Response.NOT_SERVING]
-
-    asyncio.run(story())
+async def test_close_during_send_is_reported():
+    service = health.HealthService(())
+    service.set_serving(True)
+    _, method = service.methods()
+    watch = method.stream_handler(stream_of(request()), Context())
+    assert (await anext(watch)).status == Response.SERVING
+    service.close()
+    assert [response.status async for response in watch] == [Response.NOT_SERVING]
 
 
-def test_one_watch_too_many_is_refused(monkeypatch):
+async def test_watcher_limit(monkeypatch):
     monkeypatch.setattr(health, "WATCHERS_MAX", 1)
-
-    async def story() -> None:
-        async with serve() as served:
-            stub = health_pb2_grpc.HealthStub(served.channel)
-            watch = stub.Watch(request())
-            await watch.read()
-            code, _ = await rpc_error(stub.Watch(request()).read())
-            assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
-            watch.cancel()
-
-    asyncio.run(story())
+    async with serve() as server:
+        stub = health_pb2_grpc.HealthStub(server.channel)
+        watch = stub.Watch(request())
+        await watch.read()
+        code, _ = await rpc_error(stub.Watch(request()).read())
+        assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
+        watch.cancel()

@@ -1,4 +1,4 @@
-"""A hub over a replica of one node, and clients that read from it as the stories want."""
+"""Test harness for the watch hub, with manual control over its steps and its clients' reads."""
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
@@ -10,7 +10,7 @@ from tests.state.helpers import entry
 
 
 class Client:
-    """Takes what comes, as soon as it comes; with ``reads`` False not any more."""
+    """Collects a stream's responses. Set `is_reading` to False to simulate a slow client."""
 
     def __init__(self, hub: Hub) -> None:
         self.stream = hub.open(self._receive)
@@ -26,18 +26,14 @@ class Client:
         self.stream.create(WatchCreateRequest(key=key, range_end=range_end, **options))
 
     def take(self) -> list[WatchResponse]:
-        """What has come since the last time."""
+        """Return and clear the responses received so far."""
         responses, self.responses = self.responses, []
         return responses
 
     def events(self, watch_id: int = 0) -> list[str]:
-        """In short, of what has come since the last time; other responses are left out."""
-        return [
-            format_event(event)
-            for response in self.take()
-            if response.watch_id == watch_id
-            for event in response.events
-        ]
+        """Take all responses, and return the formatted events of one watch."""
+        responses = [response for response in self.take() if response.watch_id == watch_id]
+        return [format_event(event) for response in responses for event in response.events]
 
     def _receive(self, responses: list[bytes]) -> None:
         self.responses += map(WatchResponse.FromString, responses)
@@ -46,7 +42,7 @@ class Client:
 
 
 class HubHarness:
-    """``step`` runs only where a story says so: ``settle`` until there is nothing more to do."""
+    """A hub over a fake replica. The hub runs only when a test calls `hub.step` or `settle`."""
 
     def __init__(self, **limits: int) -> None:
         self.replica = FakeReplica()
@@ -61,7 +57,7 @@ class HubHarness:
         return Client(self.hub)
 
     def write(self, *commands) -> None:
-        """In one turn, without a step of the hub."""
+        """Apply `commands` as one slot, without running the hub."""
         self.replica.apply_all([command if isinstance(command, Entry) else entry(command) for command in commands])
 
     def settle(self) -> None:
@@ -69,14 +65,14 @@ class HubHarness:
             pass
 
     def write_and_settle(self, *commands) -> None:
-        """Each in a turn of its own, and what comes of it."""
+        """Apply each command as its own slot, and run the hub until it is idle after each."""
         for command in commands:
             self.write(command)
             self.settle()
 
 
 def format_event(event: Event) -> str:
-    """``revision key=value``, or ``revision -key`` for a deletion; ``(value)`` is what there was before."""
+    """Format as `revision key=value`, or `revision -key` for a deletion, followed by any `(previous value)`."""
     kv = event.kv
     text = f"-{kv.key.decode()}" if event.type == Event.DELETE else f"{kv.key.decode()}={kv.value.decode()}"
     before = f" ({event.prev_kv.value.decode()})" if event.HasField("prev_kv") else ""

@@ -1,6 +1,4 @@
-"""However many watch and however slowly they read: little is kept for them, and little is done at a time."""
-
-import asyncio
+"""Bounds on the memory and per-step work that many or slow watchers can cause."""
 
 import grpc
 import grpc.aio
@@ -8,145 +6,177 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 
-from tests.api.watch.hubs import HubHarness
+from tests.api.watch.hubs import HubHarness, format_event
 from tests.frontend.fronts import serve
-from tests.state.helpers import put, txn
+from tests.state.helpers import compact, delete, put, txn
+
+KEYS = [b"k%02d" % n for n in range(40)]
 
 
-def test_a_client_that_does_not_read_costs_no_more_than_what_feeds_remember():
-    """And no other client notices it. When it reads again it has missed nothing."""
-    world = HubHarness(feed_bytes_max=100_000)
-    slow, quick = world.client(), world.client()
-    for client in (slow, quick):
+def test_slow_client_uses_bounded_memory_and_misses_nothing():
+    harness = HubHarness(feed_bytes_max=100_000)
+    slow, fast = harness.client(), harness.client()
+    for client in (slow, fast):
         client.watch(b"a")
-    world.settle()
+    harness.settle()
     slow.is_reading = False
 
     values = [b"%d" % i * 1000 for i in range(300)]
     for value in values:
-        world.write_and_settle(put(b"a", value))
-        assert [len(r.events) for r in quick.take() if r.events] == [1]
-        kept = sum(len(one) for feeds in world.hub._feeds for feed in feeds.values() for one in feed._encoded)
-        assert kept < 110_000
+        harness.write_and_settle(put(b"a", value))
+        assert [len(r.events) for r in fast.take() if r.events] == [1]
+        feed_bytes = sum(
+            len(event) for feeds in harness.hub._feeds for feed in feeds.values() for event in feed._encoded
+        )
+        assert feed_bytes < 110_000
 
     assert sum(len(r.events) for r in slow.take()) <= 1
     slow.resume()
-    world.settle()
+    harness.settle()
     assert [e.kv.value for r in slow.take() for e in r.events] == values[1:]
 
 
-def test_progress_does_not_pile_up_for_a_client_that_does_not_read():
-    world = HubHarness()
-    client = world.client()
+def test_progress_notifications_do_not_accumulate():
+    harness = HubHarness()
+    client = harness.client()
     client.watch(b"a", progress_notify=True)
-    world.settle()
+    harness.settle()
     client.take()
     client.is_reading = False
 
     for _ in range(100):
-        world.hub.notify_progress()
-        world.settle()
+        harness.hub.notify_progress()
+        harness.settle()
 
     assert len(client.stream._due) <= 1
     client.resume()
-    world.settle()
+    harness.settle()
     assert len(client.take()) <= 2
 
 
-def test_ten_thousand_watches_of_one_key_are_served_in_small_steps():
-    world = HubHarness()
-    clients = [world.client() for _ in range(100)]
+def test_large_fan_out_is_split_into_steps():
+    harness = HubHarness()
+    clients = [harness.client() for _ in range(100)]
     for client in clients:
         for _ in range(100):
             client.watch(b"a")
-    world.settle()
+    harness.settle()
     for client in clients:
         client.take()
 
-    world.write(put(b"a"))
-    steps, served = 0, 0
-    while served < 10_000:
-        world.hub.step()
-        now = sum(len(client.take()) for client in clients)
-        assert now <= world.hub.limits.step_responses_max
-        served, steps = served + now, steps + 1
+    harness.write(put(b"a"))
+    steps, total = 0, 0
+    while total < 10_000:
+        harness.hub.step()
+        count = sum(len(client.take()) for client in clients)
+        assert count <= harness.hub.limits.step_responses_max
+        total, steps = total + count, steps + 1
 
-    assert steps >= 10_000 / world.hub.limits.step_responses_max
+    assert steps >= 10_000 / harness.hub.limits.step_responses_max
 
 
-def test_what_comes_while_others_are_served_goes_into_the_same_response():
-    world = HubHarness(step_responses_max=1)
-    clients = [world.client() for _ in range(10)]
+def test_busy_hub_coalesces_events():
+    harness = HubHarness(step_responses_max=1)
+    clients = [harness.client() for _ in range(10)]
     for client in clients:
         client.watch(b"a")
-    world.settle()
+    harness.settle()
     for client in clients:
         client.take()
 
     for _ in range(10):
-        world.write(put(b"a"))
-        world.hub.step()
-    world.settle()
+        harness.write(put(b"a"))
+        harness.hub.step()
+    harness.settle()
 
     responses = [len(client.take()) for client in clients]
-    assert sum(responses) < 30, "each event went to each client by itself"
+    assert sum(responses) < 30
 
 
-def test_one_watch_too_many_is_refused_until_another_has_left():
-    world = HubHarness(watches_max=2)
-    one, other = world.client(), world.client()
-    one.watch(b"a")
-    other.watch(b"a")
-    other.watch(b"a")
-    world.settle()
+def test_watch_limit():
+    harness = HubHarness(watches_max=2)
+    first, second = harness.client(), harness.client()
+    first.watch(b"a")
+    second.watch(b"a")
+    second.watch(b"a")
+    harness.settle()
 
-    refused = other.take()[-1]
-    assert (refused.watch_id, refused.created, refused.canceled) == (-1, True, True)
-    assert refused.cancel_reason == "etcdserver: too many requests"
+    rejection = second.take()[-1]
+    assert (rejection.watch_id, rejection.created, rejection.canceled) == (-1, True, True)
+    assert rejection.cancel_reason == "etcdserver: too many requests"
 
-    one.stream.close()
-    other.watch(b"a")
-    world.settle()
-    assert not other.take()[-1].canceled
+    first.stream.close()
+    second.watch(b"a")
+    harness.settle()
+    assert not second.take()[-1].canceled
 
 
-def test_a_revision_too_large_for_a_message_comes_in_fragments_to_whoever_asked_for_them():
-    world = HubHarness(fragment_bytes_max=1000)
-    client = world.client()
+def test_large_revision_is_fragmented_on_request():
+    harness = HubHarness(fragment_bytes_max=1000)
+    client = harness.client()
     client.watch(b"\0", b"\0", fragment=True)
     client.watch(b"\0", b"\0")
-    world.settle()
+    harness.settle()
     client.take()
 
-    world.write_and_settle(txn(success=[put(b"%d" % i, b"v" * 400) for i in range(5)]))
+    harness.write_and_settle(txn(success=[put(b"%d" % i, b"v" * 400) for i in range(5)]))
 
-    got = [(r.watch_id, r.fragment, len(r.events)) for r in client.take()]
-    assert got == [(0, True, 2), (0, True, 2), (0, False, 1), (1, False, 5)]
+    actual = [(r.watch_id, r.fragment, len(r.events)) for r in client.take()]
+    assert actual == [(0, True, 2), (0, True, 2), (0, False, 1), (1, False, 5)]
 
 
 @pytest.mark.slow
-def test_over_the_wire_a_client_that_does_not_read_holds_up_nobody():
-    """Its connection fills up; the node goes on, another client has every event at once, and so has it in the end."""
+async def test_slow_grpc_client_does_not_block_others():
+    async with serve() as server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}") as other_channel:
+        calls = []
+        for channel in (server.channel, other_channel):
+            call = channel.stream_stream("/etcdserverpb.Watch/Watch")()
+            create = WatchCreateRequest(key=b"a")
+            await call.write(WatchRequest(create_request=create).SerializeToString())
+            assert WatchResponse.FromString(await call.read()).created
+            calls.append(call)
+        slow, fast = calls
 
-    async def story() -> None:
-        async with serve() as served, grpc.aio.insecure_channel(f"127.0.0.1:{served.port}") as other_channel:
-            calls = []
-            for channel in (served.channel, other_channel):
-                call = channel.stream_stream("/etcdserverpb.Watch/Watch")()
-                create = WatchCreateRequest(key=b"a")
-                await call.write(WatchRequest(create_request=create).SerializeToString())
-                assert WatchResponse.FromString(await call.read()).created
-                calls.append(call)
-            slow, quick = calls
+        for number in range(300):
+            server.replica.apply(Entry(put=put(b"a", b"%d" % number * 20_000)))
+            (event,) = WatchResponse.FromString(await fast.read()).events
+            assert event.kv.version == number + 1
 
-            for number in range(300):
-                served.replica.apply(Entry(put=put(b"a", b"%d" % number * 20_000)))
-                (event,) = WatchResponse.FromString(await quick.read()).events
-                assert event.kv.version == number + 1
+        versions: list[int] = []
+        while len(versions) < 300:
+            versions += [event.kv.version for event in WatchResponse.FromString(await slow.read()).events]
+        assert versions == list(range(1, 301))
 
-            versions: list[int] = []
-            while len(versions) < 300:
-                versions += [event.kv.version for event in WatchResponse.FromString(await slow.read()).events]
-            assert versions == list(range(1, 301))
 
-    asyncio.run(story())
+@pytest.mark.parametrize("joins_after_steps", [0, 1, 5, 100])
+def test_large_revision_is_delivered_whole(joins_after_steps):
+    harness = HubHarness(page_rows_max=3, step_matches_max=2)
+    harness.write(*(put(key, b"v") for key in KEYS))
+    revision = harness.revision + 1
+    live, same_feed, own_feed = harness.client(), harness.client(), harness.client()
+    live.watch(b"k", b"l", prev_kv=True)
+    harness.write(delete(b"k", b"l"), put(b"k", b"next"))
+    for _ in range(joins_after_steps):
+        harness.hub.step()
+    assert (harness.hub.revision < revision) == (joins_after_steps < 100)
+    same_feed.watch(b"k", b"l", prev_kv=True, start_revision=revision)
+    own_feed.watch(b"k", b"m", prev_kv=True, start_revision=revision)
+    harness.settle()
+    deletions = [f"{revision} -{key.decode()} (v)" for key in KEYS]
+    last = [f"{revision + 1} k=next"]
+    for client in (live, same_feed, own_feed):
+        responses = [list(map(format_event, response.events)) for response in client.take() if response.events]
+        assert responses in ([deletions, last], [deletions + last])
+
+
+def test_compaction_does_not_overtake_partly_ingested_revision(monkeypatch):
+    monkeypatch.setattr("kvstore.api.watch.hub._INGEST_ROWS_MAX", 3)
+    harness = HubHarness(page_rows_max=3, step_matches_max=2)
+    harness.write(*map(put, KEYS))
+    client = harness.client()
+    client.watch(b"k", b"l")
+    harness.write(delete(b"k", b"l"), put(b"x"), compact(harness.revision + 2))
+    while harness.hub.step():
+        harness.replica.store.collect_garbage(rows_max=1000)
+    assert len(client.events()) == len(KEYS)
+    assert not harness.replica.store.collect_garbage(rows_max=1000)

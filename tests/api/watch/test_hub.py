@@ -1,26 +1,23 @@
-"""What watches see of a node's state, without a clock or a wire."""
+"""The watch hub: event selection, watch lifecycle, progress notifications and compaction."""
 
 import pytest
-from kvproto.etcd.rpc_pb2 import Event, KeyValue, ResponseHeader, WatchCreateRequest, WatchResponse
+from kvproto.etcd.rpc_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 
+from tests.api.fake_replica import header
 from tests.api.watch.hubs import HubHarness, format_event
-from tests.state.helpers import delete, put, txn
+from tests.state.helpers import collect_garbage, compact, delete, put, txn
 
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 
 
-def header(revision: int) -> ResponseHeader:
-    return ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=revision)
-
-
-def test_a_watch_is_created_and_gets_what_happens_to_its_key():
-    world = HubHarness()
-    world.write_and_settle(put(b"a", b"0"))
-    client = world.client()
+def test_watch_receives_puts_and_deletes():
+    harness = HubHarness()
+    harness.write_and_settle(put(b"a", b"0"))
+    client = harness.client()
 
     client.watch(b"a")
-    world.settle()
-    world.write_and_settle(put(b"b", b"not this"), put(b"a", b"1"), delete(b"a"))
+    harness.settle()
+    harness.write_and_settle(put(b"b", b"not this"), put(b"a", b"1"), delete(b"a"))
 
     assert client.take() == [
         WatchResponse(header=header(2), created=True),
@@ -33,7 +30,7 @@ def test_a_watch_is_created_and_gets_what_happens_to_its_key():
 
 
 @pytest.mark.parametrize(
-    ("key", "range_end", "options", "seen"),
+    ("key", "range_end", "options", "expected"),
     [
         (b"b", b"", {}, ["3 b=2", "5 b=4", "6 -b"]),
         (b"a", b"c", {}, ["2 a=1", "3 b=2", "5 b=4", "6 -a", "6 -b"]),
@@ -47,51 +44,50 @@ def test_a_watch_is_created_and_gets_what_happens_to_its_key():
     ],
 )
 @pytest.mark.parametrize("start", ["before", "after"])
-def test_what_a_watch_selects(start, key, range_end, options, seen):
-    """The same from history as while it happens."""
-    world = HubHarness()
-    client = world.client()
+def test_live_and_replayed_events_match_selection(start, key, range_end, options, expected):
+    harness = HubHarness()
+    client = harness.client()
     if start == "before":
         client.watch(key, range_end, **options)
-    world.write_and_settle(put(b"a", b"1"), put(b"b", b"2"), put(b"c", b"3"), put(b"b", b"4"), delete(b"\0", b"\0"))
+    harness.write_and_settle(put(b"a", b"1"), put(b"b", b"2"), put(b"c", b"3"), put(b"b", b"4"), delete(b"\0", b"\0"))
     if start == "after":
         client.watch(key, range_end, start_revision=1, **options)
-        world.settle()
+        harness.settle()
 
-    assert client.events() == seen
+    assert client.events() == expected
 
 
-def test_each_watch_of_a_stream_gets_its_own():
-    world = HubHarness()
-    client = world.client()
+def test_watches_of_one_stream_are_independent():
+    harness = HubHarness()
+    client = harness.client()
     client.watch(b"a", watch_id=1)
     for key in (b"a", b"b", b"b"):
         client.watch(key)
-    world.settle()
+    harness.settle()
     assert [(r.watch_id, r.created, r.canceled) for r in client.take()] == [(i, True, False) for i in (1, 0, 2, 3)]
 
-    world.write_and_settle(put(b"a"))
+    harness.write_and_settle(put(b"a"))
     assert [r.watch_id for r in client.take()] == [1, 0]
     client.stream.cancel(2)
     client.stream.cancel(4711)
-    world.write_and_settle(put(b"b"))
+    harness.write_and_settle(put(b"b"))
 
     assert [(r.watch_id, r.canceled) for r in client.take()] == [(2, True), (3, False)]
 
 
-def test_a_canceled_watch_gets_nothing_more_and_its_id_may_be_used_again():
-    world = HubHarness()
-    client = world.client()
+def test_canceled_watch_id_can_be_reused():
+    harness = HubHarness()
+    client = harness.client()
     client.watch(b"a", watch_id=5)
-    world.settle()
-    world.write(put(b"a", b"1"))
+    harness.settle()
+    harness.write(put(b"a", b"1"))
     client.stream.cancel(5)
     client.watch(b"b", watch_id=5)
-    world.write_and_settle(put(b"a", b"2"), put(b"b", b"3"))
+    harness.write_and_settle(put(b"a", b"2"), put(b"b", b"3"))
 
-    created, canceled, again, event = client.take()
+    created, canceled, recreated, event = client.take()
 
-    assert (created.created, canceled.canceled, again.created) == (True, True, True)
+    assert (created.created, canceled.canceled, recreated.created) == (True, True, True)
     assert list(map(format_event, event.events)) == ["4 b=3"]
 
 
@@ -104,31 +100,30 @@ def test_a_canceled_watch_gets_nothing_more_and_its_id_may_be_used_again():
         ({"key": b"b", "start_revision": -1}, "etcdserver: mvcc: required revision has been compacted"),
     ],
 )
-def test_a_watch_that_cannot_be_is_created_and_canceled_at_once(request_, reason):
-    """With the id -1, so that no other watch of the client takes it for its own; those go on."""
-    world = HubHarness()
-    client = world.client()
+def test_invalid_create_does_not_affect_other_watches(request_, reason):
+    harness = HubHarness()
+    client = harness.client()
     client.watch(b"a", watch_id=3)
-    world.settle()
+    harness.settle()
     client.take()
 
     client.watch(**request_)
-    world.write_and_settle(put(b"a", b"1"), put(b"b", b"2"))
+    harness.write_and_settle(put(b"a", b"1"), put(b"b", b"2"))
 
-    refused, event = client.take()
-    assert refused == WatchResponse(header=header(1), watch_id=-1, created=True, canceled=True, cancel_reason=reason)
+    rejection, event = client.take()
+    assert rejection == WatchResponse(header=header(1), watch_id=-1, created=True, canceled=True, cancel_reason=reason)
     assert (event.watch_id, format_event(event.events[0])) == (3, "2 a=1")
 
 
-def test_all_events_of_a_revision_come_in_one_response():
-    world = HubHarness()
-    client = world.client()
+def test_revision_is_delivered_in_one_response():
+    harness = HubHarness()
+    client = harness.client()
     client.watch(b"", b"\0")
     client.watch(b"", b"\0", start_revision=1)
-    world.settle()
+    harness.settle()
     client.take()
 
-    world.write_and_settle(txn(success=[put(b"a"), put(b"b"), put(b"c")]), delete(b"\0", b"\0"))
+    harness.write_and_settle(txn(success=[put(b"a"), put(b"b"), put(b"c")]), delete(b"\0", b"\0"))
 
     assert [(r.watch_id, [e.kv.mod_revision for e in r.events]) for r in client.take()] == [
         (0, [2, 2, 2]),
@@ -138,51 +133,244 @@ def test_all_events_of_a_revision_come_in_one_response():
     ]
 
 
-def test_the_events_of_a_turn_share_a_response():
-    world = HubHarness()
-    client = world.client()
+def test_events_of_one_slot_share_a_response():
+    harness = HubHarness()
+    client = harness.client()
     client.watch(b"a")
-    world.settle()
+    harness.settle()
     client.take()
 
-    world.write(put(b"a", b"1"), put(b"b"), put(b"a", b"2"), put(b"c"))
-    world.settle()
+    harness.write(put(b"a", b"1"), put(b"b"), put(b"a", b"2"), put(b"c"))
+    harness.settle()
 
     (response,) = client.take()
     assert (list(map(format_event, response.events)), response.header.revision) == (["2 a=1", "4 a=2"], 5)
 
 
-def test_events_before_the_watch_are_not_its_own_even_if_the_hub_has_yet_to_look_at_them():
-    world = HubHarness()
-    first = world.client()
+def test_new_watch_skips_earlier_unmatched_events():
+    harness = HubHarness()
+    first = harness.client()
     first.watch(b"a")
-    world.settle()
-    world.write(put(b"a", b"before"))
-    client = world.client()
+    harness.settle()
+    harness.write(put(b"a", b"before"))
+    client = harness.client()
 
     client.watch(b"a")
-    world.write_and_settle(put(b"a", b"after"))
+    harness.write_and_settle(put(b"a", b"after"))
 
     created, event = client.take()
     assert (created.header.revision, list(map(format_event, event.events))) == (2, ["3 a=after"])
     assert first.events() == ["2 a=before", "3 a=after"]
 
 
-def test_a_watch_from_a_future_revision_sees_nothing_older():
-    """Nor is it told of progress before that: its client would resume from there and get what it never wanted."""
-    world = HubHarness()
-    client = world.client()
+def test_future_watch_gets_no_earlier_events_or_progress():
+    """After an early progress response, the client would resume from before its start revision."""
+    harness = HubHarness()
+    client = harness.client()
     client.watch(b"a", start_revision=4, progress_notify=True)
-    world.settle()
+    harness.settle()
     client.take()
 
-    world.write_and_settle(put(b"a", b"2"))
-    world.hub.notify_progress()
+    harness.write_and_settle(put(b"a", b"2"))
+    harness.hub.notify_progress()
     client.stream.request_progress()
-    world.settle()
+    harness.settle()
     assert client.take() == []
 
-    world.write_and_settle(put(b"b", b"3"))
+    harness.write_and_settle(put(b"b", b"3"))
     assert client.take() == [WatchResponse(header=header(3), watch_id=-1)]
-    world.write_and_settle(put(b"a", b"4"))
+    harness.write_and_settle(put(b"a", b"4"))
     assert client.events() == ["4 a=4"]
+
+
+# Progress
+
+
+def test_progress_notification_is_opt_in():
+    harness = HubHarness()
+    client = harness.client()
+    client.watch(b"a", progress_notify=True)
+    client.watch(b"a")
+    harness.write_and_settle(put(b"b"), put(b"c"))
+    client.take()
+
+    harness.hub.notify_progress()
+    harness.settle()
+
+    assert client.take() == [WatchResponse(header=header(3))]
+
+
+def test_event_suppresses_next_progress_notification():
+    harness = HubHarness()
+    client = harness.client()
+    client.watch(b"a", progress_notify=True)
+    harness.write_and_settle(put(b"a"))
+    client.take()
+
+    harness.hub.notify_progress()
+    harness.settle()
+    assert client.take() == []
+
+    harness.hub.notify_progress()
+    harness.settle()
+    assert client.take() == [WatchResponse(header=header(2))]
+
+
+def test_progress_request_covers_all_watches():
+    harness = HubHarness()
+    client = harness.client()
+    client.watch(b"a")
+    client.watch(b"b")
+    harness.write_and_settle(put(b"c"))
+    client.take()
+
+    client.stream.request_progress()
+    harness.settle()
+
+    assert client.take() == [WatchResponse(header=header(2), watch_id=-1)]
+
+
+def test_progress_response_waits_for_unsynced_watch():
+    harness = HubHarness()
+    harness.write_and_settle(*(put(b"a", b"%d" % i * 30_000) for i in range(10)))
+    client = harness.client()
+    client.is_reading = False
+    client.watch(b"a", start_revision=1)
+    client.watch(b"b")
+    client.stream.request_progress()
+    harness.settle()
+    harness.write(put(b"a", b"last"))
+
+    client.resume()
+    harness.settle()
+
+    *events, progress = client.take()[2:]
+    assert [e.kv.mod_revision for r in events for e in r.events] == list(range(2, 13))
+    assert progress == WatchResponse(header=header(12), watch_id=-1)
+
+
+def test_progress_request_without_watches():
+    harness = HubHarness()
+    client = harness.client()
+    harness.write_and_settle(put(b"a"))
+
+    client.stream.request_progress()
+    harness.settle()
+
+    assert client.take() == [WatchResponse(header=header(2), watch_id=-1)]
+
+
+def test_replayed_response_has_revision_of_its_last_event():
+    harness = HubHarness()
+    harness.write_and_settle(*(put(b"a", b"%d" % i * 40_000) for i in range(6)))
+    client = harness.client()
+    client.watch(b"a", start_revision=2)
+    harness.settle()
+
+    _created, *pages = client.take()
+
+    assert len(pages) > 1
+    for page in pages:
+        assert page.header.revision == page.events[-1].kv.mod_revision, format_event(page.events[-1])
+
+
+# Compaction
+
+
+def test_watch_from_compacted_revision_is_canceled():
+    harness = HubHarness()
+    harness.write_and_settle(put(b"a"), put(b"a"), put(b"a"), compact(4))
+    client = harness.client()
+
+    client.watch(b"a", start_revision=3, watch_id=9)
+    client.watch(b"a", start_revision=4)
+    harness.settle()
+
+    created, cancellation, also_created, event = client.take()
+    assert (created.created, also_created.created) == (True, True)
+    assert cancellation == WatchResponse(header=header(4), watch_id=9, canceled=True, compact_revision=4)
+    assert (event.watch_id, event.events[0].kv.mod_revision) == (0, 4)
+
+
+def test_deletion_at_compact_revision_is_delivered():
+    """Older etcd releases lost this event."""
+    harness = HubHarness()
+    harness.write_and_settle(put(b"a"), put(b"b"), delete(b"a"), compact(4))
+    collect_garbage(harness.replica.store)
+    client = harness.client()
+
+    client.watch(b"", b"\0", start_revision=4)
+    harness.settle()
+
+    assert client.events() == ["4 -a"]
+
+
+def test_compaction_in_same_slot_does_not_affect_synced_watch():
+    harness = HubHarness()
+    client = harness.client()
+    client.watch(b"a")
+    harness.settle()
+
+    harness.write(put(b"a", b"1"), put(b"a", b"2"), compact(3))
+    collect_garbage(harness.replica.store)
+    harness.settle()
+
+    assert client.events() == ["2 a=1", "3 a=2"]
+
+
+def test_idle_watch_survives_compaction_and_feed_trimming():
+    harness = HubHarness(feed_bytes_max=1)
+    client = harness.client()
+    client.watch(b"a")
+    client.watch(b"b")
+    harness.write_and_settle(put(b"a", b"1"), *(put(b"b") for _ in range(10)), compact(12))
+    collect_garbage(harness.replica.store)
+    client.take()
+
+    harness.write_and_settle(put(b"a", b"2"))
+
+    assert client.events() == ["13 a=2"]
+
+
+def test_compaction_cancels_lagging_watch():
+    harness = HubHarness(feed_bytes_max=1)
+    client, other = harness.client(), harness.client()
+    client.watch(b"a")
+    other.watch(b"a")
+    harness.settle()
+    client.take()
+    client.is_reading = False
+    harness.write_and_settle(put(b"a", b"1"), put(b"a", b"2"), put(b"a", b"3"), put(b"a", b"4"), compact(5))
+    collect_garbage(harness.replica.store)
+
+    client.resume()
+    harness.settle()
+
+    first, cancellation = client.take()
+    assert (first.events[0].kv.mod_revision, cancellation.canceled, cancellation.compact_revision) == (2, True, 5)
+    assert len(other.events()) == 4
+    harness.write_and_settle(put(b"a", b"5"))
+    assert client.take() == []
+    assert other.events() == ["6 a=5"]
+
+
+def test_compaction_after_inbox_overflow_cancels_affected_watches():
+    harness = HubHarness(inbox_bytes_max=1)
+    client = harness.client()
+    client.watch(b"a")
+    client.watch(b"b", start_revision=100)
+    harness.settle()
+    client.take()
+
+    harness.write(put(b"a", b"1"))
+    harness.write(put(b"a", b"2"))
+    harness.write(put(b"a", b"3"))
+    harness.write(compact(4))
+    collect_garbage(harness.replica.store)
+    harness.settle()
+
+    event, cancellation = client.take()
+    assert (event.events[0].kv.value, cancellation.watch_id, cancellation.compact_revision) == (b"1", 0, 4)
+    client.watch(b"a")
+    harness.write_and_settle(put(b"a", b"4"))
+    assert client.events(2) == ["5 a=4"]

@@ -1,4 +1,4 @@
-"""Every interval that holds a key is found, whatever came and went before."""
+"""The interval tree that indexes watched key ranges."""
 
 import random
 
@@ -13,24 +13,23 @@ spans = st.builds(interval, keys.filter(bool), keys)
 
 
 @given(st.lists(st.tuples(spans, st.booleans())), st.lists(keys))
-def test_it_finds_what_looking_at_each_would_find(changes, looked_up):
+def test_lookup_matches_linear_search(changes, queries):
     intervals: IntervalTree[Interval] = IntervalTree()
-    there: dict[Interval, None] = {}
-    for span, stays in changes:
-        if span not in there:
+    model: dict[Interval, None] = {}
+    for span, keep in changes:
+        if span not in model:
             intervals.add(span, span)
-            there[span] = None
-        elif not stays:
+            model[span] = None
+        elif not keep:
             intervals.remove(span)
-            del there[span]
+            del model[span]
 
-    assert list(intervals) == list(there)
-    for key in looked_up:
-        assert sorted(map(str, intervals.containing(key))) == sorted(str(span) for span in there if key in span)
+    assert list(intervals) == list(model)
+    for key in queries:
+        assert sorted(map(str, intervals.containing(key))) == sorted(str(span) for span in model if key in span)
 
 
-def test_ten_thousand_that_come_in_order_make_no_list_of_it():
-    """A look-up costs some dozens of steps, and removing them all in order works too."""
+def test_sorted_insertions_keep_tree_balanced():
     intervals: IntervalTree[int] = IntervalTree()
     spans = [Interval(b"%05d" % i, b"%05d" % (i + 2)) for i in range(10_000)]
     for number, span in enumerate(spans):

@@ -1,4 +1,4 @@
-"""The Watch stream as a front sees it: how it begins, what ends it, and how little it keeps for who does not read."""
+"""The Watch RPC handler: stream lifecycle, pacing and backpressure."""
 
 import asyncio
 import math
@@ -19,17 +19,18 @@ from kvstore.api import ApiError, Context
 from kvstore.api.watch import WatchService
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.service import PAUSE_S
+from kvstore.api.watch.service import step_delay_s
 from kvstore.state.errors import StateCorrupt
 from tests.api.fake_replica import FakeReplica
 from tests.api.watch.hubs import format_event
 from tests.state.helpers import put
 from tests.waiting import until
 
-HAS_LEADER = (("hasleader", "true"),)
+LEADER_METADATA = (("hasleader", "true"),)
 
 
 class Call:
-    """A client's call: ``send`` requests, ``receive`` responses, ``half_close`` its side."""
+    """The client side of one Watch RPC."""
 
     def __init__(self, service: WatchService, context: Context) -> None:
         self._requests: asyncio.Queue[WatchRequest | None] = asyncio.Queue()
@@ -47,7 +48,7 @@ class Call:
     async def receive(self) -> WatchResponse:
         return WatchResponse.FromString(await anext(self._responses))
 
-    async def ended(self) -> bool:
+    async def at_eof(self) -> bool:
         return await anext(self._responses, None) is None
 
     async def close(self) -> None:
@@ -75,186 +76,169 @@ class Node:
         self.replica.apply(Entry(put=put(key, value)))
 
 
-def test_a_conversation():
-    async def story() -> None:
-        node = Node()
-        call = node.call()
-        call.create(b"a", watch_id=5)
-        assert (await call.receive()).created
-        node.put(b"a", b"1")
-        assert format_event((await call.receive()).events[0]) == "2 a=1"
-        call.send(progress_request=WatchProgressRequest())
-        progress = await call.receive()
-        assert (progress.watch_id, progress.header.revision) == (-1, 2)
-        call.send()  # a kind of request that this version does not know
-        call.send(cancel_request=WatchCancelRequest(watch_id=5))
-        assert (await call.receive()).canceled
-        await call.close()
-
-    asyncio.run(story())
+async def test_create_event_progress_and_cancel():
+    node = Node()
+    call = node.call()
+    call.create(b"a", watch_id=5)
+    assert (await call.receive()).created
+    node.put(b"a", b"1")
+    assert format_event((await call.receive()).events[0]) == "2 a=1"
+    call.send(progress_request=WatchProgressRequest())
+    progress = await call.receive()
+    assert (progress.watch_id, progress.header.revision) == (-1, 2)
+    call.send()  # an unknown request type is ignored
+    call.send(cancel_request=WatchCancelRequest(watch_id=5))
+    assert (await call.receive()).canceled
+    await call.close()
 
 
-def test_hundreds_of_watches_are_served_with_pauses_while_others_write():
-    """The processor time of the steps is left out here: what is waited for is the writers."""
-
-    async def story() -> None:
-        node = Node(worked_s=lambda: 0.0)
-        call = node.call()
-        watches = 4 * WatchLimits().step_responses_max
-        for _ in range(watches):
-            call.create(b"a")
-        for _ in range(watches):
-            assert (await call.receive()).created
-
-        async def write() -> None:
-            while True:
-                node.put(b"b")
-                await asyncio.sleep(0)
-
-        writer = asyncio.create_task(write())
-        node.put(b"a")
-        begun = asyncio.get_running_loop().time()
-        for _ in range(watches):
-            assert (await call.receive()).events
-        assert asyncio.get_running_loop().time() - begun >= 2 * PAUSE_S
-        writer.cancel()
-        await call.close()
-
-    asyncio.run(story())
-
-
-def test_a_client_that_has_closed_its_side_is_served_until_it_has_no_watch():
-    async def story() -> None:
-        node = Node()
-        call = node.call()
+async def test_fan_out_pauses_during_writes():
+    node = Node(cpu_clock=lambda: 0.0)
+    call = node.call()
+    watches = 4 * WatchLimits().step_responses_max
+    for _ in range(watches):
         call.create(b"a")
-        call.half_close()
+    for _ in range(watches):
         assert (await call.receive()).created
-        node.put(b"a", b"1")
-        assert format_event((await call.receive()).events[0]) == "2 a=1"
-        await call.close()
 
-        refused = node.call()
-        refused.create(b"a", start_revision=-1)
-        refused.half_close()
-        assert (await refused.receive()).canceled
-        assert await refused.ended()
+    async def write() -> None:
+        while True:
+            node.put(b"b")
+            await asyncio.sleep(0)
 
-    asyncio.run(story())
+    writer = asyncio.create_task(write())
+    node.put(b"a")
+    start = asyncio.get_running_loop().time()
+    for _ in range(watches):
+        assert (await call.receive()).events
+    assert asyncio.get_running_loop().time() - start >= 2 * PAUSE_S
+    writer.cancel()
+    await call.close()
 
 
-def test_a_node_that_stops_sends_its_watchers_elsewhere():
-    """Go's client goes on only after Unavailable."""
+async def test_half_closed_stream_lasts_while_it_has_watches():
+    node = Node()
+    call = node.call()
+    call.create(b"a")
+    call.half_close()
+    assert (await call.receive()).created
+    node.put(b"a", b"1")
+    assert format_event((await call.receive()).events[0]) == "2 a=1"
+    await call.close()
 
-    async def story() -> None:
-        node = Node()
-        call = node.call()
+    invalid = node.call()
+    invalid.create(b"a", start_revision=-1)
+    invalid.half_close()
+    assert (await invalid.receive()).canceled
+    assert await invalid.at_eof()
+
+
+async def test_shutdown_ends_stream_with_unavailable():
+    """etcd's Go client resumes a watch only after UNAVAILABLE."""
+    node = Node()
+    call = node.call()
+    call.create(b"a")
+    assert (await call.receive()).created
+
+    node.stopping.set_result(None)
+    call.half_close()  # as the frontend does on shutdown
+
+    with pytest.raises(ApiError) as caught:
+        await call.receive()
+    assert (caught.value.code, caught.value.message) == (Code.UNAVAILABLE, "etcdserver: server stopped")
+
+
+async def test_leader_loss_ends_only_require_leader_streams():
+    node = Node()
+    strict, lenient = node.call(metadata=LEADER_METADATA), node.call()
+    for call in (strict, lenient):
         call.create(b"a")
         assert (await call.receive()).created
 
-        node.stopping.set_result(None)
-        call.half_close()  # as a front does for every stream when it stops
+    node.replica.has_leader = False
+    node.replica.notify_leadership()
 
+    for call in (strict, node.call(metadata=LEADER_METADATA)):
         with pytest.raises(ApiError) as caught:
             await call.receive()
-        assert (caught.value.code, caught.value.message) == (Code.UNAVAILABLE, "etcdserver: server stopped")
-
-    asyncio.run(story())
-
-
-def test_who_wants_a_leader_is_sent_away_when_nobody_leads():
-    """At once at the beginning; later when it has lasted. Whoever does not care goes on."""
-
-    async def story() -> None:
-        node = Node()
-        careful, careless = node.call(metadata=HAS_LEADER), node.call()
-        for call in (careful, careless):
-            call.create(b"a")
-            assert (await call.receive()).created
-
-        node.replica.has_leader = False
-        node.replica.notify_leadership()
-
-        for call in (careful, node.call(metadata=HAS_LEADER)):
-            with pytest.raises(ApiError) as caught:
-                await call.receive()
-            assert caught.value.message == "etcdserver: no leader"
-        node.put(b"a", b"1")
-        assert format_event((await careless.receive()).events[0]) == "2 a=1"
-        await careless.close()
-
-    asyncio.run(story())
+        assert caught.value.message == "etcdserver: no leader"
+    node.put(b"a", b"1")
+    assert format_event((await lenient.receive()).events[0]) == "2 a=1"
+    await lenient.close()
 
 
-def test_quiet_watches_are_told_of_progress_from_time_to_time():
-    async def story() -> None:
-        node = Node(progress_interval_s=0.01)
-        call = node.call()
-        call.create(b"a", progress_notify=True)
+async def test_periodic_progress_notifications():
+    node = Node(progress_interval_s=0.01)
+    call = node.call()
+    call.create(b"a", progress_notify=True)
+    assert (await call.receive()).created
+    for _ in range(2):
+        progress = await call.receive()
+        assert (progress.watch_id, progress.header.revision, len(progress.events)) == (0, 1, 0)
+    await call.close()
+
+
+async def test_unread_responses_block_further_requests():
+    node = Node()
+    call = node.call()
+    for _ in range(5000):
+        call.create(b"a")
+    assert (await call.receive()).created  # the first read starts the handler
+
+    unread_max = WatchLimits().unread_max
+    await until(lambda: call.unread_requests <= 5000 - unread_max)
+    for _ in range(1000):
+        await asyncio.sleep(0)
+    assert call.unread_requests > 5000 - 3 * unread_max
+
+    for _ in range(4999):
         assert (await call.receive()).created
-        for _ in range(2):
-            progress = await call.receive()
-            assert (progress.watch_id, progress.header.revision, len(progress.events)) == (0, 1, 0)
-        await call.close()
-
-    asyncio.run(story())
+    await call.close()
 
 
-def test_a_client_that_asks_and_never_reads_is_not_heard_for_ever():
-    async def story() -> None:
-        node = Node()
-        call = node.call()
-        for _ in range(5000):
-            call.create(b"a")
-        assert (await call.receive()).created  # whoever reads nothing at all is not even begun with
+async def test_corruption_ends_all_streams():
+    node = Node()
+    calls = [node.call(), node.call()]
+    for call in calls:
+        call.create(b"a")
+        assert (await call.receive()).created
+    node.put(b"a", b"1")
+    for call in calls:
+        assert (await call.receive()).events
+    node.replica.store._connection.execute("UPDATE revisions SET value = 'other'")
+    calls[0].create(b"forces a history read", start_revision=2)
 
-        unread_max = WatchLimits().unread_max
-        await until(lambda: call.unread_requests <= 5000 - unread_max)
-        for _ in range(1000):
-            await asyncio.sleep(0)
-        assert call.unread_requests > 5000 - 3 * unread_max
+    for call in calls:
+        with pytest.raises(StateCorrupt):
+            await call.receive()
 
-        for _ in range(4999):
-            assert (await call.receive()).created
-        await call.close()
-
-    asyncio.run(story())
-
-
-def test_a_damaged_state_sends_all_watchers_elsewhere_and_keeps_none_waiting():
-    async def story() -> None:
-        node = Node()
-        calls = [node.call(), node.call()]
-        for call in calls:
-            call.create(b"a")
-            assert (await call.receive()).created
-        node.put(b"a", b"1")
-        for call in calls:
-            assert (await call.receive()).events
-        node.replica.store._connection.execute("UPDATE revisions SET value = 'other'")
-        calls[0].create(b"not in any memory", start_revision=2)
-
-        for call in calls:
-            with pytest.raises(StateCorrupt):
-                await call.receive()
-
-        later = node.call()
-        later.create(b"b")
-        assert (await later.receive()).created
-        node.put(b"b", b"1")
-        assert (await later.receive()).events
-        await later.close()
-
-    asyncio.run(story())
+    later = node.call()
+    later.create(b"b")
+    assert (await later.receive()).created
+    node.put(b"b", b"1")
+    assert (await later.receive()).events
+    await later.close()
 
 
-def test_a_broken_request_ends_the_call_with_its_error():
+async def test_malformed_request_ends_stream():
     async def broken() -> AsyncIterator[WatchRequest]:
         raise ApiError(Code.INTERNAL, "grpc: error unmarshalling request")
         yield
 
-    async def story() -> None:
-        with pytest.raises(ApiError, match="unmarshalling"):
-            await anext(Node().service.watch(broken(), Context()))
+    with pytest.raises(ApiError, match="unmarshalling"):
+        await anext(Node().service.watch(broken(), Context()))
 
-    asyncio.run(story())
+
+@pytest.mark.parametrize(
+    ("cpu_s", "budget_spent", "had_writes", "delay_s"),
+    [
+        (0.0001, False, True, 0.0),  # below the timer resolution
+        (0.002, False, True, 0.002),
+        (0.002, True, False, 0.002),
+        (0.0001, True, True, PAUSE_S),
+        (0.002, True, True, PAUSE_S),
+        (3 * PAUSE_S, True, True, 3 * PAUSE_S),
+    ],
+)
+def test_step_delay(cpu_s: float, budget_spent: bool, had_writes: bool, delay_s: float) -> None:
+    assert step_delay_s(step_cpu_s=cpu_s, budget_spent=budget_spent, had_writes=had_writes) == delay_s

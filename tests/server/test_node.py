@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from unittest.mock import AsyncMock
 
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
-from kvstore.api.errors import ApiError, NoLeader, NotProposed
+from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
 from kvstore.server.node import Node
@@ -223,5 +224,19 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
         while node._inbox:
             node._inbox.popleft()(now)
         assert await replacing is False
+
+    run(cluster, check(node_of(cluster, 1)))
+
+
+@single_node
+def test_concurrent_backups_are_limited(cluster: InProcessCluster) -> None:
+    async def check(node: Node) -> None:
+        async with AsyncExitStack() as downloads:
+            for _ in range(8):
+                await downloads.enter_async_context(node.snapshot())
+            with pytest.raises(SnapshotFailed, match="retry later"):
+                await downloads.enter_async_context(node.snapshot())
+        async with node.snapshot() as backup:
+            assert backup.size_bytes
 
     run(cluster, check(node_of(cluster, 1)))

@@ -19,9 +19,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
 from kvstore.api.lease import LeaseService
-from tests.api.fake_replica import FakeReplica
-from tests.api.fake_replica import REQUIRE_LEADER
-from tests.api.fake_replica import header
+from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
 from tests.state.helpers import grant, put, revoke
 from tests.waiting import start_task, until
 

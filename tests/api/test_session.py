@@ -8,13 +8,10 @@ from kvproto.session_pb2 import ClientBatch, Read
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
-from kvstore.api.session import PUT_BATCH_MAX
-from kvstore.api.session import READ_BYTES_MAX
-from kvstore.api.session import REQUESTS_MAX
-from kvstore.api.session import SessionService
+from kvstore.api.session import PUT_BATCH_MAX, READ_BYTES_MAX, REQUESTS_MAX, SessionService
 from kvstore.state.validation import REQUEST_BYTES_MAX
-from tests.api.conversations import SessionClient, session_client
 from tests.api.fake_replica import FakeReplica
+from tests.api.session_client import SessionClient, session_client
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import until
 

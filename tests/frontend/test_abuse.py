@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from kvstore.frontend import admission, grpc_connection, listener
 from kvstore.frontend.listener import TCP_TIMEOUT_S
 from kvstore.net.http2.frames import DATA, END_STREAM, PING, PREFACE, SETTINGS, WINDOW_UPDATE, frame
-from tests.frontend.fronts import (
+from tests.frontend.helpers import (
     HTTP2_HANDSHAKE,
     Server,
     assert_serving,

@@ -12,7 +12,7 @@ from kvstore.frontend import Frontend, grpc_connection
 from kvstore.frontend.gateway import connection
 from kvstore.net import Listener
 from kvstore.net.http2.frames import CONTINUATION, DATA, HEADERS, PING, PREFACE, frame
-from tests.frontend.fronts import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve, until_closed
+from tests.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve, until_closed
 from tests.state.helpers import put
 
 GET = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"

@@ -18,7 +18,7 @@ from kvstore.frontend.gateway import json_codec, json_routes
 from kvstore.frontend.gateway.connection import PREFIXES
 from kvstore.net.http2 import limits
 from tests.api.fake_replica import FakeReplica
-from tests.frontend.fronts import exchange, http_request, serve
+from tests.frontend.helpers import exchange, http_request, serve
 from tests.state.helpers import put
 from tests.waiting import until
 

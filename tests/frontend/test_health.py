@@ -6,7 +6,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvstore.api import Context
 from kvstore.frontend import health
-from tests.frontend.fronts import rpc_error, serve
+from tests.frontend.helpers import rpc_error, serve
 
 Response = health_pb2.HealthCheckResponse
 

@@ -5,7 +5,7 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest
 
 from kvstore.api import ConfiguredMember
-from tests.frontend.fronts import Server, exchange, http_request, serve
+from tests.frontend.helpers import Server, exchange, http_request, serve
 
 HEALTH = {"/health", "/health?serializable=true", "/health?exclude=NOSPACE", "/health?exclude=NOSPACE&exclude=CORRUPT"}
 READY = {"/readyz", "/readyz?exclude=linearizable_read", "/readyz/data_corruption"}

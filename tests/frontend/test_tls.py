@@ -12,7 +12,7 @@ import pytest
 import trustme
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
-from tests.frontend.fronts import serve
+from tests.frontend.helpers import serve
 from tests.net.http2.peer import message
 
 

@@ -89,11 +89,11 @@ MUTANTS: Final = (
     Mutant(
         "deletes a lock key that the abandoned call did not create",
         Edit(WaitQueues._undo_enqueue, "place.version == 1", "True"),
-        test="tests/api/test_waiting_line.py::test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry",
+        test="tests/api/test_concurrency.py::test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry",
     ),
     Mutant(
         "keeps the key of a lock call that was cancelled while enqueuing",
         Edit(WaitQueues._undo_enqueue, "await self._leave(place)", "pass"),
-        test="tests/api/test_waiting_line.py::test_call_abandoned_while_enqueuing_leaves_no_key",
+        test="tests/api/test_concurrency.py::test_call_abandoned_while_enqueuing_leaves_no_key",
     ),
 )

@@ -10,7 +10,7 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Event, KeyValue, WatchCreateRequest, WatchResponse
 
-from tests.api.watch.hubs import Client, HubHarness
+from tests.api.watch.harness import Client, HubHarness
 from tests.state.helpers import delete, put, txn
 
 KEYS = [b"a", b"aa", b"b", b"c"]

@@ -4,7 +4,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 
 from tests.api.fake_replica import header
-from tests.api.watch.hubs import HubHarness, format_event
+from tests.api.watch.harness import HubHarness, format_event
 from tests.state.helpers import collect_garbage, compact, delete, put, txn
 
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE

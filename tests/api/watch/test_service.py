@@ -18,11 +18,10 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api.watch import WatchService
 from kvstore.api.watch.events import WatchLimits
-from kvstore.api.watch.service import PAUSE_S
-from kvstore.api.watch.service import step_delay_s
+from kvstore.api.watch.service import PAUSE_S, step_delay_s
 from kvstore.state.errors import StateCorrupt
 from tests.api.fake_replica import FakeReplica
-from tests.api.watch.hubs import format_event
+from tests.api.watch.harness import format_event
 from tests.state.helpers import put
 from tests.waiting import until
 

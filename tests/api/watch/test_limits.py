@@ -6,8 +6,8 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 
-from tests.api.watch.hubs import HubHarness, format_event
-from tests.frontend.fronts import serve
+from tests.api.watch.harness import HubHarness, format_event
+from tests.frontend.helpers import serve
 from tests.state.helpers import compact, delete, put, txn
 
 KEYS = [b"k%02d" % n for n in range(40)]

@@ -8,7 +8,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
 
 from kvstore.api import Method
 from kvstore.net.http2.frames import ACK, DATA, PING, WINDOW_UPDATE, frame
-from tests.frontend.fronts import HTTP2_HANDSHAKE, Server, headers_frame, rpc_error, serve
+from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, headers_frame, rpc_error, serve
 from tests.waiting import WAIT_S, until
 
 BYTES_MAX = 1_500_000

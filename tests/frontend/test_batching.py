@@ -8,7 +8,7 @@ from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 
 from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.sim.workloads.actions import expand_entries
-from tests.frontend.fronts import Server, connect, serve
+from tests.frontend.helpers import Server, connect, serve
 from tests.net.http2.peer import HEADERS, Peer
 from tests.state.helpers import entry, get, put
 from tests.waiting import until

@@ -14,8 +14,8 @@ from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
 from kvstore.state import ranges
 from kvstore.state.work import BYTES_PER_UNIT
-from tests.api.conversations import session_client
 from tests.api.fake_replica import FakeReplica
+from tests.api.session_client import session_client
 from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
 

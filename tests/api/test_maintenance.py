@@ -25,13 +25,8 @@ from kvstore.api.cluster import ClusterService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.state import Store, open_state
 from kvstore.state.work import finish
-from tests.api.fake_replica import FakeReplica
-from tests.api.fake_replica import REQUIRE_LEADER
-from tests.api.fake_replica import header
-from tests.state.helpers import batch
-from tests.state.helpers import compact
-from tests.state.helpers import entry
-from tests.state.helpers import put
+from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
+from tests.state.helpers import batch, compact, entry, put
 
 PUBLISH = PublishMember(node_id=1, name="one", client_urls=["http://c:1"], peer_urls=["http://p:1"])
 

@@ -176,7 +176,7 @@ async def test_campaign_proclaim_and_resign():
     assert (await node.election("Leader", LeaderRequest(name=b"x"))).kv.value == b"two"
 
 
-def test_an_election_without_candidates_has_no_leader():
+def test_election_without_candidates_has_no_leader():
     with pytest.raises(ApiError) as caught:
         asyncio.run(Node().election("Leader", LeaderRequest(name=b"x")))
     assert status_of(caught) == (Code.NOT_FOUND, "election: no leader")

@@ -79,7 +79,7 @@ async def until_closed(reader: asyncio.StreamReader) -> None:
 
 
 async def assert_serving(server: Server) -> None:
-    assert (await server.call("KV/Range", get(b"still"))).header.cluster_id == 0xC1
+    assert (await server.call("KV/Range", get(b"probe"))).header.cluster_id == 0xC1
 
 
 @asynccontextmanager

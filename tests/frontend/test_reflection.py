@@ -55,6 +55,6 @@ async def test_put_and_get_using_only_reflection():
         assert (await call("Range", key=b"a")).kvs[0].value == b"1"
 
 
-async def test_an_unknown_symbol_is_not_found():
+async def test_unknown_symbol_is_not_found():
     async with serve() as server:
         assert (await reflect(server, file_containing_symbol="etcdserverpb.Nothing")).error_response.error_code == 5

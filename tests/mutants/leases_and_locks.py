@@ -73,14 +73,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "overlooks the immediate predecessor in a lock queue",
-        Edit(WaitQueues._find_predecessor, "place.rev - 1", "place.rev - 2"),
+        Edit(WaitQueues._find_predecessor, "entry.rev - 1", "entry.rev - 2"),
     ),
     Mutant(
         "acquires a lock as soon as one predecessor leaves",
         Edit(
             WaitQueues._wait,
             "after=header.revision, context=context)",
-            "after=header.revision, context=context)\n            return place.key, header",
+            "after=header.revision, context=context)\n            return entry.key, header",
         ),
     ),
     Mutant(
@@ -88,12 +88,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "deletes a lock key that the abandoned call did not create",
-        Edit(WaitQueues._undo_enqueue, "place.version == 1", "True"),
+        Edit(WaitQueues._undo_enqueue, "entry.version == 1", "True"),
         test="tests/api/test_concurrency.py::test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry",
     ),
     Mutant(
         "keeps the key of a lock call that was cancelled while enqueuing",
-        Edit(WaitQueues._undo_enqueue, "await self._leave(place)", "pass"),
+        Edit(WaitQueues._undo_enqueue, "await self._dequeue(entry)", "pass"),
         test="tests/api/test_concurrency.py::test_call_abandoned_while_enqueuing_leaves_no_key",
     ),
 )

@@ -12,7 +12,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports the store's revision instead of the watcher's",
-        Edit(Stream._next_responses, "self._hub.head(next_revision - 1)", "self._hub.head(self._hub.store.revision)"),
+        Edit(
+            Stream._next_responses,
+            "self._hub.encode_header(next_revision - 1)",
+            "self._hub.encode_header(self._hub.store.revision)",
+        ),
     ),
     Mutant(
         "sends a progress notification ahead of pending events",

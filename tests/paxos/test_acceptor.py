@@ -1,33 +1,31 @@
-"""The acceptor by itself: a table of what it promises, accepts and refuses (L1), and what it writes down."""
+"""Unit tests of the acceptor: promises, votes, learned values and the records that they write."""
 
 import pytest
 
-from kvstore.paxos.acceptor import Acceptor, size_of
+from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Noop, Slot
-from tests.paxos.bench import app, ballot, config_of, slot
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Slot
+from tests.paxos.harness import ballot, payload, slot
 
 
-class Stand:
-    """An acceptor with a gate of its own."""
-
+class AcceptorHarness:
     def __init__(self, promised: Ballot = ZERO_BALLOT, accepted: dict[Slot, AcceptedValue] | None = None) -> None:
-        self.gate = DurabilityBarrier(durable_promise=promised)
-        self.acceptor = Acceptor(self.gate, promised=promised, accepted=accepted or {}, first_slot=Slot(0))
+        self.barrier = DurabilityBarrier(durable_promise=promised)
+        self.acceptor = Acceptor(self.barrier, promised=promised, accepted=accepted or {}, first_slot=Slot(0))
 
     def written(self) -> tuple[Record, ...]:
-        write = self.gate.take_write()
+        write = self.barrier.take_write()
         return write.records if write else ()
 
     def sync(self) -> None:
-        write = self.gate.take_write()
+        write = self.barrier.take_write()
         assert write is not None
-        self.gate.on_persisted(write.write_id)
+        self.barrier.on_persisted(write.write_id)
 
 
 @pytest.mark.parametrize(
-    ("promised", "asked", "granted", "written"),
+    ("promised", "requested", "granted", "written"),
     [
         (ZERO_BALLOT, ballot(1, 1), True, (PromiseRecord(ballot(1, 1)),)),
         (ballot(1, 1), ballot(1, 2), True, (PromiseRecord(ballot(1, 2)),)),
@@ -36,143 +34,130 @@ class Stand:
         (ballot(2, 1), ballot(2, 1), True, ()),
     ],
 )
-def test_prepare(promised: Ballot, asked: Ballot, granted: bool, written: tuple[Record, ...]) -> None:
-    """It promises at or above its promise only, and writes down only what is new."""
-    stand = Stand(promised)
-    assert stand.acceptor.prepare(asked) is granted
-    assert stand.acceptor.promised == max(promised, asked)
-    assert stand.written() == written
+def test_prepare(promised: Ballot, requested: Ballot, granted: bool, written: tuple[Record, ...]) -> None:
+    harness = AcceptorHarness(promised)
+    assert harness.acceptor.prepare(requested) is granted
+    assert harness.acceptor.promised == max(promised, requested)
+    assert harness.written() == written
 
 
 @pytest.mark.parametrize(
-    ("promised", "asked", "accepted", "written"),
+    ("promised", "requested", "accepted", "written"),
     [
-        (ballot(1, 1), ballot(1, 1), True, (AcceptRecord(slot(0), ballot(1, 1), app("a")),)),
+        (ballot(1, 1), ballot(1, 1), True, (AcceptRecord(slot(0), ballot(1, 1), payload("a")),)),
         (
             ballot(1, 1),
             ballot(2, 2),
             True,
-            (PromiseRecord(ballot(2, 2)), AcceptRecord(slot(0), ballot(2, 2), app("a"))),
+            (PromiseRecord(ballot(2, 2)), AcceptRecord(slot(0), ballot(2, 2), payload("a"))),
         ),
         (ballot(2, 2), ballot(1, 3), False, ()),
         (ballot(2, 2), ballot(2, 1), False, ()),
     ],
 )
-def test_accept(promised: Ballot, asked: Ballot, accepted: bool, written: tuple[Record, ...]) -> None:
-    """It accepts at or above its promise; accepting above it promises as well, in the same write."""
-    stand = Stand(promised)
-    assert stand.acceptor.accept(asked, slot(0), app("a")) is accepted
-    assert (slot(0) in stand.acceptor.accepted) is accepted
-    assert stand.written() == written
+def test_accept(promised: Ballot, requested: Ballot, accepted: bool, written: tuple[Record, ...]) -> None:
+    harness = AcceptorHarness(promised)
+    assert harness.acceptor.accept(requested, slot(0), payload("a")) is accepted
+    assert (slot(0) in harness.acceptor.accepted) is accepted
+    assert harness.written() == written
 
 
-def test_a_repeated_accept_writes_nothing() -> None:
-    stand = Stand(ballot(1, 1))
-    assert stand.acceptor.accept(ballot(1, 1), slot(3), app("a"))
-    assert len(stand.written()) == 1
-    assert stand.acceptor.accept(ballot(1, 1), slot(3), app("a"))
-    assert stand.written() == ()
+def test_duplicate_accept_writes_nothing() -> None:
+    harness = AcceptorHarness(ballot(1, 1))
+    assert harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
+    assert len(harness.written()) == 1
+    assert harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
+    assert harness.written() == ()
 
 
-def test_a_second_value_at_the_same_ballot_is_impossible() -> None:
-    stand = Stand(ballot(1, 1))
-    stand.acceptor.accept(ballot(1, 1), slot(3), app("a"))
-    with pytest.raises(AssertionError, match="L3"):
-        stand.acceptor.accept(ballot(1, 1), slot(3), app("b"))
+def test_two_values_in_one_ballot_fail_an_assertion() -> None:
+    harness = AcceptorHarness(ballot(1, 1))
+    harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
+    with pytest.raises(AssertionError, match="two values"):
+        harness.acceptor.accept(ballot(1, 1), slot(3), payload("b"))
 
 
-def test_a_higher_ballot_replaces_what_was_accepted() -> None:
-    stand = Stand(ballot(1, 1))
-    stand.acceptor.accept(ballot(1, 1), slot(3), app("a"))
-    assert stand.acceptor.accept(ballot(2, 2), slot(3), app("b"))
-    assert stand.acceptor.accepted[slot(3)] == AcceptedValue(ballot(2, 2), app("b"))
+def test_higher_ballot_replaces_vote() -> None:
+    harness = AcceptorHarness(ballot(1, 1))
+    harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
+    assert harness.acceptor.accept(ballot(2, 2), slot(3), payload("b"))
+    assert harness.acceptor.accepted[slot(3)] == AcceptedValue(ballot(2, 2), payload("b"))
 
 
-def test_below_the_first_slot_nothing_may_be_stored() -> None:
-    stand = Stand(ballot(1, 1))
-    stand.acceptor.first_slot = Slot(5)
-    with pytest.raises(AssertionError, match="L4"):
-        stand.acceptor.accept(ballot(1, 1), slot(4), app("a"))
+def test_accept_below_first_slot_fails_an_assertion() -> None:
+    harness = AcceptorHarness(ballot(1, 1))
+    harness.acceptor.first_slot = Slot(5)
+    with pytest.raises(AssertionError, match="first slot"):
+        harness.acceptor.accept(ballot(1, 1), slot(4), payload("a"))
 
 
-def test_learning_is_not_voting() -> None:
-    """A learned value neither needs nor raises a promise, and is written as learned."""
-    stand = Stand(ballot(5, 1))
-    stand.acceptor.learn(DecidedEntry(slot(0), ballot(9, 2), app("a")))
-    assert stand.acceptor.promised == ballot(5, 1)
-    assert stand.acceptor.accepted[slot(0)] == AcceptedValue(ballot(9, 2), app("a"), learned=True)
-    assert stand.written() == (LearnRecord(slot(0), ballot(9, 2), app("a")),)
+def test_learn_does_not_raise_promise() -> None:
+    harness = AcceptorHarness(ballot(5, 1))
+    harness.acceptor.learn(DecidedEntry(slot(0), ballot(9, 2), payload("a")))
+    assert harness.acceptor.promised == ballot(5, 1)
+    assert harness.acceptor.accepted[slot(0)] == AcceptedValue(ballot(9, 2), payload("a"), learned=True)
+    assert harness.written() == (LearnRecord(slot(0), ballot(9, 2), payload("a")),)
 
 
-def test_learning_what_was_accepted_keeps_the_vote_and_writes_nothing() -> None:
-    """The vote must not be reported at another ballot than the one it was cast at."""
-    stand = Stand(ballot(5, 1), {slot(0): AcceptedValue(ballot(4, 1), app("a"))})
-    stand.acceptor.learn(DecidedEntry(slot(0), ballot(3, 2), app("a")))
-    assert stand.acceptor.accepted[slot(0)] == AcceptedValue(ballot(4, 1), app("a"), learned=True)
-    assert stand.written() == ()
+def test_learning_accepted_value_keeps_vote_ballot() -> None:
+    harness = AcceptorHarness(ballot(5, 1), {slot(0): AcceptedValue(ballot(4, 1), payload("a"))})
+    harness.acceptor.learn(DecidedEntry(slot(0), ballot(3, 2), payload("a")))
+    assert harness.acceptor.accepted[slot(0)] == AcceptedValue(ballot(4, 1), payload("a"), learned=True)
+    assert harness.written() == ()
 
 
-def test_a_chosen_value_is_not_overwritten_by_an_old_ballot() -> None:
-    """An old leader may still propose what lost, at a ballot that our promise allows: the log keeps what is chosen."""
-    stand = Stand(ballot(1, 1), {slot(0): AcceptedValue(ballot(3, 3), app("chosen"), learned=True)})
-    assert not stand.acceptor.accept(ballot(2, 2), slot(0), app("lost"))
-    assert stand.written() == ()
-    assert stand.acceptor.accept(ballot(2, 2), slot(0), app("chosen"))
+def test_stale_leader_cannot_overwrite_chosen_value() -> None:
+    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(3, 3), payload("chosen"), learned=True)})
+    assert not harness.acceptor.accept(ballot(2, 2), slot(0), payload("lost"))
+    assert harness.written() == ()
+    assert harness.acceptor.accept(ballot(2, 2), slot(0), payload("chosen"))
 
 
-def test_two_chosen_values_are_impossible() -> None:
-    stand = Stand(ballot(1, 1), {slot(0): AcceptedValue(ballot(3, 3), app("a"), learned=True)})
-    with pytest.raises(AssertionError, match="L5"):
-        stand.acceptor.learn(DecidedEntry(slot(0), ballot(4, 1), app("b")))
+def test_two_chosen_values_fail_an_assertion() -> None:
+    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(3, 3), payload("a"), learned=True)})
+    with pytest.raises(AssertionError, match="two chosen values"):
+        harness.acceptor.learn(DecidedEntry(slot(0), ballot(4, 1), payload("b")))
 
 
-def test_a_slot_is_unsettled_while_the_log_could_be_read_as_another_value() -> None:
-    """Only a change of the value matters, and only until it is on the disk."""
-    stand = Stand(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), app("old"))})
-    assert stand.acceptor.is_safe_to_decide(slot(0))
-    stand.acceptor.accept(ballot(2, 2), slot(0), app("new"))
-    stand.acceptor.accept(ballot(2, 2), slot(1), app("first"))
-    assert not stand.acceptor.is_safe_to_decide(slot(0))
-    assert stand.acceptor.is_safe_to_decide(slot(1))
-    stand.sync()
-    assert stand.acceptor.is_safe_to_decide(slot(0))
+def test_overwritten_slot_is_unsafe_to_decide_until_durable() -> None:
+    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), payload("old"))})
+    assert harness.acceptor.is_safe_to_decide(slot(0))
+    harness.acceptor.accept(ballot(2, 2), slot(0), payload("new"))
+    harness.acceptor.accept(ballot(2, 2), slot(1), payload("first"))
+    assert not harness.acceptor.is_safe_to_decide(slot(0))
+    assert harness.acceptor.is_safe_to_decide(slot(1))
+    harness.sync()
+    assert harness.acceptor.is_safe_to_decide(slot(0))
 
 
-def test_a_slot_that_changes_twice_waits_for_the_second_write() -> None:
-    """a, b, a: the write of b may come back without the second a."""
-    stand = Stand(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), app("a"))})
-    stand.acceptor.accept(ballot(2, 2), slot(0), app("b"))
-    first = stand.gate.take_write()
+def test_slot_overwritten_twice_waits_for_second_write() -> None:
+    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), payload("a"))})
+    harness.acceptor.accept(ballot(2, 2), slot(0), payload("b"))
+    first = harness.barrier.take_write()
     assert first is not None
-    stand.acceptor.accept(ballot(3, 3), slot(0), app("a"))
-    stand.gate.take_write()
-    stand.gate.on_persisted(first.write_id)
-    assert not stand.acceptor.is_safe_to_decide(slot(0))
+    harness.acceptor.accept(ballot(3, 3), slot(0), payload("a"))
+    harness.barrier.take_write()
+    harness.barrier.on_persisted(first.write_id)
+    assert not harness.acceptor.is_safe_to_decide(slot(0))
 
 
-def test_pages_cover_everything_once_in_slot_order() -> None:
-    stand = Stand(ballot(1, 1))
+def test_pages_cover_all_slots_in_order() -> None:
+    harness = AcceptorHarness(ballot(1, 1))
     for number in (7, 3, 9, 4):
-        stand.acceptor.accept(ballot(1, 1), slot(number), app(str(number)))
+        harness.acceptor.accept(ballot(1, 1), slot(number), payload(str(number)))
     seen: list[int] = []
     start: Slot | None = slot(0)
     while start is not None:
-        entries, start = stand.acceptor.read_page(start, entries_max=2, bytes_max=1000)
+        entries, start = harness.acceptor.read_page(start, entries_max=2, bytes_max=1000)
         seen += [entry.slot for entry in entries]
         assert 1 <= len(entries) <= 2
     assert seen == [3, 4, 7, 9]
 
 
-def test_a_page_has_at_least_one_entry_however_large() -> None:
-    stand = Stand(ballot(1, 1))
+def test_oversized_entry_gets_its_own_page() -> None:
+    harness = AcceptorHarness(ballot(1, 1))
     for number in range(2):
-        stand.acceptor.accept(ballot(1, 1), slot(number), app("x" * 100))
-    entries, following = stand.acceptor.read_page(slot(0), entries_max=10, bytes_max=1)
+        harness.acceptor.accept(ballot(1, 1), slot(number), payload("x" * 100))
+    entries, next_slot = harness.acceptor.read_page(slot(0), entries_max=10, bytes_max=1)
     assert [entry.slot for entry in entries] == [0]
-    assert following == 1
-
-
-def test_sizes_are_roughly_those_of_the_wire() -> None:
-    assert size_of(app("x" * 1000)) > 1000
-    assert size_of(Noop()) < 1000
-    assert size_of(config_of(1, 2, 3)) < 1000
+    assert next_slot == 1

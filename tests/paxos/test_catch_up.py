@@ -1,81 +1,216 @@
-"""Whom a replica that is behind asks, and when: one question at a time, of somebody else when it did not help."""
+"""Catch-up of a lagging node from a peer's cache, log or snapshot."""
 
+from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.effects import DecidedValue, LogRead, Role
 from kvstore.paxos.learner import CatchUpScheduler
+from kvstore.paxos.messages import (
+    Accept,
+    Accepted,
+    CatchUp,
+    Decided,
+    DecidedEntry,
+    Envelope,
+    PreVoteReply,
+    SnapshotOffer,
+)
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import NodeId, PaxosConfig
-from tests.paxos.bench import node, slot
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, PaxosConfig, Payload
+from tests.paxos.cluster import Cluster, start_cluster
+from tests.paxos.harness import Harness, ballot, config_of, node, payload, slot
 
-OTHERS = (node(2), node(3), node(4))
-
-
-def behind(known_end: int = 10, source: int = 3) -> CatchUpScheduler:
-    state = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(node_id=node(1), election_timeout_s=1.0)))
-    state.observe(node(source), slot(known_end))
-    return state
+PEERS = (node(2), node(3), node(4))
 
 
-def ask(state: CatchUpScheduler, now: float, *, decided_end: int = 0) -> NodeId | None:
-    return state.start_request(decided_end=slot(decided_end), peers=OTHERS, now=now)
+def lagging_cluster(number: int, **settings: float) -> Cluster:
+    """Return a cluster in which node 3 has just reconnected after missing `number` slots."""
+    cluster = start_cluster(**settings)
+    cluster.isolate(3)
+    for count in range(number):
+        cluster.propose(1, b"%d" % count)
+        cluster.run(0.02)
+    cluster.heal()
+    return cluster
 
 
-def test_it_asks_the_one_that_knows_more() -> None:
-    assert ask(behind(source=3), 0.0) == 3
+def test_catch_up_from_cache() -> None:
+    cluster = lagging_cluster(20, page_entries_max=4)
+    cluster.run(0.5)
+    assert cluster.log(3) == cluster.log(1)
+    assert cluster.nodes[node(1)].log_reads == []
 
 
-def test_it_asks_nobody_when_nothing_is_lacking() -> None:
-    state = behind(known_end=10)
-    assert ask(state, 0.0, decided_end=10) is None
-    assert state.retry_at is None
+def test_catch_up_from_log() -> None:
+    cluster = lagging_cluster(40, cached_slots_max=8)
+    cluster.run(0.5)
+    assert cluster.log(3) == cluster.log(1)
+    reads = cluster.nodes[node(1)].log_reads
+    assert reads[0] == LogRead(node(3), slot(0), slot(40))
+    learned = [r for r in cluster.nodes[node(3)].disk.records.values() if not r.implies_promise]
+    assert [r.slot for r in learned] == list(range(40)), "learned values must be logged"
 
 
-def test_it_asks_nobody_when_there_is_nobody() -> None:
-    assert behind().start_request(decided_end=slot(0), peers=(), now=0.0) is None
+def test_catch_up_from_snapshot() -> None:
+    cluster = lagging_cluster(40)
+    for node_id in (1, 2):
+        cluster.checkpoint(node(node_id))
+        cluster.truncate_log(node(node_id))
+    cluster.run(0.5)
+    assert cluster.core(3).status().first_slot == 40
+    cluster.propose(1, b"after")
+    cluster.run(0.5)
+    assert cluster.log(3) == cluster.log(1)
 
 
-def test_one_question_at_a_time() -> None:
-    state = behind()
-    assert ask(state, 0.0) == 3
-    assert ask(state, 0.4) is None
-    assert state.retry_at == 0.5
+def test_catch_up_from_follower_if_leader_is_unreachable() -> None:
+    cluster = lagging_cluster(10)
+    cluster.blocked.add((node(3), node(1)))  # One-way: node 3 still receives heartbeats.
+    cluster.run(1.5)
+    assert cluster.log(3) == cluster.log(2)
+    assert cluster.log(3) != []
 
 
-def test_a_silent_source_is_passed_over() -> None:
-    state = behind(source=3)
-    assert [ask(state, now) for now in (0.0, 0.5, 1.0, 1.5)] == [3, 4, 2, 3]
+def test_learner_replicates_but_never_campaigns() -> None:
+    cluster = Cluster((1, 2), learners=(3,))
+    cluster.elect(1)
+    cluster.propose(1, b"v")
+    cluster.run(0.5)
+    assert cluster.log(3) == [payload("v")]
+    cluster.isolate(1)
+    cluster.isolate(2)
+    cluster.run(5.0)
+    assert cluster.core(3).status().role is Role.FOLLOWER
+    assert cluster.core(3).status().promised == ballot(1, 1)
 
 
-def test_a_useful_answer_is_followed_by_the_next_question_at_once() -> None:
-    state = behind()
-    ask(state, 0.0)
-    state.on_response(made_progress=True, peers=OTHERS)
-    assert ask(state, 0.01, decided_end=5) == 3
+def test_response_depends_on_where_slots_are_stored() -> None:
+    source = Harness(1, cached_slots_max=2, decided_end=3)
+    entries = tuple(DecidedEntry(slot(s), ballot(1, 2), payload(str(s))) for s in range(3, 7))
+    source.receive(2, Decided(entries, slot(7)))
+    source.core.on_log_truncated(first_slot=slot(2))
+    assert source.receive(3, CatchUp(slot(5))).messages == (Envelope(node(3), Decided(entries[2:], slot(7))),)
+    assert source.receive(3, CatchUp(slot(2))).log_reads == (LogRead(node(3), slot(2), slot(7)),)
+    assert source.receive(3, CatchUp(slot(1))).messages == (Envelope(node(3), SnapshotOffer(slot(2), slot(7))),)
+    assert source.receive(3, CatchUp(slot(7))).messages == (Envelope(node(3), Decided((), slot(7))),)
 
 
-def test_a_useless_answer_sends_it_elsewhere_at_once_but_not_in_circles() -> None:
-    """Nodes that know nothing new must not answer each other as fast as the network goes."""
-    state = behind(source=2)
-    asked = [ask(state, 0.0)]
+def test_entries_beyond_a_gap_are_ignored() -> None:
+    follower = Harness(1)
+    beyond = DecidedEntry(slot(1), ballot(1, 2), payload("b"))
+    assert follower.receive(2, Decided((beyond,), slot(2))).decided == ()
+    both = (DecidedEntry(slot(0), ballot(1, 2), payload("a")), beyond)
+    assert follower.receive(2, Decided(both, slot(2))).decided == (
+        DecidedValue(slot(0), payload("a"), None),
+        DecidedValue(slot(1), payload("b"), None),
+    )
+
+
+def test_unavailable_slots_cause_no_message_loop() -> None:
+    cluster = Cluster((1, 2, 3))
+    cluster.elect(1)
+    cluster.propose(1, b"v")
+    while not cluster.checker.decided:
+        if cluster.network:
+            cluster.deliver()
+        else:
+            cluster.persist_everywhere()
+    cluster.network.clear()
+    cluster.receive(3, 2, PreVoteReply(99, False, ZERO_BALLOT, slot(9)))
+    cluster.crash(node(1))
+    cluster.flush(steps_max=50)  # fails unless the network becomes idle
+
+
+def test_snapshot_reports_decided_but_unapplied_proposal_as_lost() -> None:
+    leader = Harness(1)
+    own_ballot = leader.become_leader()
+    proposal_id = leader.core.propose(b"v", leader.now)
+    leader.drain()
+    for sender in (2, 3):
+        leader.core.receive(node(sender), Accepted(own_ballot, slot(0), slot(1)), leader.now)
+    configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
+    leader.core.on_snapshot_installed(decided_end=slot(5), configurations=configurations, now=leader.now)
+    effects = leader.drain()
+    assert effects.decided == ()
+    assert effects.proposals_lost == (proposal_id,)
+
+
+def test_votes_below_snapshot_are_not_served_as_decided() -> None:
+    follower = Harness(1)
+    follower.core.receive(node(2), Accept(Ballot(1, node(2)), slot(0), Payload(b"never chosen"), slot(0)), follower.now)
+    follower.drain()
+    configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
+    follower.core.on_snapshot_installed(decided_end=slot(5), configurations=configurations, now=follower.now)
+    follower.core.receive(node(3), CatchUp(slot(0)), follower.now)
+    effects = follower.drain()
+    assert effects.log_reads == ()
+    assert SnapshotOffer(slot(5), slot(5)) in [envelope.message for envelope in effects.messages]
+
+
+# CatchUpScheduler
+
+
+def lagging_scheduler(known_end: int = 10, source: int = 3) -> CatchUpScheduler:
+    scheduler = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(node_id=node(1), election_timeout_s=1.0)))
+    scheduler.observe(node(source), slot(known_end))
+    return scheduler
+
+
+def request(scheduler: CatchUpScheduler, now: float, *, decided_end: int = 0) -> NodeId | None:
+    return scheduler.start_request(decided_end=slot(decided_end), peers=PEERS, now=now)
+
+
+def test_no_request_when_up_to_date() -> None:
+    scheduler = lagging_scheduler(known_end=10)
+    assert request(scheduler, 0.0, decided_end=10) is None
+    assert scheduler.retry_at is None
+
+
+def test_no_request_without_peers() -> None:
+    assert lagging_scheduler().start_request(decided_end=slot(0), peers=(), now=0.0) is None
+
+
+def test_one_request_at_a_time() -> None:
+    scheduler = lagging_scheduler()
+    assert request(scheduler, 0.0) == 3
+    assert request(scheduler, 0.4) is None
+    assert scheduler.retry_at == 0.5
+
+
+def test_timeout_rotates_source() -> None:
+    scheduler = lagging_scheduler(source=3)
+    assert [request(scheduler, now) for now in (0.0, 0.5, 1.0, 1.5)] == [3, 4, 2, 3]
+
+
+def test_progress_allows_next_request_immediately() -> None:
+    scheduler = lagging_scheduler()
+    request(scheduler, 0.0)
+    scheduler.on_response(made_progress=True, peers=PEERS)
+    assert request(scheduler, 0.01, decided_end=5) == 3
+
+
+def test_empty_responses_rotate_source_then_back_off() -> None:
+    scheduler = lagging_scheduler(source=2)
+    targets = [request(scheduler, 0.0)]
     for _ in range(5):
-        state.on_response(made_progress=False, peers=OTHERS)
-        asked.append(ask(state, 0.01))
-    assert asked == [2, 3, 4, None, None, None]
-    assert state.retry_at == 0.51
-    assert ask(state, 0.51) == 2
+        scheduler.on_response(made_progress=False, peers=PEERS)
+        targets.append(request(scheduler, 0.01))
+    assert targets == [2, 3, 4, None, None, None]
+    assert scheduler.retry_at == 0.51
+    assert request(scheduler, 0.51) == 2
 
 
-def test_a_source_that_is_no_member_any_more_is_replaced() -> None:
-    assert ask(behind(source=9), 0.0) == 2
+def test_removed_source_is_replaced() -> None:
+    assert request(lagging_scheduler(source=9), 0.0) == 2
 
 
-def test_hearing_of_less_changes_nothing() -> None:
-    state = behind(known_end=10, source=3)
-    state.observe(node(4), slot(10))
-    state.observe(node(4), slot(2))
-    assert state.known_end == 10
-    assert ask(state, 0.0) == 3
+def test_source_changes_only_for_higher_decided_end() -> None:
+    scheduler = lagging_scheduler(known_end=10, source=3)
+    scheduler.observe(node(4), slot(10))
+    scheduler.observe(node(4), slot(2))
+    assert scheduler.known_end == 10
+    assert request(scheduler, 0.0) == 3
 
 
-def test_probes_go_round() -> None:
-    state = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(node_id=node(1), election_timeout_s=1.0)))
-    assert {state.next_probe_target(OTHERS) for _ in range(3)} == set(OTHERS)
-    assert state.next_probe_target(()) is None
+def test_probes_are_round_robin() -> None:
+    scheduler = lagging_scheduler(known_end=0)
+    assert {scheduler.next_probe_target(PEERS) for _ in range(3)} == set(PEERS)
+    assert scheduler.next_probe_target(()) is None

@@ -1,142 +1,470 @@
-"""Whom a node believes to lead, and when it doubts: clocks and chance only, nothing that bears on safety (L14)."""
+"""Leader election: failover, pre-vote, campaigns, stepping down and the election timer."""
 
 from random import Random
 
 import pytest
 
+from kvstore.paxos.effects import Role
 from kvstore.paxos.election import Election
+from kvstore.paxos.messages import (
+    Accept,
+    AcceptedEntry,
+    CatchUp,
+    Decided,
+    Envelope,
+    Heartbeat,
+    Nack,
+    Prepare,
+    PreVote,
+    PreVoteReply,
+    Promise,
+)
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import ZERO_BALLOT, PaxosConfig
-from tests.paxos.bench import ballot, node
+from kvstore.paxos.types import ZERO_BALLOT, NotLeader, PaxosConfig
+from tests.paxos.cluster import ELECTION_TIMEOUT_S, Cluster, start_cluster
+from tests.paxos.harness import Harness, accepted, ballot, messages_of, node, payload, slot, to_all
 
 CONFIG = PaxosConfig(node_id=node(1), heartbeat_s=0.1, election_timeout_s=1.0)
 
+# Failover and pre-vote
 
-def election(seed: int = 1, waits: AdaptiveTimeouts | None = None) -> Election:
-    return Election(CONFIG, waits or AdaptiveTimeouts(CONFIG), Random(seed), highest_seen=ZERO_BALLOT, now=0.0)
+
+def test_first_election_does_not_wait_for_election_timeout() -> None:
+    cluster = Cluster((1, 2, 3))
+    assert cluster.run_until(lambda: bool(cluster.leaders()), within_s=1.0) < 0.4
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_rejoining_node_does_not_depose_leader(seed: int) -> None:
+    cluster = start_cluster(seed=seed)
+    before = cluster.core(1).status().ballot
+    cluster.isolate(3)
+    cluster.run(10.0)
+    assert cluster.core(3).status().leader is None
+    cluster.heal()
+    cluster.run(3.0)
+    assert cluster.leaders() == [1]
+    assert [cluster.core(n).status().ballot for n in (1, 2, 3)] == [before] * 3
+
+
+def test_restarted_node_does_not_depose_leader() -> None:
+    cluster = start_cluster()
+    before = cluster.core(1).status().ballot
+    cluster.crash(node(3))
+    cluster.run(0.5)
+    cluster.restart(node(3))
+    cluster.run(3.0)
+    assert cluster.core(3).status().leader == 1
+    assert cluster.core(1).status().ballot == before
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_wait_has_its_range(seed: int) -> None:
-    doubt = election(seed)
-    assert 1.0 <= doubt.deadline <= 2.0
-    doubt.set_startup_timer(10.0)
-    assert 10.15 <= doubt.deadline <= 10.3
-    doubt.back_off(10.0)
-    assert 10.1 <= doubt.deadline <= 10.6
-    doubt.on_leader_disconnected(10.0)
-    assert 10.0 < doubt.deadline <= 10.1
-    doubt.on_leader_contact(10.0)
-    assert 11.0 <= doubt.deadline <= 12.0
-    doubt.start_pre_vote(node(1), 20.0)
-    assert 20.5 <= doubt.deadline <= 21.0
+def test_failover_after_election_timeout(seed: int) -> None:
+    cluster = start_cluster(seed=seed)
+    cluster.crash(node(1))
+    elapsed_s = cluster.run_until(lambda: bool(cluster.leaders()), within_s=4 * ELECTION_TIMEOUT_S)
+    assert elapsed_s >= ELECTION_TIMEOUT_S * 0.9
 
 
-def test_waits_differ_from_node_to_node() -> None:
-    """Else two candidates would collide for ever."""
-    assert len({election(seed).deadline for seed in range(50)}) == 50
+@pytest.mark.parametrize("seed", range(20))
+def test_lost_connections_speed_up_failover(seed: int) -> None:
+    cluster = start_cluster(seed=seed)
+    cluster.crash(node(1))
+    cluster.link_lost(2, 1)
+    cluster.link_lost(3, 1)
+    assert cluster.run_until(lambda: bool(cluster.leaders()), within_s=4 * ELECTION_TIMEOUT_S) < ELECTION_TIMEOUT_S
 
 
-def test_it_follows_the_highest_ballot_that_speaks() -> None:
-    doubt = election()
-    assert (doubt.leader, doubt.ballot) == (None, ZERO_BALLOT)
-    doubt.follow(ballot(2, 3), 1.0)
-    doubt.follow(ballot(1, 2), 1.1)
-    assert (doubt.leader, doubt.ballot) == (3, ballot(2, 3)), "it hears a leader that outranks this one"
-    doubt.follow(ballot(3, 2), 1.2)
-    assert (doubt.leader, doubt.ballot, doubt.highest_seen) == (2, ballot(3, 2), ballot(3, 2))
+def test_one_lost_connection_does_not_depose_leader() -> None:
+    cluster = start_cluster()
+    cluster.link_lost(2, 1)
+    cluster.run(2.0)
+    assert cluster.leaders() == [1]
+    assert cluster.core(1).status().ballot.round == 1
 
 
-def test_a_ballot_that_is_heard_no_more_gives_way_to_a_lower_one_that_is() -> None:
-    """Its leader may be gone. A round that can win lies above it all the same."""
-    doubt = election()
-    doubt.follow(ballot(9, 3), 1.0)
-    doubt.follow(ballot(2, 2), 2.5)
-    assert (doubt.leader, doubt.ballot, doubt.highest_seen) == (2, ballot(2, 2), ballot(9, 3))
+def test_only_leader_disconnect_shortens_timer() -> None:
+    follower = Harness(2)
+    follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
+    before = follower.core.next_deadline()
+    follower.core.on_link_lost(node(3), 0.0)
+    assert follower.core.next_deadline() == before
+    follower.core.on_link_lost(node(1), 0.0)
+    assert follower.core.next_deadline() <= 0.1
 
 
-def test_who_stands_is_not_believed_to_lead() -> None:
-    doubt = election()
-    doubt.follow(ballot(2, 3), 1.0)
-    doubt.set_leader(None, ballot(3, 1))
-    assert (doubt.leader, doubt.ballot) == (None, ballot(3, 1))
-    doubt.observe_ballot(ballot(2, 9))
-    assert doubt.highest_seen == ballot(3, 1)
+def test_isolated_leader_steps_down() -> None:
+    cluster = start_cluster()
+    cluster.isolate(1)
+    elapsed_s = cluster.run_until(lambda: 1 not in cluster.leaders(), within_s=ELECTION_TIMEOUT_S + 0.2)
+    assert elapsed_s >= ELECTION_TIMEOUT_S - 0.15
+    with pytest.raises(NotLeader):
+        cluster.propose(1, b"v")
+    cluster.keep_history = True
+    cluster.run(5.0)
+    sent = [envelope.message for effects in cluster.nodes[node(1)].history for envelope in effects.messages]
+    assert sent, "expected pre-votes"
+    assert {type(message) for message in sent} <= {PreVote, CatchUp}, "heartbeats must stop"
 
 
-def test_a_leader_is_heard_for_one_election_timeout() -> None:
-    doubt = election()
-    assert not doubt.has_live_leader(0.0)
-    doubt.on_leader_contact(5.0)
-    assert doubt.has_live_leader(5.9)
-    assert not doubt.has_live_leader(6.0)
+def test_leader_survives_loss_of_minority() -> None:
+    cluster = start_cluster(size=5)
+    cluster.isolate(4)
+    cluster.isolate(5)
+    cluster.run(5.0)
+    assert cluster.core(1).status().role is Role.LEADER
 
 
-def test_a_lost_link_is_a_reason_to_say_so_to_others() -> None:
-    doubt = election()
-    doubt.on_leader_contact(5.0)
-    doubt.on_leader_disconnected(5.1)
-    assert not doubt.has_live_leader(5.1)
+def test_pre_vote_reply_needs_no_write() -> None:
+    follower = Harness(2, promised=ballot(3, 1), decided_end=4)
+    effects = follower.receive(3, PreVote(7))
+    assert effects.messages == (Envelope(node(3), PreVoteReply(7, False, ballot(3, 1), slot(4))),)
+    assert effects.write is None
+    follower.receive(1, Heartbeat(ballot(3, 1), slot(4), 1, 0.0))
+    assert follower.receive(3, PreVote(8)).messages == (
+        Envelope(node(3), PreVoteReply(8, True, ballot(3, 1), slot(4))),
+    )
 
 
-def test_hearing_the_leader_ends_a_suspicion() -> None:
-    doubt = election()
-    doubt.start_pre_vote(node(1), 2.0)
-    assert doubt.pre_votes == {node(1): None}
-    doubt.on_leader_contact(2.1)
-    assert doubt.pre_votes is None
+def test_campaign_needs_quorum_of_current_pre_vote() -> None:
+    candidate = Harness(1, (1, 2, 3, 4, 5))
+    (first, *_) = [e.message for e in candidate.tick().messages]
+    assert first == PreVote(1)
+    candidate.tick()
+    grant = PreVoteReply(2, False, ballot(6, 4), slot(0))
+    assert candidate.receive(2, PreVoteReply(1, False, ZERO_BALLOT, slot(0))).write is None, "stale pre-vote id"
+    assert candidate.receive(2, PreVoteReply(2, True, ZERO_BALLOT, slot(0))).write is None, "not granted"
+    assert candidate.receive(3, grant).write is None, "two of five"
+    assert candidate.receive(3, grant).write is None, "duplicate"
+    assert candidate.receive(4, grant).write is not None
+    assert candidate.core.status().ballot == ballot(7, 1), "must exceed the reported promises"
 
 
-def test_each_suspicion_has_a_new_number() -> None:
-    doubt = election()
-    assert [doubt.start_pre_vote(node(1), float(n)) for n in range(3)] == [1, 2, 3]
+# Campaigns
 
 
-def test_a_doubt_counts_for_the_running_suspicion_only() -> None:
-    doubt = election()
-    assert not doubt.record_pre_vote(node(2), 0), "nothing was asked"
-    doubt.start_pre_vote(node(1), 2.0)
-    doubt.start_pre_vote(node(1), 4.0)
-    assert not doubt.record_pre_vote(node(2), 1)
-    assert doubt.record_pre_vote(node(3), 2)
-    assert doubt.pre_votes == {node(1): None, node(3): None}
-    doubt.end_pre_vote()
-    assert not doubt.record_pre_vote(node(2), 2)
+@pytest.mark.parametrize("seed", range(20))
+def test_simultaneous_candidates_converge(seed: int) -> None:
+    cluster = Cluster((1, 2, 3), seed=seed)
+    cluster.pass_time(0.3)
+    for node_id in (1, 2, 3):
+        cluster.tick(node_id)
+    cluster.flush()
+    cluster.run_until(lambda: len(cluster.leaders()) == 1, within_s=4 * ELECTION_TIMEOUT_S)
+    winner = cluster.leader()
+    cluster.run(3.0)
+    assert cluster.leaders() == [winner]
 
 
-def test_it_yields_to_others_once_and_then_takes_its_turn() -> None:
-    """The only node that reaches a quorum may be the one that all the others keep asking."""
-    doubt = election()
-    doubt.wait_briefly(2.0)
-    doubt.on_pre_vote_granted(2.0)
-    yielded = doubt.deadline
-    assert 2.5 <= yielded <= 3.0
-    for ask in range(1, 20):
-        doubt.on_pre_vote_granted(2.0 + ask / 20)
-    assert doubt.deadline == yielded
-    doubt.start_pre_vote(node(1), yielded)
-    doubt.on_pre_vote_granted(yielded + 0.4)
-    assert doubt.deadline >= yielded + 0.9, "after its own turn it yields again"
+def test_nack_ends_campaign_and_raises_next_ballot() -> None:
+    candidate = Harness(1)
+    own_ballot = candidate.campaign()
+    effects = candidate.receive(2, Nack(ballot(8, 3)))
+    assert effects.messages == ()
+    assert effects.leadership_change is not None
+    assert effects.leadership_change.role is Role.FOLLOWER
+    candidate.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
+    assert candidate.core.status().role is Role.FOLLOWER, "the promise is for an abandoned ballot"
+    assert candidate.campaign() == ballot(9, 1)
 
 
-def test_yielding_never_brings_a_deadline_forward() -> None:
-    doubt = election()
-    doubt.on_leader_contact(2.0)
-    before = doubt.deadline
-    doubt.on_pre_vote_granted(2.0)
-    assert doubt.deadline == max(before, doubt.deadline)
+def test_stale_nack_is_ignored() -> None:
+    leader = Harness(1, promised=ballot(4, 2))
+    own_ballot = leader.become_leader()
+    assert own_ballot == ballot(5, 1)
+    leader.receive(2, Nack(ballot(4, 3)))
+    assert leader.core.status().role is Role.LEADER
 
 
-def test_elections_leave_a_far_quorum_the_time_to_answer() -> None:
-    """But a leader may be silent for no longer than elsewhere: its heartbeats come at their interval all the same."""
-    far = AdaptiveTimeouts(CONFIG)
-    far.adopt_leader_estimate(2.0)
+def test_failed_candidate_delays_election_by_at_most_two_adaptive_timeouts() -> None:
+    voter = Harness(2)
+    voter.receive(1, Heartbeat(ballot(3, 1), slot(0), 1, 0.0, quorum_rto_s=5.0))
+    voter.receive(3, Prepare(ballot(4, 3), slot(0)))
+    (promise,) = voter.sync().messages
+    assert isinstance(promise.message, Promise)
+    assert voter.tick(after_s=9.9).messages == (), "the election timeout is twice the RTO"
+    assert voter.tick().messages == to_all((node(1), node(3)), PreVote(1))
+    assert voter.now <= 20.0
+
+
+def test_prepare_is_retransmitted() -> None:
+    candidate = Harness(1, (1, 2, 3, 4, 5))
+    own_ballot = candidate.campaign()
+    candidate.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
+    effects = candidate.tick(after_s=candidate.core._timeouts.resend_s)
+    assert effects.messages == to_all((node(3), node(4), node(5)), Prepare(own_ballot, slot(0)))
+
+
+def test_new_leader_sends_heartbeat_immediately() -> None:
+    leader = Harness(1)
+    own_ballot = leader.campaign()
+    effects = leader.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
+    assert effects.messages == to_all(leader.peers, Heartbeat(own_ballot, slot(0), 1, leader.now))
+    assert leader.core.next_deadline() == leader.now + 0.1
+    assert leader.tick().messages == to_all(leader.peers, Heartbeat(own_ballot, slot(0), 2, leader.now))
+
+
+def test_leadership_change_is_reported_once() -> None:
+    follower = Harness(2)
+    change = follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0)).leadership_change
+    assert change is not None
+    assert (change.leader, change.ballot, change.role) == (1, ballot(1, 1), Role.FOLLOWER)
+    assert follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 2, 0.0)).leadership_change is None
+
+
+def test_large_promise_is_paged() -> None:
+    cluster = Cluster((1, 2, 3), page_entries_max=2, inflight_slots_max=16)
+    cluster.elect(1)
+    cluster.isolate(3)
+    for number in range(10):
+        cluster.propose(1, b"%d" % number)
+    while any(isinstance(p.message, Accept) for p in cluster.network):
+        cluster.deliver()
+    cluster.persist(node(2))
+    cluster.crash(node(1))
+    cluster.network.clear()
+    cluster.heal()
+    cluster.keep_history = True
+    cluster.run_until(lambda: bool(cluster.leaders()), within_s=4.0)
+    pages = [e.message for h in cluster.nodes[node(2)].history for e in h.messages if isinstance(e.message, Promise)]
+    prepares = [e.message for h in cluster.nodes[node(3)].history for e in h.messages if isinstance(e.message, Prepare)]
+    assert cluster.leader() == 2 or ([p.next_slot for p in pages] == [2, 4, 6, 8, None] and len(prepares) >= 5)
+    cluster.run(0.5)
+    assert cluster.log(2)[:10] == cluster.log(3)[:10] == [payload(str(n)) for n in range(10)]
+
+
+def test_partial_promise_does_not_count() -> None:
+    candidate = Harness(1)
+    own_ballot = candidate.campaign()
+    entry = AcceptedEntry(slot(0), ZERO_BALLOT, payload("a"))
+    effects = candidate.receive(2, Promise(own_ballot, slot(0), (entry,), slot(1), slot(0), slot(0)))
+    assert candidate.core.status().role is Role.CANDIDATE
+    assert effects.messages == (Envelope(node(2), Prepare(own_ballot, slot(1))),)
+    candidate.receive(2, Promise(own_ballot, slot(1), (), None, slot(0), slot(0)))
+    assert candidate.core.status().role is Role.LEADER
+
+
+def test_timed_out_candidate_starts_pre_vote_immediately() -> None:
+    candidate = Harness(1)
+    candidate.campaign()
+    while candidate.core.status().role is Role.CANDIDATE:
+        effects = candidate.tick()
+    assert [e.message for e in effects.messages] == [PreVote(2), PreVote(2)]
+
+
+def test_pre_vote_from_former_leader_is_granted() -> None:
+    follower = Harness(2)
+    follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
+    (to_peer,) = messages_of(follower.receive(3, PreVote(1)), PreVoteReply)
+    (to_leader,) = messages_of(follower.receive(1, PreVote(1)), PreVoteReply)
+    assert (to_peer.has_live_leader, to_leader.has_live_leader) == (True, False)
+
+
+def test_promise_cancels_own_pre_vote() -> None:
+    follower = Harness(2)
+    (pre_vote, _) = messages_of(follower.tick(), PreVote)
+    follower.receive(1, Prepare(ballot(1, 1), slot(0)))
+    follower.sync()
+    follower.receive(3, PreVoteReply(pre_vote.pre_vote_id, False, ZERO_BALLOT, slot(0)))
+    assert follower.core.status().role is Role.FOLLOWER
+
+
+def test_paged_phase_1_may_outlast_election_timeout() -> None:
+    """Each page must extend the election timers, or candidates with a large backlog preempt each other forever."""
+    cluster = Cluster((1, 2, 3), page_entries_max=1, inflight_slots_max=64)
+    cluster.elect(1)
+    cluster.flush()
+    for number in range(60):
+        cluster.propose(1, b"%d" % number)
+    for _ in range(len(cluster.network)):
+        cluster.deliver(0)
+    while cluster.persist_everywhere():
+        pass
+    cluster.network.clear()
+    for node_id in cluster.up:
+        cluster.crash(node_id)
+        cluster.restart(node_id)
+    assert [cluster.core(n).status().decided_end for n in cluster.nodes] == [0, 0, 0]
+    start = cluster.now
+    while not cluster.leaders():
+        assert cluster.now - start < 60 * 2 * 0.05 + 8.0, "no leader was elected"
+        cluster.pass_time(0.05)  # message latency
+        for _ in range(len(cluster.network)):
+            cluster.deliver(0)
+        cluster.persist_everywhere()
+    assert cluster.now - start > 4.0, "phase 1 should span several election timeouts"
+
+
+def test_leader_steps_down_if_decided_slots_are_unavailable() -> None:
+    """Node 2 reports three slots as decided and then fails. Only a new phase 1 may propose in them again."""
+    leader = Harness(1, promised=ballot(1, 2))
+    own_ballot = leader.campaign()
+    leader.receive(2, Promise(own_ballot, slot(0), (), None, slot(3), slot(0)))
+    assert leader.core.status().role is Role.LEADER
+    for _ in range(100):
+        effects = leader.tick()
+        if leader.core.status().role is not Role.LEADER:
+            break
+        for e in effects.messages:
+            if e.to == 3 and isinstance(e.message, Heartbeat):
+                leader.ack_heartbeat(3, e.message)
+            if e.to == 3 and isinstance(e.message, CatchUp):
+                leader.receive(3, Decided((), slot(0)))
+    assert leader.core.status().role is Role.FOLLOWER
+    assert leader.now < 5.0
+
+
+def test_follower_returns_to_lower_ballot_when_higher_leader_fails() -> None:
+    follower = Harness(2, promised=ballot(4, 1))
+    follower.receive(3, Heartbeat(ballot(5, 3), slot(0), 1, 0.0))
+    assert follower.core.status().leader == 3
+    follower.receive(1, Heartbeat(ballot(4, 1), slot(0), 1, 0.0))
+    assert follower.core.status().leader == 3
+    follower.now = 1.5
+    follower.receive(1, Heartbeat(ballot(4, 1), slot(0), 2, 0.0))
+    assert follower.core.status().leader == 1
+
+
+def test_rejoining_node_with_higher_promise_forces_new_ballot() -> None:
+    cluster = Cluster((1, 2, 3))
+    cluster.elect(1)
+    cluster.isolate(3)
+    cluster.run(0.3)
+    cluster.receive(2, 3, Prepare(ballot(9, 2), slot(0)))
+    cluster.heal()
+    elapsed_s = cluster.run_until(
+        lambda: bool(cluster.leaders()) and cluster.core(cluster.leader()).status().ballot > ballot(9, 2), within_s=4.0
+    )
+    cluster.run(2.0)
+    assert len(cluster.leaders()) == 1
+    assert elapsed_s < 4.0
+
+
+def test_busy_leader_detects_quorum_loss() -> None:
+    """Every heartbeat is triggered by incoming traffic, so the quorum check must not depend on `tick`."""
+    leader = Harness(1)
+    leader.become_leader()
+    while leader.core.status().role is Role.LEADER:
+        assert leader.now < 1.5
+        leader.now += 0.1
+        leader.receive(2, CatchUp(slot(0)))
+        leader.tick(after_s=0.0)
+
+
+def test_recovered_values_respect_window() -> None:
+    leader = Harness(1, promised=ballot(1, 2), inflight_slots_max=2)
+    reported = tuple(accepted(number, (1, 2), "v") for number in range(5))
+    effects = leader.receive(2, Promise(leader.campaign(), slot(0), reported, None, slot(0), slot(0)))
+    assert {e.message.slot for e in effects.messages if isinstance(e.message, Accept)} == {0, 1}
+
+
+# The Election class
+
+
+def make_election(seed: int = 1, timeouts: AdaptiveTimeouts | None = None) -> Election:
+    return Election(CONFIG, timeouts or AdaptiveTimeouts(CONFIG), Random(seed), highest_seen=ZERO_BALLOT, now=0.0)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_timer_ranges(seed: int) -> None:
+    election = make_election(seed)
+    assert 1.0 <= election.deadline <= 2.0
+    election.set_startup_timer(10.0)
+    assert 10.15 <= election.deadline <= 10.3
+    election.back_off(10.0)
+    assert 10.1 <= election.deadline <= 10.6
+    election.on_leader_disconnected(10.0)
+    assert 10.0 < election.deadline <= 10.1
+    election.on_leader_contact(10.0)
+    assert 11.0 <= election.deadline <= 12.0
+    election.start_pre_vote(node(1), 20.0)
+    assert 20.5 <= election.deadline <= 21.0
+
+
+def test_timers_are_randomized() -> None:
+    assert len({make_election(seed).deadline for seed in range(50)}) == 50
+
+
+def test_follows_highest_live_ballot() -> None:
+    election = make_election()
+    assert (election.leader, election.ballot) == (None, ZERO_BALLOT)
+    election.follow(ballot(2, 3), 1.0)
+    election.follow(ballot(1, 2), 1.1)
+    assert (election.leader, election.ballot) == (3, ballot(2, 3))
+    election.follow(ballot(3, 2), 1.2)
+    assert (election.leader, election.ballot, election.highest_seen) == (2, ballot(3, 2), ballot(3, 2))
+
+
+def test_following_lower_ballot_keeps_highest_seen() -> None:
+    election = make_election()
+    election.follow(ballot(9, 3), 1.0)
+    election.follow(ballot(2, 2), 2.5)
+    assert (election.leader, election.ballot, election.highest_seen) == (2, ballot(2, 2), ballot(9, 3))
+
+
+def test_candidate_is_not_reported_as_leader() -> None:
+    election = make_election()
+    election.follow(ballot(2, 3), 1.0)
+    election.set_leader(None, ballot(3, 1))
+    assert (election.leader, election.ballot) == (None, ballot(3, 1))
+    election.observe_ballot(ballot(2, 9))
+    assert election.highest_seen == ballot(3, 1)
+
+
+def test_leader_is_live_for_one_election_timeout() -> None:
+    election = make_election()
+    assert not election.has_live_leader(0.0)
+    election.on_leader_contact(5.0)
+    assert election.has_live_leader(5.9)
+    assert not election.has_live_leader(6.0)
+
+
+def test_disconnected_leader_is_not_live() -> None:
+    election = make_election()
+    election.on_leader_contact(5.0)
+    election.on_leader_disconnected(5.1)
+    assert not election.has_live_leader(5.1)
+
+
+def test_leader_contact_cancels_pre_vote() -> None:
+    election = make_election()
+    election.start_pre_vote(node(1), 2.0)
+    assert election.pre_votes == {node(1): None}
+    election.on_leader_contact(2.1)
+    assert election.pre_votes is None
+
+
+def test_granting_pre_votes_defers_own_only_once() -> None:
+    election = make_election()
+    election.on_leader_disconnected(2.0)
+    election.on_pre_vote_granted(2.0)
+    deferred_deadline = election.deadline
+    assert 2.5 <= deferred_deadline <= 3.0
+    for step in range(1, 20):
+        election.on_pre_vote_granted(2.0 + step / 20)
+    assert election.deadline == deferred_deadline
+    election.start_pre_vote(node(1), deferred_deadline)
+    election.on_pre_vote_granted(deferred_deadline + 0.4)
+    assert election.deadline >= deferred_deadline + 0.9, "defers again after its own pre-vote"
+
+
+def test_granting_pre_vote_never_shortens_timer() -> None:
+    election = make_election()
+    election.on_leader_contact(2.0)
+    before = election.deadline
+    election.on_pre_vote_granted(2.0)
+    assert election.deadline >= before
+
+
+def test_latency_stretches_elections_but_not_failure_detection() -> None:
+    slow_network = AdaptiveTimeouts(CONFIG)
+    slow_network.adopt_leader_estimate(2.0)
     for seed in range(20):
-        doubt = election(seed, far)
-        doubt.start_pre_vote(node(1), 10.0)
-        assert 12.0 <= doubt.deadline <= 14.0
-        doubt.reset_timer(10.0)
-        assert 14.0 <= doubt.deadline <= 18.0
-        doubt.on_leader_contact(10.0)
-        assert 11.0 <= doubt.deadline <= 12.0
-        assert not doubt.has_live_leader(11.0)
+        election = make_election(seed, slow_network)
+        election.start_pre_vote(node(1), 10.0)
+        assert 12.0 <= election.deadline <= 14.0
+        election.reset_timer(10.0)
+        assert 14.0 <= election.deadline <= 18.0
+        election.on_leader_contact(10.0)
+        assert 11.0 <= election.deadline <= 12.0
+        assert not election.has_live_leader(11.0)

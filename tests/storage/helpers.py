@@ -1,27 +1,16 @@
-"""Records and disks for the stories of this folder."""
+"""Builders for log records, and tools that corrupt storage files."""
 
 import shutil
 import sqlite3
-from collections.abc import Callable
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
 from kvstore.paxos.types import Ballot, NodeId, Payload, Slot, WriteId
-from kvstore.storage.interface import AcceptorLog
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
 
-ME = NodeId(1)
-
-
-@dataclass(frozen=True)
-class Restartable:
-    """A log's place: ``open`` starts the node there, again and again; ``fill`` makes the disk full."""
-
-    open: Callable[..., AcceptorLog]
-    fill: Callable[[AcceptorLog, bool], None]
+NODE_ID = NodeId(1)
 
 
 def ballot(round_: int, node: int = 1) -> Ballot:
@@ -44,41 +33,38 @@ def write(*records: Record) -> Write:
     return Write(WriteId(1), records)
 
 
-def open_sqlite(directory: Path, node_id: int = ME) -> SqliteAcceptorLog:
+def open_sqlite(directory: Path, node_id: int = NODE_ID) -> SqliteAcceptorLog:
     return SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))
 
 
-def photograph(directory: Path, into: Path) -> Path:
-    """The files of a node that may be running, as a SIGKILL at this moment would leave them."""
+def copy_directory(directory: Path, into: Path) -> Path:
+    """Copy a possibly running node's files, as a SIGKILL at this moment would leave them."""
     shutil.copytree(directory, into)
     into.chmod(0o700)
     return into
 
 
 def edit(directory: Path, sql: str, *parameters: object) -> None:
-    """Changes a stopped node's database behind its back."""
-    connection = sqlite3.connect(directory / "acceptor.db")
-    try:
-        with connection:
-            assert connection.execute(sql, parameters).rowcount == 1
-    finally:
-        connection.close()
+    """Run SQL that changes exactly one row of a stopped node's acceptor log."""
+    with closing(sqlite3.connect(directory / "acceptor.db")) as connection, connection:
+        assert connection.execute(sql, parameters).rowcount == 1
 
 
 def flip(file: Path, offset: int, bit: int = 0) -> None:
+    """Flip one bit of `file`."""
     content = bytearray(file.read_bytes())
     content[offset] ^= 1 << bit
     file.write_bytes(content)
 
 
 def random_used_offset(file: Path, rng: Random) -> int:
-    """An offset where something is written. Most pages of a log are free, and say nothing to anybody."""
+    """Return a random offset in `file`, avoiding free pages and trailing zeros, where corruption is harmless."""
     content = file.read_bytes()
     start, end = 0, len(content.rstrip(b"\0"))
     if content.startswith(b"SQLite format 3"):
-        with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(f"{file.as_uri()}?immutable=1", uri=True)) as one:
-            (page_bytes,) = one.execute("PRAGMA page_size").fetchone()
-            pages = one.execute("SELECT pageno FROM dbstat").fetchall()
+        with suppress(sqlite3.DatabaseError), closing(sqlite3.connect(f"{file.as_uri()}?immutable=1", uri=True)) as db:
+            (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
+            pages = db.execute("SELECT pageno FROM dbstat").fetchall()
             (page,) = rng.choice(pages)
             start, end = (page - 1) * page_bytes, page * page_bytes
     return rng.randrange(start, end)
@@ -89,7 +75,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 
 def hide_rows(state: Path) -> None:
-    """A page forgets its last cells, as one flipped bit makes it: SQLite reads on without them."""
+    """Lower the cell count of one B-tree leaf page, so that SQLite silently skips some keys."""
     content = bytearray(state.read_bytes())
     page_bytes = int.from_bytes(content[16:18], "big")
     for start in range(page_bytes, len(content), page_bytes):

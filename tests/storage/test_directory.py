@@ -1,4 +1,4 @@
-"""The data directory: private, held by one process, and freed by its death."""
+"""The data directory: permissions and the process lock."""
 
 import os
 import re
@@ -29,7 +29,7 @@ while True:
 """
 
 
-def test_a_missing_directory_is_created_for_its_owner_alone(tmp_path: Path) -> None:
+def test_new_directory_has_mode_0700(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         open_sqlite(tmp_path / "deep" / "data").close()
@@ -39,14 +39,14 @@ def test_a_missing_directory_is_created_for_its_owner_alone(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("mode", [0o750, 0o705, 0o777, 0o701])
-def test_a_directory_that_others_can_enter_is_refused(tmp_path: Path, mode: int) -> None:
+def test_directory_accessible_to_others_is_rejected(tmp_path: Path, mode: int) -> None:
     tmp_path.chmod(mode)
-    with pytest.raises(UnsafeDirectory, match=f"has mode {mode:04o}, which lets other users in; it must be 0700"):
+    with pytest.raises(UnsafeDirectory, match=f"has mode {mode:04o}"):
         open_sqlite(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_is_no_directory(tmp_path: Path) -> None:
+def test_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file")
     with pytest.raises(DirectoryUnusable, match="it is not a directory"):
         open_sqlite(tmp_path / "data")
@@ -54,7 +54,7 @@ def test_a_file_is_no_directory(tmp_path: Path) -> None:
         open_sqlite(tmp_path / "data" / "below")
 
 
-def test_a_second_opening_in_one_process_is_refused(tmp_path: Path) -> None:
+def test_second_open_in_same_process_is_rejected(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     with pytest.raises(DirectoryLocked, match=f"is in use by process {os.getpid()};"):
         open_sqlite(tmp_path / "data")
@@ -62,7 +62,7 @@ def test_a_second_opening_in_one_process_is_refused(tmp_path: Path) -> None:
     open_sqlite(tmp_path / "data").close()
 
 
-def test_a_killed_process_frees_its_directory_and_loses_nothing_it_spoke_of(tmp_path: Path) -> None:
+def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", APPENDER, str(tmp_path / "data")], stdout=subprocess.PIPE, text=True, cwd=PROJECT
     ) as process:
@@ -70,14 +70,14 @@ def test_a_killed_process_frees_its_directory_and_loses_nothing_it_spoke_of(tmp_
         assert process.stdout.readline() == "1\n"
         with pytest.raises(DirectoryLocked, match=re.escape(f"{tmp_path}/data is in use by process {process.pid};")):
             open_sqlite(tmp_path / "data")
-        spoken = [process.stdout.readline() for _ in range(40)]
+        output = [process.stdout.readline() for _ in range(40)]
         process.send_signal(signal.SIGKILL)
-        spoken += [line for line in process.stdout if line.endswith("\n")]
-        spoken_of = int(spoken[-1])
+        output += [line for line in process.stdout if line.endswith("\n")]
+        last_acknowledged = int(output[-1])
 
     log = open_sqlite(tmp_path / "data")
 
-    assert log.sequence >= spoken_of >= 41
+    assert log.sequence >= last_acknowledged >= 41
     assert log.recover(from_slot=Slot(0)).log_end == log.sequence
     assert log.identity.incarnation == 2
     log.close()

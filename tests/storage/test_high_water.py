@@ -1,4 +1,4 @@
-"""The witness: written at once, synced soon, and never without one slot that is whole."""
+"""The high-water file: immediate writes, background syncs and block rotation."""
 
 import os
 import threading
@@ -32,13 +32,12 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "high-water"
 
 
-def slot_blocks(path: Path) -> list[bytes]:
+def read_blocks(path: Path) -> list[bytes]:
     content = path.read_bytes()
-    return [content[slot * BLOCK_BYTES :][:BLOCK_BYTES] for slot in range(BLOCKS)]
+    return [content[block * BLOCK_BYTES :][:BLOCK_BYTES] for block in range(BLOCKS)]
 
 
-def test_a_mark_is_readable_as_soon_as_it_is_written(path: Path) -> None:
-    """What SIGKILL would leave; no sync has happened."""
+def test_mark_is_readable_before_sync(path: Path) -> None:
     file = HighWaterFile(path)
     file.write_durably(mark(1))
     for sequence in range(2, 9):
@@ -48,56 +47,53 @@ def test_a_mark_is_readable_as_soon_as_it_is_written(path: Path) -> None:
     assert read_mark(path) == mark(8)
 
 
-def test_a_settled_mark_is_in_every_slot(path: Path) -> None:
+def test_close_writes_mark_to_every_block(path: Path) -> None:
     file = HighWaterFile(path)
     file.write_durably(mark(1))
     file.write(mark(2))
     file.close()
-    for spared in range(BLOCKS):
+    for intact_block in range(BLOCKS):
         content = bytearray(path.read_bytes())
-        for slot in range(BLOCKS):
-            if slot != spared:
-                content[slot * BLOCK_BYTES : (slot + 1) * BLOCK_BYTES] = bytes(BLOCK_BYTES)
-        copy = path.with_name(f"only-{spared}")
+        for block in range(BLOCKS):
+            if block != intact_block:
+                content[block * BLOCK_BYTES : (block + 1) * BLOCK_BYTES] = bytes(BLOCK_BYTES)
+        copy = path.with_name(f"only-{intact_block}")
         copy.write_bytes(content)
         assert read_mark(copy) == mark(2)
 
 
-def test_the_durable_slot_is_never_touched(path: Path) -> None:
-    """Writes before, during and after a sync: whatever was durable when they began stays as it was."""
-    durable: list[bytes] = []
-    during: list[HighWaterMark] = []
-    touched: list[int] = []
+def test_writes_never_touch_durable_or_syncing_block(path: Path) -> None:
+    concurrent_marks: list[HighWaterMark] = []
+    active_blocks: list[int] = []
 
     def fdatasync(fd: int) -> None:
-        for sequence in during:
-            file.write(sequence)
-        during.clear()
+        for concurrent_mark in concurrent_marks:
+            file.write(concurrent_mark)
+        concurrent_marks.clear()
         os.fdatasync(fd)
 
     file = HighWaterFile(path, fdatasync=fdatasync)
     file.write_durably(mark(1))
     sequence = 1
     for _ in range(7):
-        before = slot_blocks(path)
-        durable = [before[file._synced]]
+        durable = read_blocks(path)[file._synced]
         for _ in range(2):
             sequence += 1
             file.write(mark(sequence))
-        under_sync = slot_blocks(path)[file._active]
-        during += [mark(sequence + 1), mark(sequence + 2)]
+        under_sync = read_blocks(path)[file._active]
+        concurrent_marks += [mark(sequence + 1), mark(sequence + 2)]
         sequence += 2
         file.sync()
-        after = slot_blocks(path)
-        touched.append(file._active)
-        assert durable[0] in after, "the slot that was durable before"
-        assert under_sync in after, "the slot that was being synced"
+        after = read_blocks(path)
+        active_blocks.append(file._active)
+        assert durable in after
+        assert under_sync in after
         assert read_mark(path) == mark(sequence)
-    assert set(touched) == set(range(BLOCKS)), "all slots take their turn"
+    assert set(active_blocks) == set(range(BLOCKS)), "the blocks must rotate"
     file.close()
 
 
-def test_the_thread_syncs_without_being_asked(path: Path) -> None:
+def test_background_thread_syncs(path: Path) -> None:
     synced = threading.Event()
 
     def fdatasync(fd: int) -> None:
@@ -113,7 +109,7 @@ def test_the_thread_syncs_without_being_asked(path: Path) -> None:
     file.close()
 
 
-def test_a_failed_sync_fails_the_next_write_and_is_not_repeated(path: Path) -> None:
+def test_failed_sync_fails_next_write_without_retry(path: Path) -> None:
     calls: list[int] = []
 
     def fdatasync(fd: int) -> None:

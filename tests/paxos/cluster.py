@@ -1,6 +1,6 @@
-"""A scripted driver for bare Paxos cores: the test decides when each message arrives and each write becomes durable.
+"""A scripted cluster of Paxos cores: the test decides when each message arrives and each write becomes durable.
 
-The simulator's consensus checker sees everything that the cores do, and raises `Broken` on a violated invariant.
+The simulator's consensus checker observes every core, so any violated safety invariant fails the test.
 """
 
 from collections import deque
@@ -20,16 +20,13 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 
-__all__ = ["TIMEOUT_S", "InFlight", "World", "cluster"]
-
 T = TypeVar("T")
 
-TIMEOUT_S = 1.0
-"""The election timeout, which is the default one."""
+ELECTION_TIMEOUT_S = 1.0  # the default of PaxosConfig
 
 
 @dataclass(frozen=True, slots=True)
-class InFlight:
+class Packet:
     sender: NodeId
     to: NodeId
     message: Message
@@ -63,7 +60,13 @@ class Node:
         return self.disk.meta.anchor.first_slot
 
 
-class World:
+class Cluster:
+    """Paxos cores with in-memory logs. Messages wait in `network` until the test delivers them.
+
+    `spare` nodes run outside the initial configuration, `clock_rates` makes clocks run fast or slow, and `settings` go
+    to every node's `PaxosConfig`.
+    """
+
     def __init__(
         self,
         voters: Iterable[int],
@@ -72,27 +75,25 @@ class World:
         spare: Iterable[int] = (),
         seed: int = 0,
         lease_ms: int = 0,
-        rates: Mapping[int, float] | None = None,
+        clock_rates: Mapping[int, float] | None = None,
         **settings: float,
     ) -> None:
-        """``spare`` nodes run but belong to no configuration yet; ``settings`` go to every node's PaxosConfig.
-
-        ``lease_ms``: reads by a lease are on; ``rates`` says whose clocks run fast or slow.
-        """
-        self.first = Configuration(1, tuple(map(NodeId, voters)), tuple(map(NodeId, learners)), lease_ms=lease_ms)
+        self.initial_configuration = Configuration(
+            1, tuple(map(NodeId, voters)), tuple(map(NodeId, learners)), lease_ms=lease_ms
+        )
         self.nodes: dict[NodeId, Node] = {}
         self.rng = Random(seed)
         self.now = 0.0
-        self.wires: list[InFlight] = []
+        self.network: list[Packet] = []
         self.blocked: set[tuple[NodeId, NodeId]] = set()
         self.keep_history = False
-        for node_id in (*self.first.members, *map(NodeId, spare)):
+        for node_id in (*self.initial_configuration.members, *map(NodeId, spare)):
             config = PaxosConfig(node_id=node_id, **settings)  # type: ignore[arg-type]
-            self.nodes[node_id] = Node(config, clock_rate=(rates or {}).get(node_id, 1.0))
+            self.nodes[node_id] = Node(config, clock_rate=(clock_rates or {}).get(node_id, 1.0))
         self.checker = ConsensusChecker(
             InvariantTracker(),
             self.nodes,
-            self.first,
+            self.initial_configuration,
             alpha=config.alpha,
             inflight_slots_max=config.inflight_slots_max,
             elapsed_s=self.clock,
@@ -100,13 +101,13 @@ class World:
         for node_id in self.nodes:
             self.restart(node_id)
 
-    # What a story looks at
+    # Inspection
 
     def clock(self, node_id: int) -> float:
         return self.now * self.nodes[NodeId(node_id)].clock_rate
 
     def time_at(self, node_id: int, clock: float) -> float:
-        """When this node's clock shows that."""
+        """Convert a reading of the node's clock to real time."""
         return clock / self.nodes[NodeId(node_id)].clock_rate
 
     def core(self, node_id: int) -> Paxos:
@@ -121,43 +122,43 @@ class World:
         return [node_id for node_id, node in self.nodes.items() if node.paxos is None]
 
     @property
-    def amnesiacs(self) -> list[NodeId]:
-        """Who has lost its log and may not vote yet."""
+    def recovering(self) -> list[NodeId]:
+        """Nodes that lost their log and cannot vote yet."""
         return sorted(self.checker.recovery.recovering)
 
     def leaders(self) -> list[NodeId]:
         return [n for n in self.up if self.core(n).status().role is Role.LEADER]
 
     def leader(self) -> NodeId:
-        """The leader of the highest ballot."""
+        """Return the leader with the highest ballot."""
         leaders = self.leaders()
-        assert leaders, "nobody leads"
+        assert leaders, "no leader"
         return max(leaders, key=lambda n: self.core(n).status().ballot)
 
     def log(self, node_id: int) -> list[Value]:
-        """The values that this node was given as decided, from slot 0 on."""
+        """Return the values that the node has applied, from slot 0."""
         return [self.checker.decided[Slot(slot)] for slot in range(self.nodes[NodeId(node_id)].applied_end)]
 
-    # What can happen
+    # Single events
 
     def restart(self, node_id: NodeId) -> None:
         node = self.nodes[node_id]
         assert node.paxos is None
         node.log = MemoryAcceptorLog.open(node.disk, node_id=node_id, rng=Random(node_id))
         end = node.applied_end = node.checkpoint_end
-        if node_id in self.amnesiacs:
+        if node_id in self.recovering:
             node.log.truncate(first_slot=end)
-        found = node.log.recover(from_slot=end)
+        recovered = node.log.recover(from_slot=end)
         state = DurableState(
             configurations=self._stored_configurations(node),
-            promised=found.promised,
-            accepted=found.accepted,
-            first_slot=found.first_slot,
+            promised=recovered.promised,
+            accepted=recovered.accepted,
+            first_slot=recovered.first_slot,
             decided_end=end,
-            is_recovering=found.is_recovering,
+            is_recovering=recovered.is_recovering,
         )
         node.reads_ready, node.reads_failed, node.log_reads = {}, [], []
-        self.checker.on_start(node_id, promised=found.promised, decided_end=end)
+        self.checker.on_start(node_id, promised=recovered.promised, decided_end=end)
         node.paxos = InstrumentedPaxos(
             node.config,
             state,
@@ -169,7 +170,7 @@ class World:
         self.drain(node_id)
 
     def crash(self, node_id: NodeId, *, synced: int = 0) -> None:
-        """Power loss: of the writes under way only the first ``synced`` reach the disk, unreported."""
+        """Cut the node's power. Only the first `synced` of its pending writes reach the disk."""
         node = self.nodes[node_id]
         for _ in range(min(synced, len(node.pending))):
             self._sync(node_id)
@@ -177,7 +178,7 @@ class World:
         node.paxos = None
 
     def lose_log(self, node_id: NodeId) -> None:
-        """A node that is down has lost all that it promised and voted. Its state machine is as it was."""
+        """Reset the acceptor log of a stopped node, keeping its state machine."""
         node = self.nodes[node_id]
         assert node.paxos is None
         node.disk.reset_log(node_id, now_s=int(self.now))
@@ -185,17 +186,16 @@ class World:
         self.checker.on_log_reset(node_id)
 
     def checkpoint(self, node_id: NodeId, *, applied_end: int | None = None) -> None:
-        """The state machine becomes durable, as far as ``applied_end`` or as far as it is."""
+        """Make the state machine durable up to `applied_end`, by default entirely."""
         node = self.nodes[node_id]
         end = node.applied_end if applied_end is None else Slot(applied_end)
         assert end <= node.applied_end
         node.checkpoint_end = max(node.checkpoint_end, end)
 
-    def compact(self, node_id: NodeId, *, first_slot: int | None = None) -> None:
-        """Cuts the log where the durable state allows it (L10)."""
+    def truncate_log(self, node_id: NodeId) -> None:
+        """Truncate the log up to the node's checkpoint."""
         node = self.nodes[node_id]
-        end = node.checkpoint_end if first_slot is None else Slot(first_slot)
-        assert end <= node.checkpoint_end
+        end = node.checkpoint_end
         if end <= node.first_slot:
             return
         node.log.truncate(first_slot=end)
@@ -203,7 +203,7 @@ class World:
         self.drain(node_id)
 
     def persist(self, node_id: NodeId) -> bool:
-        """The oldest write under way reaches the disk, and the core hears of it. False where there is none."""
+        """Complete the node's oldest pending write. Return False if there is none."""
         node = self.nodes[node_id]
         if not node.pending:
             return False
@@ -212,7 +212,7 @@ class World:
         return True
 
     def persist_everywhere(self, *, among: Collection[NodeId] | None = None) -> bool:
-        """One write of every node (of ``among``) reaches its disk. False where there was none at all."""
+        """Complete one write on each node, or each of `among`. Return False if none was pending."""
         persisted = 0
         for node_id in self.up:
             if among is None or node_id in among:
@@ -220,14 +220,14 @@ class World:
         return persisted > 0
 
     def deliver(self, index: int = 0, *, keep: bool = False) -> None:
-        """Delivers one message, or loses it where the link is cut or its receiver is down; ``keep`` duplicates it."""
-        wire = self.wires[index] if keep else self.wires.pop(index)
-        node = self.nodes.get(wire.to)
-        if node is None or node.paxos is None or (wire.sender, wire.to) in self.blocked:
+        """Deliver one message unless its link is blocked or its receiver is down. `keep` leaves a duplicate behind."""
+        packet = self.network[index] if keep else self.network.pop(index)
+        node = self.nodes.get(packet.to)
+        if node is None or node.paxos is None or (packet.sender, packet.to) in self.blocked:
             return
-        self.receive(wire.sender, wire.to, wire.message)
-        if isinstance(wire.message, SnapshotOffer):
-            self.install_snapshot(wire.sender, wire.to)
+        self.receive(packet.sender, packet.to, packet.message)
+        if isinstance(packet.message, SnapshotOffer):
+            self.install_snapshot(packet.sender, packet.to)
 
     def receive(self, sender: int, to: int, message: Message) -> None:
         """Hand a message to a node directly, bypassing the network."""
@@ -235,10 +235,10 @@ class World:
         self.call(NodeId(to), lambda core: core.receive(NodeId(sender), message, self.clock(to)))
 
     def drop(self, index: int = 0) -> None:
-        self.wires.pop(index)
+        self.network.pop(index)
 
     def install_snapshot(self, source: NodeId, target: NodeId) -> None:
-        """Streams the state of ``source``, which becomes durable at ``target``, and then takes effect."""
+        """Replace the state machine of `target` with a copy from `source`."""
         if self.nodes[source].paxos is None:
             return
         end = self.nodes[source].applied_end
@@ -255,11 +255,10 @@ class World:
         self.drain(target)
 
     def pass_time(self, seconds: float) -> None:
-        """The clock moves; every node that is due ticks."""
+        """Advance the clock and fire all expired timers."""
         self.now += seconds
         for node_id in self.up:
-            deadline = self.core(node_id).next_deadline()
-            if deadline is not None and deadline <= self.clock(node_id):
+            if self.core(node_id).next_deadline() <= self.clock(node_id):
                 self.tick(node_id)
 
     def tick(self, node_id: int) -> None:
@@ -278,12 +277,15 @@ class World:
     def transfer(self, node_id: int, target: int) -> None:
         self.call(NodeId(node_id), lambda core: core.transfer_leadership(NodeId(target), self.clock(node_id)))
 
-    def link_lost(self, node_id: int, lost: int) -> None:
-        self.call(NodeId(node_id), lambda core: core.on_link_lost(NodeId(lost), self.clock(node_id)))
+    def link_lost(self, node_id: int, peer: int) -> None:
+        self.call(NodeId(node_id), lambda core: core.on_link_lost(NodeId(peer), self.clock(node_id)))
 
     def block(self, one: int, other: int) -> None:
-        """Cuts both directions between two nodes."""
+        """Drop all messages between two nodes."""
         self.blocked |= {(NodeId(one), NodeId(other)), (NodeId(other), NodeId(one))}
+
+    def unblock(self, one: int, other: int) -> None:
+        self.blocked -= {(NodeId(one), NodeId(other)), (NodeId(other), NodeId(one))}
 
     def isolate(self, node_id: int) -> None:
         for other in self.nodes:
@@ -293,48 +295,46 @@ class World:
     def heal(self) -> None:
         self.blocked.clear()
 
-    # Helpers that let time and messages flow
+    # Running many events
 
-    def call(self, node_id: NodeId, act: Callable[[Paxos], T]) -> T:
+    def call(self, node_id: NodeId, action: Callable[[Paxos], T]) -> T:
         try:
-            return act(self.core(node_id))
+            return action(self.core(node_id))
         finally:
             self.drain(node_id)
 
     def flush(self, *, steps_max: int = 100_000) -> None:
-        """Delivers and persists everything, in order, until nothing moves; time stands still."""
+        """Deliver messages and complete writes until the cluster is idle, without advancing the clock."""
         for _ in range(steps_max):
-            if self.wires:
+            if self.network:
                 self.deliver(0)
             elif not self.persist_everywhere():
                 return
-        raise AssertionError(f"still busy after {steps_max} steps: {self.wires[:5]}")
+        raise AssertionError(f"still busy after {steps_max} steps: {self.network[:5]}")
 
     def run(self, seconds: float, *, step_s: float = 0.01) -> None:
-        """A healthy network for a while: messages arrive at once, and every node ticks when it is due."""
+        """Run for `seconds` with zero network and disk latency."""
         end = self.now + seconds
         self.flush()
         while self.now < end:
-            deadlines = [self.time_at(n, d) for n in self.up if (d := self.core(n).next_deadline()) is not None]
+            deadlines = [self.time_at(n, self.core(n).next_deadline()) for n in self.up]
             soonest = min(deadlines, default=end)
             self.pass_time(min(max(soonest - self.now, step_s / 10), max(end - self.now, 0.0) + 1e-9))
             self.flush()
 
-    def run_until(self, done: Callable[[], bool], *, within_s: float) -> float:
-        """Runs until ``done``; returns how long it took."""
-        begun = self.now
+    def run_until(self, condition: Callable[[], bool], *, within_s: float) -> float:
+        """Run until `condition` holds and return the elapsed time."""
+        start = self.now
         self.flush()
-        while not done():
-            assert self.now - begun < within_s, f"not within {within_s} s"
+        while not condition():
+            assert self.now - start < within_s, f"condition not met within {within_s} s"
             self.run(0.02)
-        return self.now - begun
+        return self.now - start
 
     def elect(self, node_id: int) -> None:
-        """Makes ``node_id`` lead a healthy cluster in which nobody leads yet."""
+        """Make the node the leader of a healthy cluster that has none."""
         core = self.core(node_id)
-        deadline = core.next_deadline()
-        assert deadline is not None
-        self.now = max(self.now, self.time_at(node_id, deadline) + 1e-9)
+        self.now = max(self.now, self.time_at(node_id, core.next_deadline()) + 1e-9)
         self.tick(node_id)
         self.flush()
         assert core.status().role is Role.LEADER
@@ -367,18 +367,18 @@ class World:
             node.log_reads.append(read)
             entries = node.log.read_decided(read.start, read.end, bytes_max=1 << 20)[:16]
             # A checkpoint that got ahead of the log before a crash leaves a hole, which only a snapshot can fill.
-            answer = Decided(entries, read.end) if entries else SnapshotOffer(read.end, read.end)
-            self._send(node_id, read.requester, answer)
+            reply = Decided(entries, read.end) if entries else SnapshotOffer(read.end, read.end)
+            self._send(node_id, read.requester, reply)
         if self.keep_history:
             node.history.append(effects)
 
     def _send(self, sender: NodeId, to: NodeId, message: Message) -> None:
         assert to != sender
         self.checker.on_send(sender, message)
-        self.wires.append(InFlight(sender, to, message))
+        self.network.append(Packet(sender, to, message))
 
     def _sync(self, node_id: NodeId) -> WriteId:
-        """Make the oldest pending write durable without telling the core."""
+        """Make the oldest pending write durable without notifying the core."""
         write = self.nodes[node_id].pending.popleft()
         self.checker.on_durable(node_id, write)
         self.nodes[node_id].log.append(write)
@@ -386,15 +386,17 @@ class World:
 
     def _stored_configurations(self, node: Node) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that the node's state machine would hold."""
-        known = [g for g in self.checker.configurations if g.from_slot - node.config.alpha < node.applied_end]
-        while len(known) > 1 and known[1].from_slot <= node.applied_end:
-            del known[0]
-        return tuple(known)
+        schedule = [
+            entry for entry in self.checker.configurations if entry.from_slot - node.config.alpha < node.applied_end
+        ]
+        while len(schedule) > 1 and schedule[1].from_slot <= node.applied_end:
+            del schedule[0]
+        return tuple(schedule)
 
 
-def cluster(*, size: int = 3, seed: int = 0, leader: int = 1, **settings: float) -> World:
-    """Node ``leader`` leads already."""
-    world = World(range(1, size + 1), seed=seed, **settings)
-    world.elect(leader)
-    world.run(0.3)
-    return world
+def start_cluster(*, size: int = 3, seed: int = 0, **settings: float) -> Cluster:
+    """Return a running cluster led by node 1."""
+    cluster = Cluster(range(1, size + 1), seed=seed, **settings)
+    cluster.elect(1)
+    cluster.run(0.3)
+    return cluster

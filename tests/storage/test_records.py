@@ -1,17 +1,20 @@
-"""Whatever is appended, in whatever batches and with whatever restarts: both logs give back what a dict remembers."""
+"""Records round-trip through both logs, and the stored encoding of values never changes."""
 
 import tempfile
 from pathlib import Path
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
+from kvstore.storage.errors import UnknownFormat
 from kvstore.storage.interface import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
-from tests.storage.helpers import ME, open_sqlite, write
+from kvstore.storage.records import decode_value, encode_value
+from tests.storage.helpers import NODE_ID, open_sqlite, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))
 slots = st.one_of(st.integers(0, 12), st.integers(1020, 1030), st.just(2**40)).map(Slot)
@@ -31,15 +34,17 @@ records = st.one_of(
 RESTART = None
 steps = st.lists(st.one_of(st.just(RESTART), st.lists(records, min_size=1, max_size=8)), max_size=8)
 
+CONFIGURATION = Configuration(7, (NodeId(1), NodeId(12)), (NodeId(3),), {NodeId(12): "b:2", NodeId(1): "a:1"}, 500)
+
 
 @given(history=steps)
 @settings(max_examples=25, deadline=None)
-def test_append_and_recover_are_inverse(history: list[list[Record] | None]) -> None:
+def test_random_appends_and_restarts_match_model(history: list[list[Record] | None]) -> None:
     disk = MemoryDisk()
     with tempfile.TemporaryDirectory() as directory:
 
         def start() -> tuple[AcceptorLog, AcceptorLog]:
-            return open_sqlite(Path(directory)), MemoryAcceptorLog.open(disk, node_id=ME, rng=Random(1))
+            return open_sqlite(Path(directory)), MemoryAcceptorLog.open(disk, node_id=NODE_ID, rng=Random(1))
 
         logs = start()
         promised, newest, sequence = ZERO_BALLOT, dict[Slot, AcceptedValue](), 0
@@ -67,7 +72,29 @@ def test_append_and_recover_are_inverse(history: list[list[Record] | None]) -> N
             assert recovered.accepted == newest
             assert list(recovered.accepted) == sorted(newest)
             assert recovered.log_end == max(newest, default=-1) + 1
-            for slot, known in newest.items():
+            for slot, stored in newest.items():
                 (entry,) = log.read_decided(slot, Slot(slot + 1), bytes_max=1)
-                assert (entry.slot, entry.ballot, entry.value) == (slot, known.ballot, known.value)
+                assert (entry.slot, entry.ballot, entry.value) == (slot, stored.ballot, stored.value)
             log.close()
+
+
+@pytest.mark.parametrize(
+    ("value", "encoded"),
+    [
+        (Noop(), b"\x01\x00"),
+        (Payload(b""), b"\x01\x01"),
+        (Payload(b"\x00\xff"), b"\x01\x01\x00\xff"),
+        (
+            CONFIGURATION,
+            b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"epoch":7,"learners":[3],"lease_ms":500,"voters":[1,12]}',
+        ),
+    ],
+)
+def test_value_encoding_is_stable(value: Value, encoded: bytes) -> None:
+    assert encode_value(value) == encoded
+    assert decode_value(encoded) == value
+
+
+def test_unknown_value_version_is_rejected() -> None:
+    with pytest.raises(UnknownFormat, match=r"a value in the acceptor log has format version 2, .* version 1"):
+        decode_value(b"\x02\x01abc")

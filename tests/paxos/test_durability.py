@@ -1,0 +1,126 @@
+"""The durability barrier: holding messages until their write is durable, and coalescing Accepted ranges."""
+
+import pytest
+
+from kvstore.paxos.durability import AcceptRecord, DurabilityBarrier, PromiseRecord, Write
+from kvstore.paxos.messages import Accepted, Envelope, Message, Prepare
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
+from tests.paxos.harness import ballot, node, payload, slot
+
+BALLOT = ballot(1, 1)
+
+
+@pytest.fixture
+def barrier() -> DurabilityBarrier:
+    return DurabilityBarrier(durable_promise=ZERO_BALLOT)
+
+
+def envelope(message: Message, to: int = 2) -> Envelope:
+    return Envelope(node(to), message)
+
+
+def accepted(start: int, end: int | None = None, *, in_ballot: Ballot = BALLOT, to: int = 2) -> Envelope:
+    return envelope(Accepted(in_ballot, slot(start), slot(start + 1 if end is None else end)), to)
+
+
+def record(barrier: DurabilityBarrier, number: int = 0) -> None:
+    barrier.record(AcceptRecord(slot(number), BALLOT, payload(str(number))))
+
+
+def take(barrier: DurabilityBarrier) -> Write:
+    write = barrier.take_write()
+    assert write is not None
+    return write
+
+
+def test_message_passes_without_pending_records(barrier: DurabilityBarrier) -> None:
+    assert barrier.send_when_durable(accepted(0)) == accepted(0)
+    assert barrier.take_write() is None
+
+
+def test_message_waits_for_its_write(barrier: DurabilityBarrier) -> None:
+    record(barrier)
+    assert barrier.send_when_durable(accepted(0)) is None
+    write = take(barrier)
+    assert write == Write(WriteId(1), (AcceptRecord(slot(0), BALLOT, payload("0")),))
+    assert barrier.take_write() is None
+    assert barrier.send_when_durable(accepted(9)) is None, "the write is taken but not durable"
+    assert barrier.on_persisted(write.write_id) == [accepted(0), accepted(9)]
+    assert barrier.send_when_durable(accepted(1)) == accepted(1)
+
+
+def test_persisting_a_write_covers_earlier_writes(barrier: DurabilityBarrier) -> None:
+    record(barrier, 0)
+    barrier.send_when_durable(accepted(0))
+    take(barrier)
+    record(barrier, 5)
+    barrier.send_when_durable(accepted(5))
+    second = take(barrier)
+    assert barrier.on_persisted(second.write_id) == [accepted(0), accepted(5)]
+
+
+def test_persisting_a_write_does_not_cover_later_writes(barrier: DurabilityBarrier) -> None:
+    record(barrier, 0)
+    barrier.send_when_durable(accepted(0))
+    first = take(barrier)
+    record(barrier, 5)
+    barrier.send_when_durable(accepted(5))
+    second = take(barrier)
+    assert barrier.on_persisted(first.write_id) == [accepted(0)]
+    assert barrier.on_persisted(first.write_id) == [], "duplicate report"
+    assert barrier.on_persisted(second.write_id) == [accepted(5)]
+
+
+def test_adjacent_accepted_are_coalesced(barrier: DurabilityBarrier) -> None:
+    for number in (3, 4, 5):
+        record(barrier, number)
+        assert barrier.send_when_durable(accepted(number)) is None
+    assert barrier.on_persisted(take(barrier).write_id) == [accepted(3, 6)]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (accepted(3), accepted(5)),
+        (accepted(3), accepted(4, to=3)),
+        (accepted(3), accepted(4, in_ballot=ballot(2, 2))),
+        (accepted(3), accepted(2)),
+        (accepted(3), envelope(Prepare(BALLOT, slot(4)))),
+    ],
+    ids=["a hole", "another receiver", "another ballot", "backwards", "another message"],
+)
+def test_other_messages_are_not_coalesced(barrier: DurabilityBarrier, first: Envelope, second: Envelope) -> None:
+    record(barrier)
+    barrier.send_when_durable(first)
+    barrier.send_when_durable(second)
+    assert barrier.on_persisted(take(barrier).write_id) == [first, second]
+
+
+def test_no_coalescing_across_writes(barrier: DurabilityBarrier) -> None:
+    record(barrier, 3)
+    barrier.send_when_durable(accepted(3))
+    first = take(barrier)
+    record(barrier, 4)
+    barrier.send_when_durable(accepted(4))
+    second = take(barrier)
+    assert barrier.on_persisted(first.write_id) == [accepted(3)]
+    assert barrier.on_persisted(second.write_id) == [accepted(4)]
+
+
+def test_durable_promise_advances_with_persisted_writes() -> None:
+    barrier = DurabilityBarrier(durable_promise=BALLOT)
+    barrier.record(PromiseRecord(ballot(2, 2)))
+    first = take(barrier)
+    barrier.record(PromiseRecord(ballot(3, 3)))
+    second = take(barrier)
+    assert barrier.durable_promise == BALLOT
+    barrier.on_persisted(first.write_id)
+    assert barrier.durable_promise == ballot(2, 2)
+    barrier.on_persisted(second.write_id)
+    assert barrier.durable_promise == ballot(3, 3)
+
+
+def test_persisting_unknown_write_fails_an_assertion(barrier: DurabilityBarrier) -> None:
+    record(barrier)
+    with pytest.raises(AssertionError, match="never handed out"):
+        barrier.on_persisted(WriteId(1))

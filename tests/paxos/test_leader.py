@@ -1,0 +1,200 @@
+"""Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index)."""
+
+import pytest
+
+from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.effects import ReadReady
+from kvstore.paxos.leader import LeaderState, PhaseOne
+from kvstore.paxos.messages import AcceptedEntry, Promise
+from kvstore.paxos.types import Noop, ReadId, Slot
+from tests.paxos.harness import ballot, config_of, node, payload, slot
+
+BALLOT = ballot(9, 1)
+Votes = dict[int, tuple[int, str]]
+"""slot → (round, value)"""
+
+
+def promise(
+    accepted: Votes, *, from_slot: int = 0, next_slot: int | None = None, decided_end: int = 0, first_slot: int = 0
+) -> Promise:
+    entries = tuple(AcceptedEntry(slot(s), ballot(r, 2), payload(v)) for s, (r, v) in accepted.items())
+    next_page = None if next_slot is None else Slot(next_slot)
+    return Promise(BALLOT, slot(from_slot), entries, next_page, slot(decided_end), slot(first_slot))
+
+
+@pytest.mark.parametrize(
+    ("promises", "adopted", "start", "end"),
+    [
+        ([{}, {}], {}, 0, 0),
+        ([{0: (1, "a")}, {}], {0: "a"}, 0, 1),
+        ([{0: (1, "a")}, {0: (2, "b")}], {0: "b"}, 0, 1),
+        ([{0: (2, "b")}, {0: (1, "a")}], {0: "b"}, 0, 1),
+        ([{2: (1, "c")}, {}], {2: "c"}, 0, 3),
+        ([{0: (3, "x"), 5: (1, "y")}, {0: (2, "w"), 2: (4, "z")}], {0: "x", 2: "z", 5: "y"}, 0, 6),
+        ([{0: (1, "a")}, {0: (1, "a")}], {0: "a"}, 0, 1),
+    ],
+    ids=["nothing", "one", "the higher second", "the higher first", "with a gap", "slot by slot", "agreeing"],
+)
+def test_highest_ballot_value_is_adopted(promises: list[Votes], adopted: dict[int, str], start: int, end: int) -> None:
+    phase_one = PhaseOne(BALLOT, slot(0))
+    for sender, votes in enumerate(promises, start=1):
+        assert phase_one.receive(node(sender), promise(votes))
+    assert {s: e.value for s, e in phase_one.adopted.items()} == {s: payload(v) for s, v in adopted.items()}
+    assert (phase_one.start_slot, phase_one.end_slot) == (start, end)
+
+
+@pytest.mark.parametrize(("decided_end", "first_slot", "start"), [(4, 0, 4), (4, 3, 4), (7, 7, 7)])
+def test_start_slot_skips_decided_slots(decided_end: int, first_slot: int, start: int) -> None:
+    phase_one = PhaseOne(BALLOT, slot(2))
+    phase_one.receive(node(2), promise({}, from_slot=2, decided_end=decided_end, first_slot=first_slot))
+    assert phase_one.start_slot == start
+    assert phase_one.end_slot == start
+
+
+def test_promise_counts_after_last_page() -> None:
+    phase_one = PhaseOne(BALLOT, slot(0))
+    assert phase_one.next_page(node(2)) == 0
+    assert phase_one.receive(node(2), promise({0: (1, "a"), 1: (1, "b")}, next_slot=2))
+    assert phase_one.promised_by == {}
+    assert phase_one.adopted == {}
+    assert phase_one.next_page(node(2)) == 2
+    assert phase_one.receive(node(2), promise({2: (1, "c")}, from_slot=2))
+    assert list(phase_one.promised_by) == [2]
+    assert phase_one.next_page(node(2)) is None
+    assert sorted(phase_one.adopted) == [0, 1, 2]
+
+
+def test_duplicate_and_reordered_pages_are_ignored() -> None:
+    phase_one = PhaseOne(BALLOT, slot(0))
+    first = promise({0: (1, "a")}, next_slot=1)
+    last = promise({1: (1, "b")}, from_slot=1)
+    assert not phase_one.receive(node(2), last), "the second page before the first"
+    assert phase_one.receive(node(2), first)
+    assert not phase_one.receive(node(2), first), "the first page twice"
+    assert phase_one.receive(node(2), last)
+    assert not phase_one.receive(node(2), last), "the last page twice"
+    assert not phase_one.receive(node(2), first), "the promise is already complete"
+    assert sorted(phase_one.adopted) == [0, 1]
+
+
+def test_pages_are_tracked_per_node() -> None:
+    phase_one = PhaseOne(BALLOT, slot(0))
+    phase_one.receive(node(2), promise({0: (1, "a")}, next_slot=1))
+    phase_one.receive(node(3), promise({}))
+    assert list(phase_one.promised_by) == [3]
+    assert phase_one.next_page(node(2)) == 1
+
+
+def test_two_values_in_one_ballot_fail_an_assertion() -> None:
+    phase_one = PhaseOne(BALLOT, slot(0))
+    phase_one.receive(node(2), promise({0: (1, "a")}))
+    with pytest.raises(AssertionError, match="two values"):
+        phase_one.receive(node(3), promise({0: (1, "b")}))
+
+
+def test_promise_for_other_ballot_fails_an_assertion() -> None:
+    with pytest.raises(AssertionError):
+        PhaseOne(ballot(1, 1), slot(0)).receive(node(2), promise({}))
+
+
+# LeaderState
+
+
+def make_leader(
+    *reported: tuple[int, str],
+    schedule: ConfigurationSchedule | None = None,
+    decided_end: int = 0,
+    reported_end: int = 0,
+) -> LeaderState:
+    """Return node 1's state as leader of three voters. Node 2's promise had the `reported` (slot, value) votes."""
+    phase_one = PhaseOne(BALLOT, slot(0))
+    entries = tuple(AcceptedEntry(slot(s), ballot(3, 2), payload(v)) for s, v in reported)
+    for sender, accepted in ((1, ()), (2, entries)):
+        phase_one.receive(node(sender), Promise(BALLOT, slot(0), accepted, None, slot(reported_end), slot(0)))
+    if schedule is None:
+        schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), alpha=8)
+    return LeaderState(node(1), phase_one, schedule, decided_end=slot(decided_end), now=0.0)
+
+
+def test_gaps_between_recovered_values_become_noops() -> None:
+    leader = make_leader((0, "a"), (2, "c"))
+    recovered = []
+    while (value := leader.next_recovered_value()) is not None:
+        recovered.append(value)
+        leader.propose(value, now=0.0, resend_s=0.3)
+    assert recovered == [payload("a"), Noop(), payload("c")]
+    assert leader.propose(payload("d"), now=0.0, resend_s=0.3) == 3
+
+
+def test_next_slot_skips_slots_decided_elsewhere() -> None:
+    leader = make_leader(reported_end=7)
+    assert leader.next_recovered_value() is None
+    assert leader.next_slot == 7
+
+
+def test_slot_is_chosen_by_quorum_of_distinct_voters() -> None:
+    leader = make_leader()
+    first = leader.propose(payload("a"), now=0.0, resend_s=0.3)
+    leader.record_votes(node(9), start=first, end=slot(1))
+    leader.record_votes(node(3), start=first, end=slot(1))
+    leader.record_votes(node(3), start=first, end=slot(1))
+    assert not leader.in_flight[first].chosen
+    leader.record_votes(node(2), start=slot(0), end=slot(1000))
+    assert leader.in_flight[first].chosen
+
+
+def test_retransmission_backs_off_exponentially() -> None:
+    leader = make_leader()
+    leader.propose(payload("a"), now=0.0, resend_s=0.3)
+    sent = [tenth for tenth in range(50) if leader.due_for_resend(tenth / 10, wait_max_s=1.0)]
+    assert sent == [3, 9, 19, 29, 39, 49]
+
+
+def test_unexpected_chosen_value_contradicts_leader() -> None:
+    leader = make_leader((0, "a"), (1, "b"), (3, "d"))
+    leader.propose(payload("a"), now=0.0, resend_s=0.3)
+    cases = [
+        (0, payload("a"), False),
+        (0, payload("x"), True),
+        (1, payload("b"), False),
+        (1, payload("x"), True),
+        (2, Noop(), False),
+        (2, payload("x"), True),
+        (4, payload("x"), True),
+        (4, Noop(), True),
+    ]
+    assert [leader.is_contradicted(slot(s), v) for s, v, _ in cases] == [c for _, _, c in cases]
+    lagging_leader = make_leader(reported_end=7)
+    assert not lagging_leader.is_contradicted(slot(3), payload("x")), "decided before this ballot"
+
+
+def test_last_quorum_contact_is_monotonic() -> None:
+    leader = make_leader()
+    assert leader.last_quorum_contact(slot(0), now=5.0) == 0.0
+    leader.record_heartbeat_reply(node(3), sent_at=4.0, read_round=1, decided_end=slot(0), lease_until=0.0)
+    assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
+    leader.record_heartbeat_reply(node(3), sent_at=3.0, read_round=1, decided_end=slot(0), lease_until=0.0)
+    assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
+
+
+def test_read_index_covers_retired_configuration() -> None:
+    schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), alpha=8)
+    leader = make_leader(schedule=schedule)
+    leader.add_read(ReadId(1), index=slot(0))
+    leader.read_round = 1
+    schedule.decide(slot(0), config_of(1, epoch=2))
+    schedule.prune(slot(9))
+    assert leader.take_confirmed_reads(slot(9), now=0.0) == [ReadReady(ReadId(1), slot(8))]
+
+
+def test_best_successor_is_live_and_most_up_to_date() -> None:
+    leader = make_leader()
+    voters = (node(1), node(2), node(3))
+    assert leader.best_successor(voters, now=0.5, timeout_s=1.0) == 2, "node 3 never replied"
+    leader.record_heartbeat_reply(node(2), sent_at=1.0, read_round=1, decided_end=slot(5), lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), sent_at=1.0, read_round=1, decided_end=slot(6), lease_until=0.0)
+    assert leader.best_successor(voters, now=1.5, timeout_s=1.0) == 3
+    leader.record_heartbeat_reply(node(2), sent_at=3.0, read_round=1, decided_end=slot(5), lease_until=0.0)
+    assert leader.best_successor(voters, now=3.5, timeout_s=1.0) == 2
+    assert leader.best_successor(voters, now=9.0, timeout_s=1.0) is None

@@ -1,0 +1,472 @@
+"""Lease reads: the leader serves reads without a quorum round trip, yet never serves a stale one.
+
+Most tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check
+that node 1 no longer reads locally. The cluster's checker fails on any stale read.
+"""
+
+import pytest
+
+from kvstore.paxos.durability import AcceptedValue, DurabilityBarrier, DurableState, EffectiveConfiguration
+from kvstore.paxos.effects import Role
+from kvstore.paxos.leader import LeaderState
+from kvstore.paxos.messages import (
+    Accept,
+    Accepted,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+    Nack,
+    Prepare,
+    Promise,
+    Transfer,
+)
+from kvstore.paxos.read_lease import LeaseGrants
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Payload, Slot
+from tests.paxos.cluster import Cluster
+
+LEASE_S = 0.5
+DRIFT = 0.1  # the default of PaxosConfig
+
+
+def leased_cluster(voters: int = 3, *, lease_s: float = LEASE_S, **settings: object) -> Cluster:
+    """Return a cluster whose leader, node 1, has just renewed its lease with every follower."""
+    cluster = Cluster(range(1, voters + 1), lease_ms=round(lease_s * 1000), **settings)  # type: ignore[arg-type]
+    cluster.run(lease_s * 1.2)  # Nodes ignore candidates for one lease after starting.
+    cluster.run_until(lambda: cluster.leaders() != [], within_s=5.0)
+    if cluster.leader() != 1:
+        cluster.transfer(cluster.leader(), 1)
+        cluster.run_until(lambda: cluster.leaders() == [NodeId(1)], within_s=5.0)
+    cluster.run(0.3)
+    renew_leases(cluster)
+    return cluster
+
+
+def leader_state(cluster: Cluster, node_id: int) -> LeaderState:
+    state = cluster.core(node_id)._proposer._leader_state
+    assert state is not None
+    return state
+
+
+def renew_leases(cluster: Cluster, leader: int = 1) -> None:
+    """Advance to the leader's next heartbeat and deliver the replies."""
+    deadline = leader_state(cluster, leader).heartbeat_at
+    cluster.now = max(cluster.now, cluster.time_at(leader, deadline) + 1e-9)
+    cluster.tick(leader)
+    cluster.flush()
+
+
+def reads_locally(cluster: Cluster, node_id: int) -> bool:
+    """Start a read and return whether it is ready without any message."""
+    queued_before = len(cluster.network)
+    read_id = cluster.read(node_id)
+    is_ready = read_id in cluster.nodes[NodeId(node_id)].reads_ready
+    assert is_ready == (len(cluster.network) == queued_before), "a read must either be ready or trigger a heartbeat"
+    return is_ready
+
+
+def replies_to(cluster: Cluster, message: Message, *, sender: int = 3, to: int = 2) -> list[Message]:
+    """Inject a message and return the receiver's replies, including those that wait for its disk."""
+    cluster.network.clear()
+    cluster.receive(sender, to, message)
+    cluster.persist(NodeId(to))
+    return [packet.message for packet in cluster.network]
+
+
+def report_leader_down(cluster: Cluster, *nodes: int) -> None:
+    for node_id in nodes:
+        cluster.link_lost(node_id, 1)
+
+
+def run_until_failover(cluster: Cluster, *, within_s: float = 0.95) -> float:
+    """Run until a new leader has decided a write without node 1 noticing. Return the elapsed time."""
+    start = cluster.now
+    while not (successors := [n for n in cluster.leaders() if n != 1 and cluster.core(n).window_free]):
+        assert cluster.now - start < within_s, "no new leader was elected"
+        cluster.run(0.001, step_s=0.001)
+    (successor,) = successors
+    cluster.propose(successor, b"elsewhere")
+    cluster.flush()
+    assert Payload(b"elsewhere") in cluster.checker.decided.values()
+    assert cluster.core(1).status().role is Role.LEADER, "node 1 stepped down too early for this test"
+    return cluster.now - start
+
+
+# Reads
+
+
+def test_lease_read_sends_no_message() -> None:
+    cluster = leased_cluster()
+    cluster.propose(1, b"a")
+    cluster.flush()
+    assert reads_locally(cluster, 1)
+
+
+def test_read_uses_quorum_when_leases_are_disabled() -> None:
+    cluster = leased_cluster(lease_s=0.0)
+    assert not reads_locally(cluster, 1)
+    cluster.flush()
+    assert len(cluster.nodes[NodeId(1)].reads_ready) == 1
+
+
+def test_heartbeats_renew_lease() -> None:
+    cluster = leased_cluster()
+    for _ in range(30):
+        cluster.run(0.1)
+        assert reads_locally(cluster, 1)
+
+
+def test_lease_expires_early_by_drift_bound() -> None:
+    cluster = leased_cluster()
+    cluster.isolate(1)
+    cluster.run(LEASE_S * (1 - DRIFT) - 0.001)
+    assert reads_locally(cluster, 1)
+    cluster.now += 0.002
+    assert not reads_locally(cluster, 1)
+
+
+def test_lease_needs_quorum_of_grants() -> None:
+    cluster = leased_cluster(5)
+    cluster.isolate(1)
+    cluster.run(LEASE_S)
+    cluster.unblock(1, 2)
+    renew_leases(cluster)
+    assert not reads_locally(cluster, 1)
+    cluster.unblock(1, 3)
+    renew_leases(cluster)
+    assert reads_locally(cluster, 1)
+
+
+def test_lease_read_covers_recovered_values() -> None:
+    cluster = leased_cluster()
+    cluster.isolate(3)
+    cluster.propose(1, b"found")
+    while not any(isinstance(packet.message, Accept) for packet in cluster.network):
+        cluster.persist_everywhere()
+    cluster.deliver(next(i for i, p in enumerate(cluster.network) if p.to == 2))
+    cluster.persist(NodeId(2))
+    cluster.isolate(1)
+    cluster.unblock(2, 3)
+    report_leader_down(cluster, 2, 3)
+    cluster.run_until(lambda: 2 in cluster.leaders() or 3 in cluster.leaders(), within_s=5.0)
+    leader = cluster.leader()
+    read_id = cluster.read(leader)
+    cluster.run(0.3)
+    assert cluster.nodes[leader].reads_ready[read_id] >= 1
+    assert Payload(b"found") in cluster.checker.decided.values()
+
+
+# Elections
+
+
+def test_election_waits_for_lease_expiry() -> None:
+    cluster = leased_cluster()
+    cluster.isolate(1)
+    report_leader_down(cluster, 2, 3)
+    elapsed_s = run_until_failover(cluster)
+    assert LEASE_S - 0.001 <= elapsed_s < LEASE_S + 0.1
+    assert not reads_locally(cluster, 1)
+
+
+@pytest.mark.parametrize(
+    "clock_rates", [{1: 0.95, 2: 1.05, 3: 1.05}, {1: 1.05, 2: 0.95, 3: 0.95}, {1: 0.95, 2: 0.95, 3: 1.05}]
+)
+def test_bounded_clock_drift_is_safe(clock_rates: dict[int, float]) -> None:
+    cluster = leased_cluster(clock_rates=clock_rates)
+    cluster.isolate(1)
+    report_leader_down(cluster, 2, 3)
+    elapsed_s = run_until_failover(cluster)
+    assert elapsed_s >= LEASE_S / 1.05 - 0.001
+    assert not reads_locally(cluster, 1)
+
+
+def test_lease_starts_when_heartbeat_is_sent() -> None:
+    cluster = leased_cluster()
+    cluster.run(0.05)
+    cluster.now = cluster.time_at(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
+    sent_at = cluster.now
+    cluster.tick(1)
+    for _ in range(2):
+        cluster.deliver(next(i for i, p in enumerate(cluster.network) if isinstance(p.message, Heartbeat)))
+    delayed_replies = [packet for packet in cluster.network if isinstance(packet.message, HeartbeatReply)]
+    cluster.network.clear()
+    cluster.isolate(1)
+    report_leader_down(cluster, 2, 3)
+    cluster.run(0.4)
+    for reply in delayed_replies:
+        cluster.receive(reply.sender, 1, reply.message)
+    run_until_failover(cluster)
+    assert cluster.now - sent_at < LEASE_S + 0.2
+    assert not reads_locally(cluster, 1)
+
+
+def test_grantor_does_not_campaign_during_lease() -> None:
+    """Only node 2 granted the lease, so node 3 would promise immediately if node 2 campaigned."""
+    cluster = leased_cluster()
+    cluster.block(1, 3)
+    cluster.run(LEASE_S + 0.2)
+    renew_leases(cluster)
+    cluster.isolate(1)
+    start = cluster.now
+    report_leader_down(cluster, 2)
+    while cluster.now - start < LEASE_S - 0.002:
+        cluster.run(0.002, step_s=0.001)
+        assert cluster.core(2).status().role is Role.FOLLOWER
+    run_until_failover(cluster)
+    assert not reads_locally(cluster, 1)
+
+
+def test_prepare_is_ignored_until_lease_expires() -> None:
+    cluster = leased_cluster()
+    promised = cluster.core(2).status().promised
+    prepare = Prepare(Ballot(promised.round + 5, NodeId(3)), Slot(0))
+    assert replies_to(cluster, prepare) == []
+    cluster.isolate(1)
+    cluster.now += LEASE_S - 0.002
+    assert replies_to(cluster, prepare) == []
+    cluster.now += 0.004
+    assert [type(reply) for reply in replies_to(cluster, prepare)] == [Promise]
+
+
+def test_stale_prepare_gets_nack_during_lease() -> None:
+    stale = Prepare(Ballot(0, NodeId(3)), Slot(0))
+    assert [type(reply) for reply in replies_to(leased_cluster(), stale)] == [Nack]
+
+
+# Leadership transfer
+
+
+@pytest.mark.parametrize("voters", [3, 5])
+def test_transfer_does_not_wait_for_lease(voters: int) -> None:
+    cluster = leased_cluster(voters)
+    ballot = cluster.core(1).status().ballot
+    start = cluster.now
+    cluster.keep_history = True
+    cluster.transfer(1, 2)
+    cluster.flush()
+    assert cluster.now == start
+    assert cluster.leaders() == [NodeId(2)]
+    prepares = [
+        e.message for h in cluster.nodes[NodeId(2)].history for e in h.messages if isinstance(e.message, Prepare)
+    ]
+    assert {prepare.transferred_from for prepare in prepares} == {ballot}
+    renew_leases(cluster, leader=2)
+    assert reads_locally(cluster, 2)
+
+
+def test_transfer_gives_up_lease() -> None:
+    cluster = leased_cluster()
+    cluster.transfer(1, 2)
+    cluster.network = [packet for packet in cluster.network if isinstance(packet.message, Transfer)]
+    cluster.deliver(0)
+    cluster.isolate(1)
+    assert run_until_failover(cluster) < 0.01
+    assert not reads_locally(cluster, 1)
+
+
+def test_only_holder_can_release_lease() -> None:
+    cluster = leased_cluster()
+    ballot = cluster.core(1).status().ballot
+    for transferred_from in (None, Ballot(ballot.round, NodeId(3)), Ballot(ballot.round + 1, NodeId(1))):
+        prepare = Prepare(Ballot(ballot.round + 1, NodeId(3)), Slot(0), transferred_from)
+        assert replies_to(cluster, prepare) == []
+        assert cluster.core(2).promised == ballot
+    cluster.checker.on_send(NodeId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
+    prepare = Prepare(Ballot(ballot.round + 1, NodeId(3)), Slot(0), ballot)
+    assert [type(reply) for reply in replies_to(cluster, prepare)] == [Promise]
+
+
+def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
+    """Otherwise the old leader could release the new leader's lease by transferring leadership."""
+    grants = LeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), restart_hold_until=0.0)
+    old, new = Ballot(1, NodeId(5)), Ballot(2, NodeId(1))
+    assert grants.grant(new, now=9.5, until=10.0)
+    assert not grants.grant(old, now=9.9, until=10.4)
+    assert grants.blocks_candidate(transferred_from=old, now=9.9)
+    assert grants.until == 10.0
+
+    cluster = leased_cluster(5)
+    cluster.isolate(5)
+    old = cluster.core(1).status().ballot
+    cluster.now += LEASE_S
+    late = Heartbeat(old, cluster.core(1).status().decided_end, 1_000, cluster.clock(1))
+    newer = Heartbeat(Ballot(old.round + 1, NodeId(2)), Slot(0), 1, cluster.clock(2))
+    for sender, heartbeat in ((2, newer), (1, late)):
+        cluster.network.clear()
+        cluster.receive(sender, 4, heartbeat)
+        (reply,) = [packet.message for packet in cluster.network if isinstance(packet.message, HeartbeatReply)]
+        assert reply.lease_s == (LEASE_S if sender == 2 else 0.0)
+    assert not any(isinstance(reply, Prepare) for reply in replies_to(cluster, Transfer(old), sender=1, to=4))
+
+
+# Restarts
+
+
+@pytest.mark.parametrize("after", [0.0, 0.2])
+def test_restarted_acceptor_waits_one_lease(after: float) -> None:
+    """Node 2, the only grantor, forgets its grant in a crash while node 3 is trying to campaign."""
+    cluster = leased_cluster()
+    cluster.block(1, 3)
+    cluster.run(1.5)
+    renew_leases(cluster)
+    cluster.now += after
+    cluster.isolate(1)
+    cluster.crash(NodeId(2))
+    cluster.restart(NodeId(2))
+    start = cluster.now
+    report_leader_down(cluster, 3)
+    while cluster.now - start < LEASE_S - 0.002:
+        cluster.run(0.002, step_s=0.001)
+        assert cluster.leaders() == [NodeId(1)]
+    run_until_failover(cluster, within_s=2.0 if not after else 0.95)
+    assert not reads_locally(cluster, 1)
+
+
+def test_transfer_does_not_shorten_wait_after_restart() -> None:
+    grants = LeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), restart_hold_until=10.0)
+    assert grants.blocks_candidate(transferred_from=None, now=9.9)
+    assert grants.grant(Ballot(3, NodeId(1)), now=9.0, until=9.5)
+    assert grants.blocks_candidate(transferred_from=Ballot(3, NodeId(1)), now=9.9)
+    assert grants.until == 10.0
+    assert not grants.blocks_candidate(transferred_from=None, now=10.0)
+
+
+def test_no_wait_after_restart_when_leases_are_disabled() -> None:
+    cluster = leased_cluster(lease_s=0.0)
+    cluster.crash(NodeId(2))
+    cluster.restart(NodeId(2))
+    assert not cluster.core(2)._lease_grants.blocks_candidate(transferred_from=None, now=cluster.clock(2))
+
+
+def test_restart_waits_for_longest_known_lease() -> None:
+    first = Configuration(1, (NodeId(1),), lease_ms=200)
+    second = Configuration(2, (NodeId(1),), lease_ms=700)
+    in_state = (EffectiveConfiguration(Slot(0), first),)
+    accepted = {
+        Slot(4): AcceptedValue(Ballot(1, NodeId(1)), second),
+        Slot(5): AcceptedValue(Ballot(1, NodeId(1)), Payload(b"x")),
+    }
+    assert DurableState(configurations=in_state).lease_s == 0.2
+    assert DurableState(configurations=in_state, accepted=accepted).lease_s == 0.7
+
+
+# Changing the lease duration
+
+
+def set_lease_duration(cluster: Cluster, lease_ms: int) -> None:
+    voters = cluster.initial_configuration.voters
+    cluster.propose_configuration(1, Configuration(2, voters, lease_ms=lease_ms))
+    cluster.flush()
+
+
+def test_disabling_leases_takes_effect_immediately() -> None:
+    cluster = leased_cluster()
+    assert reads_locally(cluster, 1)
+    set_lease_duration(cluster, 0)
+    assert not reads_locally(cluster, 1)
+    renew_leases(cluster)
+    assert not reads_locally(cluster, 1)
+
+
+def test_delayed_grant_is_capped_by_new_duration() -> None:
+    cluster = leased_cluster()
+    ballot = cluster.core(1).status().ballot
+    set_lease_duration(cluster, 0)
+    delayed_reply = HeartbeatReply(ballot, 1, cluster.clock(1), Slot(0), LEASE_S)
+    for follower in (2, 3):
+        cluster.receive(follower, 1, delayed_reply)
+    assert not reads_locally(cluster, 1)
+
+
+def test_longer_lease_takes_effect_after_alpha_slots() -> None:
+    cluster = leased_cluster(alpha=4, inflight_slots_max=4)
+    set_lease_duration(cluster, 2000)
+    renew_leases(cluster)
+    remaining_s = leader_state(cluster, 1)._lease_expiries[NodeId(2)] - cluster.clock(1)
+    assert remaining_s == pytest.approx(LEASE_S * (1 - DRIFT), abs=0.01)
+    for number in range(6):
+        cluster.propose(1, b"%d" % number)
+        cluster.flush()
+    renew_leases(cluster)
+    renew_leases(cluster)
+    remaining_s = leader_state(cluster, 1)._lease_expiries[NodeId(2)] - cluster.clock(1)
+    assert remaining_s == pytest.approx(2.0 * (1 - DRIFT), abs=0.11)
+
+
+def test_no_grant_until_new_duration_is_durable() -> None:
+    cluster = leased_cluster(alpha=1, inflight_slots_max=1)
+    lagging = NodeId(3)
+    cluster.propose_configuration(1, Configuration(2, cluster.initial_configuration.voters, lease_ms=2000))
+    while cluster.network or cluster.persist_everywhere(among=[NodeId(1), NodeId(2)]):
+        if cluster.network:
+            cluster.deliver(0)
+    cluster.propose(1, b"after it")
+    while cluster.network or cluster.persist_everywhere(among=[NodeId(1), NodeId(2)]):
+        if cluster.network:
+            cluster.deliver(0)
+    cluster.now = cluster.time_at(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
+    cluster.tick(1)
+    cluster.network = [packet for packet in cluster.network if packet.to == lagging]
+    while cluster.network and cluster.network[0].to == lagging:
+        cluster.deliver(0)
+    assert cluster.core(3).status().decided_end == 2
+    (reply,) = [packet.message for packet in cluster.network if isinstance(packet.message, HeartbeatReply)]
+    assert reply.lease_s == 0.0
+    cluster.flush()
+    renew_leases(cluster)
+    assert leader_state(cluster, 1)._lease_expiries[lagging] > cluster.clock(1) + 1.0
+
+
+# Membership changes
+
+
+def test_lease_does_not_block_holders_own_prepare() -> None:
+    """A learner grants leases too. Once it is promoted, the leader needs its promise."""
+    cluster = leased_cluster(learners=(4,))
+    leader = cluster.core(1).status()
+    learner = cluster.core(4)
+    assert learner.status().promised < leader.ballot
+    assert learner._lease_grants.until > cluster.clock(4)
+    (promise,) = replies_to(cluster, Prepare(leader.ballot, leader.decided_end), sender=1, to=4)
+    assert isinstance(promise, Promise)
+    assert promise.ballot == leader.ballot
+
+
+def test_newer_leader_gets_no_lease_until_old_one_expires() -> None:
+    cluster = leased_cluster()
+    newer = Ballot(cluster.core(1).status().ballot.round + 1, NodeId(3))
+    assert replies_to(cluster, Heartbeat(newer, Slot(0), 1, 0.0)) == [HeartbeatReply(newer, 1, 0.0, Slot(0), 0.0)]
+    assert replies_to(cluster, Prepare(newer, Slot(0))) == []
+    cluster.now += LEASE_S
+    assert replies_to(cluster, Heartbeat(newer, Slot(0), 2, 0.0)) == [HeartbeatReply(newer, 2, 0.0, Slot(0), LEASE_S)]
+    assert [type(reply) for reply in replies_to(cluster, Prepare(newer, Slot(0)))] == [Promise]
+
+
+def test_lease_blocks_prepare_even_after_accept_in_same_ballot() -> None:
+    cluster = leased_cluster()
+    newer = Ballot(cluster.core(1).status().ballot.round + 1, NodeId(3))
+    accept = Accept(newer, Slot(0), Payload(b"theirs"), Slot(0))
+    cluster.checker.proposals[accept.slot, newer] = accept.value  # forged: node 3 never ran phase 1
+    assert replies_to(cluster, accept) == [Accepted(newer, Slot(0), Slot(1))]
+    assert cluster.core(2).status().promised == newer
+    assert replies_to(cluster, Prepare(newer, Slot(0))) == []
+    cluster.now += LEASE_S
+    assert [type(reply) for reply in replies_to(cluster, Prepare(newer, Slot(0)))] == [Promise]
+
+
+def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
+    """Unaware that the voters are now 1, 4 and 5, nodes 2 and 3 elect a leader, which then needs 4 and 5 to promise."""
+    cluster = leased_cluster(spare=(4, 5), alpha=2, inflight_slots_max=2)
+    cluster.isolate(3)
+    cluster.propose_configuration(
+        1, Configuration(2, (NodeId(1), NodeId(4), NodeId(5)), lease_ms=round(LEASE_S * 1000))
+    )
+    cluster.propose(1, b"the last that 2 accepts")
+    cluster.flush()
+    cluster.isolate(2)
+    cluster.unblock(2, 3)
+    cluster.run_until(lambda: len(cluster.leaders()) == 2, within_s=5.0)
+    renew_leases(cluster)
+    cluster.heal()
+    cluster.isolate(1)
+    assert run_until_failover(cluster) >= LEASE_S * (1 - DRIFT)
+    assert not reads_locally(cluster, 1)

@@ -1,0 +1,192 @@
+"""Linearizable reads by read index: when leadership counts as confirmed, and which slots the index must cover."""
+
+import pytest
+
+from kvstore.paxos.effects import ReadFailed, ReadReady
+from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Nack, Prepare, Promise
+from kvstore.paxos.types import NotLeader
+from tests.paxos.cluster import Cluster
+from tests.paxos.harness import (
+    Harness,
+    accepted,
+    ballot,
+    config_of,
+    messages_of,
+    next_heartbeats,
+    node,
+    payload,
+    slot,
+    start_read,
+)
+
+
+def test_read_needs_heartbeat_sent_after_it() -> None:
+    leader = Harness(1)
+    leader.become_leader()
+    (before, *_) = next_heartbeats(leader)
+    read_id, heartbeat = start_read(leader)
+    assert heartbeat.read_round == before.read_round + 1
+    assert leader.ack_heartbeat(2, before).reads_ready == ()
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == (ReadReady(read_id, slot(0)),)
+    assert leader.ack_heartbeat(3, heartbeat).reads_ready == (), "reported twice"
+
+
+def test_one_heartbeat_confirms_all_pending_reads() -> None:
+    leader = Harness(1)
+    leader.become_leader()
+    next_heartbeats(leader)
+    reads = [leader.core.confirm_leadership(leader.now) for _ in range(5)]
+    (heartbeat, _) = messages_of(leader.drain(), Heartbeat)  # one per follower
+    assert [r.read_id for r in leader.ack_heartbeat(3, heartbeat).reads_ready] == reads
+
+
+def test_read_needs_quorum() -> None:
+    leader = Harness(1, (1, 2, 3, 4, 5))
+    leader.become_leader()
+    read_id, heartbeat = start_read(leader)
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == (), "duplicate reply"
+    assert leader.ack_heartbeat(3, heartbeat).reads_ready == (ReadReady(read_id, slot(0)),)
+
+
+def test_reply_for_other_ballot_is_ignored() -> None:
+    leader = Harness(1, promised=ballot(1, 1))
+    leader.become_leader()
+    _, heartbeat = start_read(leader)
+    assert leader.receive(2, HeartbeatReply(ballot(1, 1), heartbeat.read_round, 0.0, slot(0))).reads_ready == ()
+
+
+def test_pending_reads_fail_on_step_down() -> None:
+    leader = Harness(1)
+    leader.become_leader()
+    read_id, heartbeat = start_read(leader)
+    effects = leader.receive(3, Prepare(ballot(9, 3), slot(0)))
+    assert effects.reads_failed == (ReadFailed(read_id),)
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
+
+
+def test_follower_rejects_read_with_leader_hint() -> None:
+    follower = Harness(2)
+    with pytest.raises(NotLeader) as caught:
+        follower.core.confirm_leadership(0.0)
+    assert caught.value.hint is None
+    follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
+    with pytest.raises(NotLeader) as caught:
+        follower.core.confirm_leadership(0.0)
+    assert caught.value.hint == 1
+
+
+def test_read_waits_for_recovered_slots() -> None:
+    """The previous leader may already have acknowledged the writes in these slots."""
+    leader = Harness(1, promised=ballot(1, 3))
+    own_ballot = leader.campaign()
+    reported = (AcceptedEntry(slot(0), ballot(1, 3), payload("a")), AcceptedEntry(slot(1), ballot(1, 3), payload("b")))
+    leader.receive(2, Promise(own_ballot, slot(0), reported, None, slot(0), slot(0)))
+    read_id, heartbeat = start_read(leader)
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
+    leader.receive_vote(2, own_ballot, 0, 2)
+    effects = leader.receive_vote(3, own_ballot, 0, 2)
+    assert [d.value for d in effects.decided] == [payload("a"), payload("b")]
+    assert effects.reads_ready == (ReadReady(read_id, slot(2)),)
+
+
+def test_single_node_confirms_itself() -> None:
+    leader = Harness(1, (1,))
+    leader.tick()
+    leader.sync()
+    read_id = leader.core.confirm_leadership(leader.now)
+    assert leader.drain().reads_ready == (ReadReady(read_id, slot(0)),)
+
+
+def test_heartbeat_below_promise_is_rejected() -> None:
+    """A reply would let a deposed leader confirm a stale read."""
+    follower = Harness(2, promised=ballot(5, 3))
+    effects = follower.receive(1, Heartbeat(ballot(4, 1), slot(0), 1, 0.0))
+    assert [type(envelope.message) for envelope in effects.messages] == [Nack]
+
+
+def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
+    """A quorum of the old voters must not confirm a read that misses a write chosen by the new voters.
+
+    Slot 0 replaces voters 1, 2, 3 with 4, 5, 6, which then choose slot 2. Nodes 2 and 3 accepted slot 0 without
+    learning that it was decided, so they elect a leader under the old configuration.
+    """
+    cluster = Cluster((1, 2, 3), spare=(4, 5, 6), alpha=2, inflight_slots_max=2)
+    cluster.elect(1)
+    new = config_of(4, 5, 6, epoch=2)
+    cluster.propose_configuration(1, new)
+    cluster.propose(1, b"one")
+    while cluster.nodes[node(1)].applied_end < 2:
+        for n in (2, 3):
+            cluster.persist(node(n))
+        cluster.persist(node(1))
+        index = next(i for i, p in enumerate(cluster.network) if isinstance(p.message, Accept | Accepted))
+        cluster.deliver(index)
+    cluster.network.clear()
+    cluster.isolate(2)
+    cluster.isolate(3)
+    cluster.run_until(lambda: cluster.core(1).window_free > 0, within_s=0.9)
+    cluster.propose(1, b"two")
+    cluster.flush()
+    assert cluster.checker.decided_end >= 3
+    assert cluster.nodes[node(2)].applied_end == 0
+    cluster.isolate(1)
+    cluster.unblock(2, 3)
+    cluster.run_until(lambda: any(n in (2, 3) for n in cluster.leaders()), within_s=5.0)
+    leader = next(n for n in cluster.leaders() if n in (2, 3))
+    read = cluster.read(leader)
+    cluster.run(0.3)
+    assert cluster.nodes[leader].reads_ready == {}, "the new voters are unreachable"
+    cluster.heal()
+    cluster.isolate(1)
+    cluster.run_until(
+        lambda: read in (*cluster.nodes[leader].reads_ready, *cluster.nodes[leader].reads_failed), within_s=5.0
+    )
+    assert cluster.nodes[leader].reads_ready.get(read, cluster.checker.decided_end) >= 3
+
+
+def test_read_index_covers_slots_of_retired_configuration() -> None:
+    """Node 2 is the only voter of slot 2; node 1 is the only voter of all other slots.
+
+    Node 1 acknowledges slot 2, crashes before logging it, and elects itself again. A read arrives, and node 1 then
+    learns slot 2, after which it needs no confirmation from node 2. The read index must still cover that slot.
+    """
+    cluster = Cluster((1,), spare=(2,), alpha=2, inflight_slots_max=2)
+    cluster.elect(1)
+    cluster.propose_configuration(1, config_of(2, epoch=2))
+    cluster.flush()
+    cluster.propose_configuration(1, config_of(1, epoch=3, learners=(2,)))
+    cluster.run_until(lambda: cluster.core(1).window_free > 0, within_s=1.0)
+    cluster.propose(1, b"two")
+    while cluster.nodes[node(1)].applied_end < 3:
+        cluster.persist(node(2))
+        cluster.deliver()
+    cluster.pass_time(0.1)
+    while cluster.network:
+        cluster.deliver()
+    assert cluster.nodes[node(2)].applied_end == 3
+    cluster.crash(node(1))
+    cluster.restart(node(1))
+    while cluster.nodes[node(1)].applied_end < 2:
+        cluster.pass_time(0.1)
+        cluster.persist(node(1))
+    cluster.network[:] = [p for p in cluster.network if not isinstance(p.message, Prepare)]
+    read = cluster.read(1)
+    while cluster.nodes[node(1)].applied_end < 3:
+        cluster.network[:] = [p for p in cluster.network if not isinstance(p.message, Prepare)]
+        if cluster.network:
+            cluster.deliver()
+        else:
+            cluster.pass_time(0.1)
+    assert cluster.nodes[node(1)].reads_ready[read] == 3
+
+
+def test_read_index_covers_slots_from_late_promise() -> None:
+    leader = Harness(1, promised=ballot(1, 2))
+    own_ballot = leader.campaign()
+    leader.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
+    read_id, heartbeat = start_read(leader)
+    leader.receive(3, Promise(own_ballot, slot(0), (accepted(0, (1, 2), "late"),), None, slot(0), slot(0)))
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
+    leader.receive_vote(2, own_ballot, 0)
+    assert leader.receive_vote(3, own_ballot, 0).reads_ready == (ReadReady(read_id, slot(1)),)

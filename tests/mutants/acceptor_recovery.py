@@ -20,34 +20,35 @@ MUTANTS: Final = (
             "for slot in sorted(phase_one.adopted):",
             "phase_one.adopted.clear()\n    for slot in sorted(phase_one.adopted):",
         ),
-        test="tests/paxos/stories/test_healing.py::test_it_has_a_vote_in_every_slot_at_once_however_narrow_its_window",
+        test="tests/paxos/test_acceptor_recovery.py::test_all_votes_are_restored_regardless_of_window",
     ),
     Mutant(
         "ends recovery before catching up",
         Edit(AcceptorRecovery.can_finish, "decided_end >= phase_one.start_slot", "True"),
-        test="tests/paxos/stories/test_healing.py::test_voting_resumes_only_after_catch_up",
+        test="tests/paxos/test_acceptor_recovery.py::test_voting_resumes_only_after_catch_up",
     ),
     Mutant(
         "promises during recovery",
-        Edit(Follower.on_prepare, "if not self._healing.may_vote and sender != self._me:", "if False:"),
+        Edit(Follower.on_prepare, "if not self._recovery.may_vote and sender != self._node_id:", "if False:"),
     ),
     Mutant(
         "accepts during recovery",
-        Edit(Follower.on_accept, "if not self._healing.may_vote and sender != self._me:", "if False:"),
+        Edit(Follower.on_accept, "if not self._recovery.may_vote and sender != self._node_id:", "if False:"),
     ),
     Mutant(
         "acknowledges heartbeats during recovery",
-        Edit(Follower.on_heartbeat, "if not self._healing.may_vote:", "if False:"),
+        Edit(Follower.on_heartbeat, "if not self._recovery.may_vote:", "if False:"),
     ),
     Mutant(
         "votes before the recovery record is durable",
         Edit(
             AcceptorRecovery.on_persisted,
-            "self._recorded_in is not None and self._gate.is_durable(self._recorded_in)",
+            "self._final_write_id is not None and self._barrier.is_durable(self._final_write_id)",
             "True",
         ),
     ),
     Mutant(
-        "abandons recovery after a restart", Edit(LogIndex.recover, "is_amnesiac=self.is_amnesiac", "is_amnesiac=False")
+        "abandons recovery after a restart",
+        Edit(LogIndex.recover, "is_recovering=self.is_recovering", "is_recovering=False"),
     ),
 )

@@ -17,16 +17,15 @@ MUTANTS: Final = (
         "accepts below the promised ballot",
         Edit(Acceptor.accept, "if ballot < self.promised:", "if False:"),
         Edit(Follower.on_accept, "if message.ballot < self._acceptor.promised:", "if False:"),
-        test="tests/paxos/test_paxos_made_simple.py"
-        "::test_2_2_p1a_it_accepts_unless_it_has_answered_a_prepare_with_a_greater_number",
+        test="tests/paxos/test_paxos_made_simple.py::test_p1a_proposal_below_promise_is_rejected",
     ),
     Mutant(
         "does not raise the promised ballot on accept", Edit(Acceptor.accept, "if ballot > self.promised:", "if False:")
     ),
-    Mutant("does not log a promise", Edit(Acceptor.prepare, "self._gate.record(PromiseRecord(ballot))", "pass")),
+    Mutant("does not log a promise", Edit(Acceptor.prepare, "self._barrier.record(PromiseRecord(ballot))", "pass")),
     Mutant(
         "treats a vote at an older ballot as a vote at the new one",
-        Edit(Acceptor.accept, "known.ballot == ballot and not known.learned", "known.value == value"),
+        Edit(Acceptor.accept, "stored.ballot == ballot and not stored.learned", "stored.value == value"),
     ),
     Mutant(
         "logs a learned value as a vote",
@@ -39,17 +38,17 @@ MUTANTS: Final = (
     Mutant(
         "acknowledges a heartbeat below the promised ballot",
         Edit(Follower.on_heartbeat, "if message.ballot < self._acceptor.promised:", "if False:"),
-        test="tests/paxos/stories/test_reads.py::test_a_heartbeat_below_the_promise_is_rejected",
+        test="tests/paxos/test_reads.py::test_heartbeat_below_promise_is_rejected",
     ),
     Mutant(
         "omits the decided end from a promise",
         Edit(Follower.on_prepare, "decided_end=self._learner.decided_end", "decided_end=message.from_slot"),
-        test="tests/paxos/stories/test_healing.py::test_voting_resumes_only_after_catch_up",
+        test="tests/paxos/test_acceptor_recovery.py::test_voting_resumes_only_after_catch_up",
     ),
     Mutant(
         "skips a slot between promise pages",
         Edit(Acceptor.read_page, "return tuple(entries), slot", "return tuple(entries), Slot(slot + 1)"),
-        test="tests/paxos/test_acceptor.py::test_pages_cover_everything_once_in_slot_order",
+        test="tests/paxos/test_acceptor.py::test_pages_cover_all_slots_in_order",
     ),
     # Proposers
     Mutant(
@@ -59,24 +58,23 @@ MUTANTS: Final = (
     Mutant(
         "adopts the value of the lowest ballot",
         Edit(PhaseOne._adopt, "entry.ballot > best.ballot", "entry.ballot < best.ballot"),
-        test="tests/paxos/test_paxos_made_simple.py"
-        "::test_2_2_p2c_the_value_of_the_highest_numbered_proposal_among_a_majority",
+        test="tests/paxos/test_paxos_made_simple.py::test_p2c_highest_numbered_reported_value_is_proposed",
     ),
     Mutant(
         "counts a promise before its last page",
         Edit(PhaseOne.receive, "if promise.next_slot is not None:", "if False:"),
-        test="tests/paxos/test_phase_one.py::test_a_promise_counts_only_with_its_last_page",
+        test="tests/paxos/test_leader.py::test_promise_counts_after_last_page",
     ),
     Mutant(
         "treats slots decided elsewhere as empty",
         Edit(PhaseOne.receive, "max(self.start_slot, promise.decided_end, promise.first_slot)", "self.start_slot"),
-        test="tests/paxos/test_phase_one.py::test_proposing_begins_where_nobody_has_decided",
+        test="tests/paxos/test_leader.py::test_start_slot_skips_decided_slots",
     ),
     Mutant(
         "ends phase 1 one promise short of a majority",
         Edit(
             Proposer._has_enough_promises,
-            "self._configurations.quorum_everywhere(self._learner.decided_end, phase_one.promised_by)",
+            "self._configurations.is_joint_quorum(self._learner.decided_end, phase_one.promised_by)",
             "len(phase_one.promised_by) >= self._configurations.at(self._learner.decided_end).quorum_size - 1",
         ),
         Edit(
@@ -99,37 +97,43 @@ MUTANTS: Final = (
             "        self._next_slot = Slot(self.next_slot + 1)\n"
             "    entry = self.phase_one.adopted.get(self.next_slot)",
         ),
-        test="tests/paxos/test_paxos_made_simple.py::test_3_the_new_leader_of_the_example",
+        test="tests/paxos/test_paxos_made_simple.py::test_new_leader_example",
     ),
     Mutant(
         "reuses the recovered ballot after a restart",
         Edit(
             Follower._campaign,
-            "ballot = Ballot(highest.round + 1, self._me)",
-            "ballot = highest if highest.node_id == self._me else Ballot(highest.round + 1, self._me)",
+            "ballot = Ballot(highest.round + 1, self._node_id)",
+            "ballot = highest if highest.node_id == self._node_id else Ballot(highest.round + 1, self._node_id)",
         ),
-        test="tests/paxos/test_paxos_made_simple.py"
-        "::test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk",
+        test="tests/paxos/test_paxos_made_simple.py::test_chosen_value_survives_restart_of_all_nodes",
     ),
     Mutant(
         "campaigns without incrementing the round",
-        Edit(Follower._campaign, "Ballot(highest.round + 1, self._me)", "Ballot(max(1, highest.round), self._me)"),
-        test="tests/paxos/test_paxos_made_simple.py"
-        "::test_2_1_agents_may_stop_and_restart_because_they_remember_on_disk",
+        Edit(
+            Follower._campaign,
+            "Ballot(highest.round + 1, self._node_id)",
+            "Ballot(max(1, highest.round), self._node_id)",
+        ),
+        test="tests/paxos/test_paxos_made_simple.py::test_chosen_value_survives_restart_of_all_nodes",
     ),
     Mutant(
         "counts duplicate votes",
-        Edit(LeaderState.record_votes, "flight.accepted_by[sender]", "flight.accepted_by[len(flight.accepted_by)]"),
+        Edit(
+            LeaderState.record_votes, "proposal.accepted_by[sender]", "proposal.accepted_by[len(proposal.accepted_by)]"
+        ),
         Edit(
             LeaderState.record_votes,
-            "is_quorum(self._configurations.at(slot), flight.accepted_by)",
-            "len(flight.accepted_by) >= self._configurations.at(slot).quorum_size",
+            "is_quorum(self._configurations.at(slot), proposal.accepted_by)",
+            "len(proposal.accepted_by) >= self._configurations.at(slot).quorum_size",
         ),
     ),
     Mutant(
         "counts the leader's own vote before it is durable",
-        Edit(LeaderState.record_votes, "slot), flight.accepted_by)", "slot), (self._node_id, *flight.accepted_by))"),
-        test="tests/paxos/stories/test_writes.py::test_the_leaders_own_acceptance_counts_only_once_it_is_durable",
+        Edit(
+            LeaderState.record_votes, "slot), proposal.accepted_by)", "slot), (self._node_id, *proposal.accepted_by))"
+        ),
+        test="tests/paxos/test_replication.py::test_leaders_own_vote_counts_only_when_durable",
     ),
     Mutant(
         "treats the end of an Accepted range as inclusive",
@@ -137,24 +141,24 @@ MUTANTS: Final = (
         Edit(LeaderState.record_votes, "range(start, end)", "range(start, end + 1)"),
     ),
     Mutant(
-        "does not retransmit a lost Accept", Edit(Proposer._tick_leader, "member not in flight.accepted_by", "False")
+        "does not retransmit a lost Accept", Edit(Proposer._tick_leader, "member not in proposal.accepted_by", "False")
     ),
     Mutant(
         "proposes beyond the in-flight window",
         Edit(
             Proposer.window_free,
             "self._learner.decided_end + self._config.inflight_slots_max",
-            "leadership.next_slot + 1",
+            "leader_state.next_slot + 1",
         ),
     ),
     Mutant(
         "ignores the window for values recovered in phase 1",
         Edit(
             Proposer.propose_recovered_values,
-            "leadership.next_slot >= self._learner.decided_end + self._config.inflight_slots_max",
+            "leader_state.next_slot >= self._learner.decided_end + self._config.inflight_slots_max",
             "False",
         ),
-        test="tests/paxos/scenarios/test_elections.py::test_inherited_slots_respect_the_window",
+        test="tests/paxos/test_election.py::test_recovered_values_respect_window",
     ),
     Mutant(
         "does not step down after promising a higher ballot",
@@ -163,9 +167,9 @@ MUTANTS: Final = (
     # Learners
     Mutant(
         "applies a leader's decided end to a vote at a lower ballot",
-        Edit(Learner.decide_below, "(known.learned or known.ballot >= ballot)", "True"),
+        Edit(Learner.decide_below, "(stored.learned or stored.ballot >= ballot)", "True"),
     ),
-    Mutant("treats an accepted value as decided", Edit(Learner.decide_learned, " and known.learned", "")),
+    Mutant("treats an accepted value as decided", Edit(Learner.decide_learned, " and stored.learned", "")),
     Mutant(
         "sends undecided values during catch-up",
         Edit(Learner.serve_catch_up, "min(self.decided_end, start + self._config.page_entries_max)", "start + 256"),
@@ -174,8 +178,8 @@ MUTANTS: Final = (
         "decides chosen slots out of order",
         Edit(
             Proposer.decide_chosen,
-            "leadership.in_flight.get(self._learner.decided_end)",
-            "next((f for f in leadership.in_flight.values() if f.chosen), None)",
+            "leader_state.in_flight.get(self._learner.decided_end)",
+            "next((f for f in leader_state.in_flight.values() if f.chosen), None)",
         ),
     ),
     Mutant(
@@ -186,25 +190,25 @@ MUTANTS: Final = (
         "never switches the catch-up source",
         Edit(
             CatchUpScheduler._rotate_source,
-            "(others.index(self._source) + 1) % len(others)",
-            "others.index(self._source)",
+            "(peers.index(self._source) + 1) % len(peers)",
+            "peers.index(self._source)",
         ),
-        test="tests/paxos/test_catch_up.py::test_a_silent_source_is_passed_over",
+        test="tests/paxos/test_catch_up.py::test_timeout_rotates_source",
     ),
     # Configurations
     Mutant(
         "treats half of the voters as a majority",
         Edit(Configuration.quorum_size, "len(self.voters) // 2 + 1", "(len(self.voters) + 1) // 2"),
-        test="tests/paxos/test_configurations.py::test_a_quorum_is_a_majority_of_the_voters",
+        test="tests/paxos/test_membership.py::test_quorum_is_majority_of_voters",
     ),
     Mutant(
         "counts the votes of learners",
         Edit(
             LeaderState.record_votes,
-            "is_quorum(self._configurations.at(slot), flight.accepted_by)",
-            "len(flight.accepted_by) >= self._configurations.at(slot).quorum_size",
+            "is_quorum(self._configurations.at(slot), proposal.accepted_by)",
+            "len(proposal.accepted_by) >= self._configurations.at(slot).quorum_size",
         ),
-        test="tests/paxos/test_leadership.py::test_a_slot_is_chosen_by_a_quorum_of_its_voters",
+        test="tests/paxos/test_leader.py::test_slot_is_chosen_by_quorum_of_distinct_voters",
     ),
     Mutant(
         "uses a configuration before it takes effect",
@@ -213,17 +217,17 @@ MUTANTS: Final = (
             "self._configurations.at(slot)",
             "self._configurations.snapshot()[-1].configuration",
         ),
-        test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
+        test="tests/paxos/test_membership.py::test_slot_is_chosen_by_its_own_configuration",
     ),
     Mutant(
         "activates a configuration without the alpha delay",
         Edit(ConfigurationSchedule.decide, "slot + self._alpha", "slot + 1"),
-        test="tests/paxos/test_configurations.py::test_what_is_decided_in_a_slot_governs_alpha_slots_later",
+        test="tests/paxos/test_membership.py::test_configuration_takes_effect_after_alpha_slots",
     ),
     Mutant(
         "proposes before the new configuration's voters have promised",
         Edit(LeaderState.may_propose, "at(slot)", "snapshot()[0].configuration"),
-        test="tests/paxos/stories/test_membership.py::test_a_slot_is_chosen_by_the_configuration_that_governs_it",
+        test="tests/paxos/test_membership.py::test_slot_is_chosen_by_its_own_configuration",
     ),
     # Reads
     Mutant(
@@ -240,7 +244,7 @@ MUTANTS: Final = (
         "serves reads before the slots recovered in phase 1 are decided",
         Edit(LeaderState.take_confirmed_reads, "decided_end < self.phase_one.end_slot or ", ""),
         Edit(LeaderState.take_confirmed_reads, "max(self.phase_one.end_slot, ", "(0 or "),
-        test="tests/paxos/stories/test_reads.py::test_a_new_leaders_reads_wait_for_the_slots_of_its_phase_1",
+        test="tests/paxos/test_reads.py::test_read_waits_for_recovered_slots",
     ),
     Mutant(
         "returns a read index below the decided end at arrival",

@@ -39,24 +39,26 @@ MUTANTS: Final = (
     ),
     Mutant(
         "treats all pending writes as durable when the first completes",
-        Edit(DurabilityBarrier.on_persisted, "max(self._persisted, write_id)", "WriteId(self._next_write_id - 1)"),
+        Edit(
+            DurabilityBarrier.on_persisted, "max(self._durable_write_id, write_id)", "WriteId(self._next_write_id - 1)"
+        ),
     ),
     Mutant(
         "merges Accepted ranges across a gap",
-        Edit(DurabilityBarrier._coalesce_accepted, "run.end != new.start", "new.start < run.start"),
-        test="tests/paxos/test_gate.py::test_a_message_waits_for_the_write_that_carries_its_records",
+        Edit(DurabilityBarrier._coalesce_accepted, "previous.end != new.start", "new.start < previous.start"),
+        test="tests/paxos/test_durability.py::test_message_waits_for_its_write",
     ),
     Mutant(
         "merges a vote into an Accepted that waits for an earlier write",
-        Edit(DurabilityBarrier._coalesce_accepted, "last_horizon != horizon\n        or ", ""),
-        Edit(DurabilityBarrier._coalesce_accepted, "(horizon, Envelope(", "(last_horizon, Envelope("),
+        Edit(DurabilityBarrier._coalesce_accepted, "last_write_id != write_id\n        or ", ""),
+        Edit(DurabilityBarrier._coalesce_accepted, "(write_id, Envelope(", "(last_write_id, Envelope("),
     ),
     Mutant(
         "treats a write as durable when it starts",
         Edit(
             Replica.run_iteration,
             "yield Commit(write)",
-            "self._paxos.persisted(write.write_id, now)\n                yield Commit(write)",
+            "self._paxos.on_persisted(write.write_id, now)\n                yield Commit(write)",
         ),
     ),
     Mutant(
@@ -66,28 +68,28 @@ MUTANTS: Final = (
     # Crash recovery
     Mutant(
         "does not recover promise records",
-        Edit(LogIndex.add, "if row.is_vote and", "if row.is_vote and row.slot is not None and"),
-        test="tests/paxos/scenarios/test_agreement.py::test_a_promise_without_any_vote_survives_a_restart",
+        Edit(LogIndex.add, "if row.implies_promise and", "if row.implies_promise and row.slot is not None and"),
+        test="tests/paxos/test_agreement.py::test_promise_without_votes_survives_restart",
     ),
     Mutant(
         "recovers the ballot of a learned value as a promise",
-        Edit(LogIndex.add, "if row.is_vote and", "if"),
-        test="tests/storage/test_contract.py::test_accepting_promises_and_learning_does_not",
+        Edit(LogIndex.add, "if row.implies_promise and", "if"),
+        test="tests/storage/test_contract.py::test_accept_raises_promise_but_learn_does_not",
     ),
     Mutant(
         "recovers the oldest record of a slot",
         Edit(LogIndex.add, "self.slots.set(", "self.slots.get(row.slot) or self.slots.set("),
-        test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
+        test="tests/storage/test_contract.py::test_latest_record_of_slot_wins",
     ),
     Mutant(
         "recovers a vote as a learned value",
         Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=True"),
-        test="tests/storage/test_contract.py::test_what_was_appended_is_there_after_a_restart",
+        test="tests/storage/test_contract.py::test_records_survive_restart",
     ),
     Mutant(
         "recovers a learned value as a vote",
         Edit(LogIndex.recover, "learned=row.kind == LEARN", "learned=False"),
-        test="tests/storage/test_contract.py::test_the_newest_record_of_a_slot_counts",
+        test="tests/storage/test_contract.py::test_latest_record_of_slot_wins",
     ),
     Mutant(
         "treats all recovered slots as decided",
@@ -99,11 +101,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "discards the recovered promise",
-        Edit(Paxos.__init__, "Gate(durable_promise=recovered.promised)", "Gate(durable_promise=ZERO_BALLOT)"),
+        Edit(
+            Paxos.__init__,
+            "DurabilityBarrier(durable_promise=recovered.promised)",
+            "DurabilityBarrier(durable_promise=ZERO_BALLOT)",
+        ),
         Edit(Paxos.__init__, " promised=recovered.promised", " promised=ZERO_BALLOT"),
-        Edit(Paxos.check_invariants, "known.learned or known.ballot <= acceptor.promised", "True"),
-        test="tests/paxos/test_paxos_made_simple.py"
-        "::test_2_2_p1a_it_accepts_unless_it_has_answered_a_prepare_with_a_greater_number",
+        Edit(Paxos.check_invariants, "stored.learned or stored.ballot <= acceptor.promised", "True"),
+        test="tests/paxos/test_paxos_made_simple.py::test_p1a_proposal_below_promise_is_rejected",
     ),
     Mutant("commits the applied index without the sessions", Edit(Store.commit, "self._sessions.flush()", "pass")),
     Mutant("commits the applied index without the rows", Edit(Store.commit, "self._revisions.flush()", "pass")),

@@ -1,1 +1,1 @@
-"""A replicated key-value store on Multi-Paxos. ``docs/architecture.md`` has an order to read it in."""
+"""A replicated key-value store that uses Multi-Paxos and serves the etcd v3 API."""

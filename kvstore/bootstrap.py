@@ -28,41 +28,30 @@ from kvstore.storage.interface import AcceptorLog, ClusterInfo, RecoveredLog
 from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log
 
-__all__ = [
-    "SnapshotNeeded",
-    "is_state_marked_corrupt",
-    "load_configurations",
-    "mark_log_rolled_back",
-    "mark_state_corrupt",
-    "open_log",
-    "open_store",
-    "recover_replica",
-]
-
 logger = logging.getLogger(__name__)
 
-
 _PAGE_BYTES: Final = 1 << 20
+# Marker files that make the next start replace a database. Their names are part of the on-disk format.
 _CORRUPT_STATE_MARKER: Final = "state-damaged"
-"""A file that says: do not use this state again."""
 _LOG_ROLLBACK_MARKER: Final = "log-put-back"
-"""The same of the log, and why."""
 
 
 class SnapshotNeeded(Exception):
     """The state ends before the log begins, so only a peer has the slots in between."""
 
     def __init__(self, *, applied_end: Slot, first_slot: Slot) -> None:
-        super().__init__(
-            f"the state ends at slot {applied_end} and the log begins at {first_slot}: this node needs a snapshot"
-        )
+        super().__init__(f"state.db ends at slot {applied_end}, but the log starts at slot {first_slot}")
         self.first_slot = first_slot
 
 
 def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], lease_ms: int) -> SqliteAcceptorLog:
-    """The log of this node; where it is damaged, one that is begun anew and does not vote yet (L11).
+    """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
-    Raises StorageError: LogLost where there is nobody else to ask, or nothing says who this node is.
+    A node with a reset log does not vote until acceptor recovery completes (the Log integrity invariant).
+
+    Raises:
+        UnrecoverableLog: If the log needs a reset, but the node has no peers or has lost its identity too.
+        StorageError: If the directory is unusable, or belongs to another node or cluster.
     """
     marker = directory / _LOG_ROLLBACK_MARKER
     try:
@@ -74,31 +63,29 @@ def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], l
         if not error.is_corruption:
             raise
         if len(peers) == 1:
-            reason, remedy = "nobody else knows what it voted for", "restore a backup: kv-admin restore"
+            reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
         if not reset_log(directory, node_id=node_id):
-            reason, remedy = "nothing in it says who this node was", "let the others go on without it"
+            reason, remedy = "the node's identity is lost too", "run the cluster without this node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
         with translate_os_errors(marker):
             marker.unlink(missing_ok=True)
-        logger.error("%s", error)
         logger.error(
-            "the log is begun anew, the old one is kept as acceptor.db.damaged: this node serves reads, and votes "
-            "again by itself once all of the others (%s) run and have told it what it may have voted for",
-            ", ".join(f"node {peer}" for peer in peers if peer != node_id),
+            "reset the acceptor log; this node serves reads, but does not vote until all peers have responded",
+            extra={"reason": error, "peers": sorted(set(peers) - {node_id}), "old_file": "acceptor.db.damaged"},
         )
     return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
 
 
 def mark_log_rolled_back(directory: Path, reason: str) -> None:
-    """The log in there is an old copy (L11): the next start begins another one."""
+    """Durably mark the acceptor log as an outdated copy, so that the next start resets it."""
     with translate_os_errors(directory / _LOG_ROLLBACK_MARKER):
         (directory / _LOG_ROLLBACK_MARKER).write_text(reason)
         sync_directory(directory)
 
 
 def mark_state_corrupt(directory: Path) -> None:
-    """The state in there was found damaged: the next start makes it anew."""
+    """Durably mark the state database as corrupt, so that the next start rebuilds it."""
     with translate_os_errors(directory / _CORRUPT_STATE_MARKER):
         (directory / _CORRUPT_STATE_MARKER).touch(mode=0o600)
         sync_directory(directory)
@@ -110,10 +97,11 @@ def is_state_marked_corrupt(directory: Path) -> bool:
 
 
 def open_store(log: SqliteAcceptorLog, *, has_peers: bool) -> tuple[sqlite3.Connection, Store]:
-    """The state beside ``log``; where it is damaged, an empty one, which the log or a snapshot fills.
+    """Open the state database. If it is corrupt, replace it with an empty one for the log or a snapshot to fill.
 
-    Raises StateFailed where nobody else has what is in it, neither the log from its first slot on nor another node;
-    DirectoryUnusable.
+    Raises:
+        StateFailed: If the database is corrupt, the log is truncated and there is no peer to rebuild from.
+        DirectoryUnusable: If the corrupt file cannot be moved aside.
     """
     state = log.directory.state
     marker = state.with_name(_CORRUPT_STATE_MARKER)
@@ -121,15 +109,16 @@ def open_store(log: SqliteAcceptorLog, *, has_peers: bool) -> tuple[sqlite3.Conn
     try:
         if not marker.exists():
             return _load_store(state)
-        corruption = StateCorrupt("that was found before this start")
+        corruption = StateCorrupt("it was quarantined before this start")
     except StateCorrupt as error:
         corruption = error
     if first_slot > 0 and not has_peers:
-        raise StateFailed(f"{corruption}, and nobody else has it; restore a backup: kv-admin restore") from corruption
-    logger.error("%s; it is made anew, the old one is kept as %s.damaged", corruption, state.name)
+        raise StateFailed(f"{corruption}; no peer has a copy, so restore a backup: kv-admin restore") from corruption
+    old_file = state.with_name(f"{state.name}.damaged")
+    logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name})
     with translate_os_errors(state):
         if state.exists():
-            state.rename(state.with_name(f"{state.name}.damaged"))
+            state.rename(old_file)
         for suffix in ("-wal", "-shm"):
             state.with_name(state.name + suffix).unlink(missing_ok=True)
         marker.unlink(missing_ok=True)
@@ -161,7 +150,7 @@ def recover_replica(
     """Build a replica from its acceptor log and its state.
 
     Args:
-        log: The open log of a formed cluster. It is truncated if the state is ahead of it.
+        log: The open log of a bootstrapped cluster. It is truncated if the state is ahead of it.
         store: The open state machine.
         paxos_config: Consensus settings. The node id and alpha are taken from the log.
         replica_config: Replica settings. The node id and incarnation are taken from the log.
@@ -174,7 +163,7 @@ def recover_replica(
         SnapshotNeeded: If slots are missing between the state and the log. Install a snapshot and call again.
     """
     identity, cluster = log.identity, log.cluster_info
-    assert cluster is not None, "a replica exists only in a formed cluster"
+    assert cluster is not None, "the cluster is not bootstrapped"
     recovered = _reconcile(log, store)
     if not store.configurations():
         first = EffectiveConfiguration(Slot(0), initial or _initial_configuration(cluster))
@@ -203,7 +192,7 @@ def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:
     configurations = []
     for from_slot, encoded in store.configurations():
         configuration = decode_value(encoded)
-        assert isinstance(configuration, Configuration), f"slot {from_slot} is governed by {configuration}"
+        assert isinstance(configuration, Configuration), f"invalid configuration at slot {from_slot}: {configuration}"
         configurations.append(EffectiveConfiguration(Slot(from_slot), configuration))
     return tuple(configurations)
 
@@ -214,10 +203,10 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     recovered = log.recover(from_slot=applied_end)
     if recovered.first_slot > applied_end:
         raise SnapshotNeeded(applied_end=applied_end, first_slot=recovered.first_slot)
-    # Agreement: a value accepted here in a slot that a snapshot supplied may never have been chosen.
+    # The Agreement invariant: a value accepted here in a slot that a snapshot supplied may never have been chosen.
     first_slot = max(recovered.first_slot, store.installed_end)
     if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
-        store.checkpoint()  # Safe truncation
+        store.checkpoint()  # the Safe truncation invariant
         first_slot = max(first_slot, store.durable_end)
     if first_slot == recovered.first_slot:
         return recovered
@@ -241,4 +230,4 @@ def _initial_configuration(cluster: ClusterInfo) -> Configuration:
 
 
 def _encode_configurations(configurations: Sequence[EffectiveConfiguration]) -> list[tuple[int, bytes]]:
-    return [(one.from_slot, encode_value(one.configuration)) for one in configurations]
+    return [(entry.from_slot, encode_value(entry.configuration)) for entry in configurations]

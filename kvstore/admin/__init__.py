@@ -1,1 +1,1 @@
-"""kv-admin: looks into data directories, makes new ones from backups, and repairs what can be repaired."""
+"""The operations behind `kv-admin`: verify, inspect, restore and rebuild data directories."""

@@ -1,1 +1,1 @@
-"""A node as a process, and the commands for operators. Start at ``assembly``, then ``node``."""
+"""The running node. `server` starts and stops its components; `node` drives the replica on the event loop."""

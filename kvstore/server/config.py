@@ -1,4 +1,4 @@
-"""What a node is told when it starts, by flags, ``KV_…`` variables and a TOML file: checked before anything runs."""
+"""Node configuration: parses and validates the settings from flags, environment variables and a TOML file."""
 
 import re
 import socket
@@ -15,15 +15,11 @@ from kvstore.paxos.types import NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 
-__all__ = ["Address", "ConfigError", "ServerConfig", "load_toml", "parse_peers", "parse_retention"]
-
 DEFAULT_PEER_PORT = 2380
 NODE_ID_MAX = 2**31 - 1
 LOG_RETENTION_SLOTS_MIN = 100
 DISK_FREE_MIN_MIB = 64
-DEFAULT_RETENTION = {"periodic": "1h", "revision": "1000000"}
-"""What ``--auto-compaction-retention`` is, by mode, where nothing else is said."""
-
+DEFAULT_RETENTION = {"periodic": "1h", "revision": "1000000"}  # by auto-compaction mode
 QUOTA_BYTES = 8 << 30
 WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_MIN_S = 0.1
@@ -32,17 +28,19 @@ _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 
 
 class ConfigError(Exception):
-    """One clear line, naming both values where two disagree. The process exits with status 2, nothing touched."""
+    """A setting is invalid. The command prints the one-line message and exits with status 2."""
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
+    """A TCP address. An IPv6 host keeps its brackets."""
+
     host: str
     port: int
 
     @classmethod
     def parse(cls, text: str, *, flag: str) -> "Address":
-        """``HOST:PORT`` or ``[IPV6]:PORT``."""
+        """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` that names `flag`."""
         match = re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[^:\s\[\]]+):(\d{1,5})", text.strip())
         if not match or not 0 < int(match[2]) < 65536:
             raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
@@ -53,7 +51,7 @@ class Address:
 
 
 def parse_peers(text: str) -> dict[NodeId, Address]:
-    """``1=HOST:PORT,2=HOST:PORT``, in the order of the ids."""
+    """Parse `1=HOST:PORT,2=HOST:PORT` into addresses sorted by node id, or raise `ConfigError`."""
     peers: dict[NodeId, Address] = {}
     for part in filter(None, (p.strip() for p in text.split(","))):
         number, equals, address = part.partition("=")
@@ -61,7 +59,7 @@ def parse_peers(text: str) -> dict[NodeId, Address]:
             raise ConfigError(f"--peers: {part!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
         node_id = NodeId(int(number))
         if node_id in peers:
-            raise ConfigError(f"--peers: node {node_id} is named twice, as {peers[node_id]} and as {address}")
+            raise ConfigError(f"--peers: node {node_id} is listed twice, as {peers[node_id]} and as {address}")
         peers[node_id] = Address.parse(address, flag="--peers")
     by_address: dict[Address, NodeId] = {}
     for node_id, peer in peers.items():
@@ -69,14 +67,16 @@ def parse_peers(text: str) -> dict[NodeId, Address]:
             raise ConfigError(f"--peers: nodes {by_address[peer]} and {node_id} have the same address, {peer}")
         by_address[peer] = node_id
     if not peers:
-        raise ConfigError("--peers: no node is named; write for example 1=127.0.0.1:2380")
+        raise ConfigError("--peers lists no nodes; expected a value such as 1=127.0.0.1:2380")
     return dict(sorted(peers.items()))
 
 
 def parse_retention(mode: str, retention: str) -> HistoryRetention:
-    """etcd's two settings: a duration as Go writes it (``1h30m``; a bare number means hours), or a number of revisions.
+    """Parse etcd's auto-compaction settings, or raise `ConfigError`.
 
-    0 keeps everything.
+    Args:
+        mode: `periodic` or `revision`.
+        retention: A duration (a bare number means hours) or a number of revisions. 0 keeps all history.
     """
     if mode == "revision":
         if not retention.isdigit():
@@ -88,7 +88,7 @@ def parse_retention(mode: str, retention: str) -> HistoryRetention:
 
 
 def parse_duration(text: str, *, flag: str) -> float:
-    """Seconds, from a duration as Go writes it (``1h30m``)."""
+    """Convert a Go-style duration such as `1h30m` to seconds, or raise a `ConfigError` that names `flag`."""
     parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s)", text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
         raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
@@ -96,7 +96,7 @@ def parse_duration(text: str, *, flag: str) -> float:
 
 
 def load_toml(path: Path) -> dict[str, Any]:
-    """The settings of a configuration file: the long flags' names, with dashes or underscores."""
+    """Read a configuration file, or raise `ConfigError`. Keys are long flag names, with dashes or underscores."""
     try:
         settings = tomllib.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
@@ -111,32 +111,26 @@ def load_toml(path: Path) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerConfig:
+    """The validated settings of one node. `kv-server --help` describes the corresponding flags."""
+
     node_id: NodeId
-    peers: dict[NodeId, Address]
+    peers: dict[NodeId, Address]  # includes this node
     listen_client: Address
     listen_peer: Address
-    advertise_client: str
-    """URLs, separated by commas."""
+    advertise_client: str  # comma-separated URLs
     data_dir: Path
     heartbeat_ms: int
     election_timeout_ms: int
-    name: str = ""
-    """For people; empty: after the node's number."""
+    name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
-    cluster_token: str = ""
-    """Nodes that were told different ones form no cluster."""
-    lease_ms: int = 0
-    """0: reads are confirmed by a quorum."""
+    cluster_token: str = ""  # must be equal on all nodes
+    lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
     log_retention_slots: int = LOG_SLOTS_MAX
     log_retention_mib: int = LOG_BYTES_MAX >> 20
     auto_compaction: HistoryRetention = RETAIN_ALL
-    """What clients can read of the past."""
-    quota_bytes: int | None = None
-    """How large the state may become."""
+    quota_bytes: int | None = None  # size limit of the state database
     disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
-    """With less room on its disk, a node raises the NOSPACE alarm."""
     watch_progress_s: float = PROGRESS_INTERVAL_S
-    """How often quiet watches are told how far they are."""
 
     @property
     def advertise_peer(self) -> Address:
@@ -148,12 +142,12 @@ class ServerConfig:
     def build(
         cls,
         *,
-        node_id: int | None,
-        peers: str | None,
-        listen_client: str | None,
-        listen_peer: str | None,
-        advertise_client: str | None,
-        data_dir: str | None,
+        node_id: int | None = None,
+        peers: str | None = None,
+        listen_client: str | None = None,
+        listen_peer: str | None = None,
+        advertise_client: str | None = None,
+        data_dir: str | None = None,
         heartbeat_ms: int,
         election_timeout_ms: int,
         read_mode: str = "quorum",
@@ -165,22 +159,27 @@ class ServerConfig:
         disk_free_min_mib: int = DISK_FREE_MIN_MIB,
         watch_progress_interval: str = WATCH_PROGRESS_INTERVAL,
     ) -> "ServerConfig":
-        """Fills in what was not said. Raises ConfigError."""
+        """Validate the values of the `kv-server` flags of the same names, and fill in defaults.
+
+        Raises:
+            ConfigError: If a value is invalid or two values conflict.
+        """
         if peers is None:
             if node_id is not None and node_id != 1:
-                raise ConfigError(f"--id {node_id} needs --peers, which names every node of the cluster and this one")
+                raise ConfigError(f"--id {node_id} needs --peers, listing every node including this one")
             peers = f"1=127.0.0.1:{DEFAULT_PEER_PORT}"
             node_id = 1
         members = parse_peers(peers)
+        member_ids = ", ".join(map(str, members))
         if node_id is None:
-            raise ConfigError(f"--peers names the nodes {_format_ids(members)}; --id must say which of them this is")
+            raise ConfigError(f"--peers lists nodes {member_ids}; select this node with --id")
         own_id = NodeId(node_id)
         if own_id not in members:
-            raise ConfigError(f"--id {node_id} is not in --peers, which names the nodes {_format_ids(members)}")
+            raise ConfigError(f"--id {node_id} is not in --peers, which lists nodes {member_ids}")
         own = members[own_id]
         if listen_client is None:
             if own.port == 1:
-                raise ConfigError(f"--listen-client is needed: no port lies below the peer port {own.port}")
+                raise ConfigError("--listen-client is required with peer port 1, as it defaults to the port below")
             client = Address(own.host, own.port - 1)
         else:
             client = Address.parse(listen_client, flag="--listen-client")
@@ -244,7 +243,3 @@ def _default_host() -> str:
             host: str = probe.getsockname()[0]
             return host if family == socket.AF_INET else f"[{host}]"
     return "127.0.0.1"
-
-
-def _format_ids(peers: Mapping[NodeId, Address]) -> str:
-    return ", ".join(str(node_id) for node_id in peers)

@@ -1,12 +1,10 @@
-"""A disk that fills: writes are refused long before a commit meets its end.
+"""Disk space monitoring: reject writes well before the disk is full.
 
-When less than a minimum is free, the node raises the NOSPACE alarm through the log. From then on every replica refuses
-what grows, by what was replicated and never by its own disk; reads, deletes and compaction go on. When there is room
-again, the alarm ends.
+When free space falls below a minimum, the node replicates a NOSPACE alarm. While the alarm is active, every replica
+rejects writes that add data, regardless of its own disk. Reads, deletes and compaction continue.
 
-If a commit finds no room all the same, its transaction has rolled back and the log is as it was. A small reserve, a
-file that was allocated before, is given up then, and the same write tried once. If that fails too, the process ends;
-the next one waits until there is room before it touches anything, so that nobody restarts it in vain.
+If a log commit still hits a full disk, it rolls back; the node deletes a preallocated reserve file and retries once.
+If that fails too, the process exits. The next start waits for free space, which avoids a crash loop.
 """
 
 import asyncio
@@ -21,19 +19,16 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
 from kvstore.api import ApiError
 from kvstore.server.node import Node
 
-__all__ = ["DiskSpaceMonitor"]
-
 logger = logging.getLogger(__name__)
 
 _RESERVE_BYTES: Final = 2 << 20
-_START_BYTES: Final = 2 * _RESERVE_BYTES
+_STARTUP_FREE_BYTES: Final = 2 * _RESERVE_BYTES
 _POLL_INTERVAL_S: Final = 1.0
-_HYSTERESIS: Final = 1.5
-"""How many times the minimum must be free before the alarm ends: it shall not come and go."""
+_HYSTERESIS: Final = 1.5  # the alarm clears at this multiple of the minimum, so that it does not flap
 
 
 class DiskSpaceMonitor:
-    """Of the file system that has ``directory``."""
+    """Keeps the NOSPACE alarm active while the file system of `directory` has less than `free_min_bytes` free."""
 
     def __init__(self, directory: Path, *, free_min_bytes: int) -> None:
         self._directory = directory
@@ -42,60 +37,59 @@ class DiskSpaceMonitor:
 
     @property
     def free_bytes(self) -> int:
+        """Bytes available to an unprivileged process."""
         status = os.statvfs(self._directory)
         return status.f_bavail * status.f_frsize
 
     async def wait_for_space(self) -> None:
-        """Returns when a node can start here."""
-        if self.free_bytes >= _START_BYTES or self.release_reserve():
+        """Wait until there is enough free space to start a node."""
+        if self.free_bytes >= _STARTUP_FREE_BYTES or self.release_reserve():
             return
-        logger.warning(
-            "waits until there is room on the disk of %s: %d bytes are free", self._directory, self.free_bytes
-        )
-        while self.free_bytes < _START_BYTES:  # noqa: ASYNC110  disks send no events
+        logger.warning("waiting for free disk space", extra={"path": self._directory, "free_bytes": self.free_bytes})
+        while self.free_bytes < _STARTUP_FREE_BYTES:  # noqa: ASYNC110  there is no event to wait for
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     def release_reserve(self) -> bool:
-        """Gives the reserve up. False where there is none."""
+        """Delete the reserve file, and return whether it existed."""
         try:
             self._reserve.unlink()
         except FileNotFoundError:
             return False
-        logger.warning(
-            "the disk of %s is full: %d bytes that were kept for this are free now", self._directory, _RESERVE_BYTES
-        )
+        logger.warning("disk full; deleted the reserve file", extra={"path": self._reserve, "bytes": _RESERVE_BYTES})
         return True
 
     async def run(self, node: Node, *, node_id: int, is_within_quota: bool) -> None:
-        """Raises the alarm and ends it, as long as it is not cancelled.
+        """Raise and clear the alarm until cancelled. An alarm caused by the backend quota is left to the operator.
 
-        ``is_within_quota``: an alarm from before this start was not about the state's own size.
+        Args:
+            node: The running node.
+            node_id: Member id for the alarm.
+            is_within_quota: Whether the database is within its quota, so that an existing alarm is due to the disk.
         """
         alarm = AlarmMember(memberID=node_id, alarm=NOSPACE)
         is_disk_alarm = is_within_quota
         while True:
             free_bytes, is_raised = self.free_bytes, alarm in node.store.alarms()
-            is_disk_alarm = is_disk_alarm and is_raised  # the next one may be about the state's own size
+            is_disk_alarm = is_disk_alarm and is_raised  # the next alarm may be due to the quota
             if free_bytes < self._free_min_bytes and not is_raised:
-                logger.warning("only %d bytes are free: the cluster refuses what grows (NOSPACE)", free_bytes)
+                logger.warning("low disk space; raising the NOSPACE alarm", extra={"free_bytes": free_bytes})
                 is_disk_alarm = True
-                await self._set_alarm(node, AlarmRequest.ACTIVATE, node_id)
+                await self._update_alarm(node, AlarmRequest.ACTIVATE, node_id)
             elif free_bytes > _HYSTERESIS * self._free_min_bytes:
                 self._allocate_reserve()
                 if is_raised and is_disk_alarm:
-                    logger.info("%d bytes are free again: the alarm ends", free_bytes)
-                    await self._set_alarm(node, AlarmRequest.DEACTIVATE, node_id)
+                    logger.info("disk space recovered; clearing the NOSPACE alarm", extra={"free_bytes": free_bytes})
+                    await self._update_alarm(node, AlarmRequest.DEACTIVATE, node_id)
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _set_alarm(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
-        """Or not: the next look tries again."""
+    async def _update_alarm(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
         try:
             await node.write(Entry(alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE)))
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                raise  # the write said what became of it in place of the cancellation
-            logger.debug("could not change the alarm yet: %s", error)
+                raise  # a cancelled write reports its outcome in place of the cancellation
+            logger.debug("alarm update failed; will retry", extra={"reason": error})
 
     def _allocate_reserve(self) -> None:
         if self._reserve.exists():
@@ -108,4 +102,4 @@ class DiskSpaceMonitor:
                 os.close(fd)
         except OSError as error:
             self._reserve.unlink(missing_ok=True)
-            logger.warning("cannot keep a reserve in %s: %s", self._directory, error.strerror)
+            logger.warning("cannot allocate the reserve file", extra={"path": self._reserve, "reason": error.strerror})

@@ -1,17 +1,12 @@
-"""Answers that somebody awaits, by the tickets under which they will come.
+"""The node loop: the asyncio driver of the sans-I/O `Replica`, and the node's Prometheus metrics.
 
-Who wants to be told of something, until they stop it.
+One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is
+needed. The loop performs each iteration's steps (send, commit, respond) in the order that the replica yields them.
+Any exception is fatal, because a replica in an unknown state must not vote.
 
-The node loop: the one task that owns the replica. It adds queues, futures and the disk; it decides nothing.
-
-Everything that comes from outside (messages, hints about links, the clock) waits in the inbox while a turn runs, so no
-lock is needed. A turn's steps are performed in the order in which the replica gives them.
-
-The commit runs inline in the loop: measured on this path, a thread of its own costs a context switch and two hand-overs
-of the interpreter lock per commit, and starves beside a busy loop. When a turn has sent or answered something the loop
-runs once, so that it is on its way while the disk or the state keep this node busy. A disk that stalls therefore stalls
-the heartbeats too: a leader that cannot write does not look healthy. Whatever goes wrong in here ends the process (a
-wrong replica must stop, not vote).
+Log commits block the event loop on purpose. A commit thread costs a context switch and two GIL transfers per commit,
+and starves next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
+write is replaced. The task yields after sending or responding, so that the data is in flight during the next commit.
 """
 
 import asyncio
@@ -19,14 +14,17 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from io import BufferedReader
-from typing import Generic, ParamSpec, Protocol, TypeVar, assert_never
+from typing import Generic, TypeVar, assert_never
 
 from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from kvstore.api.backend import ConfiguredMember, HeaderFields, NodeStatus, SessionSink
 from kvstore.api.base import yield_to_requests
@@ -71,16 +69,25 @@ from kvstore.replica.writes import Overloaded
 from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import PutBatchResult, Rejection, Result
+from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DiskFull, StorageError
-from kvstore.storage.interface import AcceptorLog
+from kvstore.transport.transport import PeerTransport
 
-__all__ = ["Node", "PeerSender", "_Callbacks", "_PendingRequests", "monotonic_clock"]
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+_LOG_PAGE_BYTES_MAX = 1 << 20
+_APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that gRPC's threads get the GIL
+_GATHER_PASSES_MAX = 16
+_GATHER_ENTRIES_MAX = 512
+_INBOX_MAX = 65536
+_BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
+_ELECTION_GRACE_TIMEOUTS = 3  # etcd ends require-leader streams after as many election timeouts
+
 
 class _PendingRequests(Generic[T]):
-    """An answer to a ticket for which nobody waits, or waits any more, is dropped."""
+    """Futures by request id. A result that has no waiter is dropped."""
 
     def __init__(self) -> None:
         self._futures: dict[int, asyncio.Future[T]] = {}
@@ -111,37 +118,22 @@ class _PendingRequests(Generic[T]):
         return len(self._futures)
 
 
-P = ParamSpec("P")
-
-
-class _Callbacks(Generic[P]):
+class _Callbacks:
     def __init__(self) -> None:
-        self._listening: dict[object, Callable[P, None]] = {}
+        self._callbacks: dict[object, Callable[[], None]] = {}
 
-    def add(self, listener: Callable[P, None]) -> Callable[[], None]:
-        """``listener`` is called until the returned function is."""
+    def add(self, callback: Callable[[], None]) -> Callable[[], None]:
         key = object()
-        self._listening[key] = listener
+        self._callbacks[key] = callback
 
-        def stop() -> None:
-            self._listening.pop(key, None)
+        def unsubscribe() -> None:
+            self._callbacks.pop(key, None)
 
-        return stop
+        return unsubscribe
 
-    def notify(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        for listener in list(self._listening.values()):
-            listener(*args, **kwargs)
-
-
-logger = logging.getLogger(__name__)
-
-_LOG_PAGE_BYTES_MAX = 1 << 20
-_APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that gRPC's threads get the interpreter lock
-_GATHER_PASSES_MAX = 16
-_GATHER_ENTRIES_MAX = 512
-_INBOX_MAX = 65536
-_BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
-_ELECTION_GRACE_TIMEOUTS = 3  # etcd ends require-leader streams after as many election timeouts
+    def notify(self) -> None:
+        for callback in list(self._callbacks.values()):
+            callback()
 
 
 def monotonic_clock() -> float:
@@ -152,56 +144,45 @@ def monotonic_clock() -> float:
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
-class PeerSender(Protocol):
-    """Sends towards other nodes: never blocks, may drop."""
-
-    def send(self, to: NodeId, message: Message | ReplicaMessage) -> None: ...
-
-
 class Node:
-    """Run a replica on the event loop. The API calls it as a `ReplicaPort`, where those methods are documented.
+    """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which has the full contracts.
 
     Args:
         replica: The recovered replica.
-        log: Its acceptor log, which belongs to a formed cluster.
-        peers: Carries messages to other nodes.
-        copies: Makes copies of the state database, for snapshots and backups.
-        clock: Returns monotonic time in seconds.
+        log: The replica's acceptor log.
+        transport: Carries messages to other nodes.
         free_space: Called when the disk is full; returns whether it freed any space.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
 
     Attributes:
         corruption: Why the node is quarantined, or None if it is not.
+        dropped_messages: Number of peer messages dropped because the inbox was full.
     """
 
     def __init__(
         self,
         replica: Replica,
-        log: AcceptorLog,
-        peers: PeerSender,
-        snapshotter: Snapshotter,
+        log: SqliteAcceptorLog,
+        transport: PeerTransport,
         *,
-        clock: Callable[[], float],
         free_space: Callable[[], bool],
         election_timeout_s: float = 1.0,
     ) -> None:
-        assert log.cluster_info is not None, "a node runs only in a formed cluster"
-        self._replica = replica
+        assert log.cluster_info is not None, "the cluster is not bootstrapped"
+        self.replica = replica
         self.store = replica.store
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
-        self._snapshotter = snapshotter
+        self._snapshotter = Snapshotter(log.directory.state)
         self._free_space = free_space
         self._log = log
-        self._peers = peers
-        self._clock = clock
+        self._transport = transport
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
-        self._leaderless_since: float | None = clock()
+        self._leaderless_since: float | None = monotonic_clock()
         self._backups = asyncio.Semaphore(_BACKUPS_MAX)
         self._inbox: deque[Callable[[float], None]] = deque()
         self._has_work = asyncio.Event()
         self.dropped_messages = 0
-        """Messages of peers that were not taken in, because too many waited for a turn."""
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
@@ -214,46 +195,47 @@ class Node:
         self._applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
-        self._on_leadership: _Callbacks[()] = _Callbacks()
-        self._on_applied: _Callbacks[()] = _Callbacks()
+        self._on_leadership = _Callbacks()
+        self._on_applied = _Callbacks()
         self._write_capacity = asyncio.Event()
         self._snapshot_offer: asyncio.Future[NodeId] | None = None
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
         self._alarm_decided = asyncio.Event()
 
-    @property
-    def replica(self) -> Replica:
-        return self._replica
-
-    # From the network
+    # Peer events
 
     def receive(self, sender: NodeId, messages: Sequence[Message | ReplicaMessage]) -> None:
+        """Queue a peer's messages for the next iteration, or drop them if the inbox is full."""
         if len(self._inbox) > _INBOX_MAX:
-            self.dropped_messages += len(messages)  # as a network may; turns are behind
+            self.dropped_messages += len(messages)  # Paxos tolerates message loss
             return
         for message in messages:
-            if not self._replica.is_redundant(message):  # a vote that the quorum did not need: no reason for a turn
-                self._post(lambda now, m=message: self._replica.receive(sender, m, now))  # type: ignore[misc]
+            if not self.replica.is_redundant(message):  # a vote beyond the quorum is not worth an iteration
+                self._post(lambda now, m=message: self.replica.receive(sender, m, now))  # type: ignore[misc]
 
     def link_up(self, node_id: NodeId) -> None:
-        self._post(lambda _now: self._replica.link_up(node_id))
+        """Notify the replica that the link to a peer is connected."""
+        self._post(lambda _now: self.replica.link_up(node_id))
 
     def link_lost(self, node_id: NodeId) -> None:
-        self._post(lambda now: self._replica.link_lost(node_id, now))
+        """Notify the replica that the link to a peer has failed."""
+        self._post(lambda now: self.replica.link_lost(node_id, now))
 
-    # From clients
+    # Client requests
 
     async def write(self, entry: Entry) -> Response:
+        """Replicate `entry` and return its etcd response, or raise `ApiError`."""
         result = await self.replicate(entry)
         if isinstance(result, Rejection):
             raise _api_error(result)
-        assert isinstance(result, Response), f"clients send no entries that are answered with {result}"
+        assert isinstance(result, Response), f"unexpected result of a client write: {result}"
         return result
 
     async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
+        """Replicate a put batch and return the revision or the error of each put."""
         result = await self.replicate(entry)
-        assert isinstance(result, PutBatchResult), f"a run of puts was answered with {result}"
+        assert isinstance(result, PutBatchResult), f"unexpected result of a put batch: {result}"
         if not result.rejections:
             return result.revisions
         rejections = {index: _api_error(rejection) for index, rejection in result.rejections.items()}
@@ -267,54 +249,56 @@ class Node:
                 entry was certainly not proposed, so that a client that timed out knows it can retry.
         """
         try:
-            request_id = self._replica.write(entry)
+            request_id = self.replica.write(entry)
         except Overloaded:
             raise TooManyRequests from None
         self._count_requests(1)
         try:
             return await self._writes.wait(request_id)
         except asyncio.CancelledError:
-            if self._replica.cancel_write(request_id):
+            if self.replica.cancel_write(request_id):
                 raise self._write_error(WriteOutcome.NOT_PROPOSED) from None
             raise
 
     def _write_error(self, reason: WriteOutcome) -> ApiError:
         if reason is WriteOutcome.UNKNOWN:
             return LeadershipLost()
-        return NoLeader() if self._replica.status().leader is None else NotProposed()
+        return NoLeader() if self.replica.status().leader is None else NotProposed()
 
     async def open_session(self, token_hash: bytes) -> int:
-        """A new session, which is in the log and applied here."""
-        number = self._replica.writes.open_session(token_hash)
+        """Replicate a new exactly-once session and return its id."""
+        request_id = self.replica.writes.open_session(token_hash)
         self._count_requests(1)
-        return await self._session_opens.wait(number)
+        return await self._session_opens.wait(request_id)
 
     def attach(self, session: int, sink: SessionSink) -> None:
-        """``sink`` gets the answers to what is submitted in this session; it replaces one that did so before."""
+        """Deliver the session's results to `sink`, replacing any earlier sink."""
         self._sinks[session] = sink
-        self._replica.writes.attach(session)
+        self.replica.writes.attach(session)
 
     def detach(self, session: int, sink: SessionSink) -> None:
-        """No answers come any more, unless another sink has taken the place of this one."""
+        """Stop delivering the session's results, unless `sink` was already replaced."""
         if self._sinks.get(session) == sink:
             del self._sinks[session]
-            self._replica.writes.detach(session)
+            self.replica.writes.detach(session)
 
     def withdraw(self, session: int, sequence: int) -> bool:
-        """Gives a submitted request up. True where it certainly was not proposed here, and never will be."""
-        return self._replica.writes.cancel(session, sequence)
+        """Cancel a submitted request. Return True if this node has not proposed it and never will."""
+        return self.replica.writes.cancel(session, sequence)
 
-    def watch_leadership(self, changed: Callable[[], None]) -> Callable[[], None]:
-        return self._on_leadership.add(changed)
+    def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` after each leadership change. Return a function that unsubscribes."""
+        return self._on_leadership.add(callback)
 
-    def watch_applied(self, changed: Callable[[], None]) -> Callable[[], None]:
-        """``changed`` is called after each turn that applied slots, until the returned function is."""
-        return self._on_applied.add(changed)
+    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
+        return self._on_applied.add(callback)
 
     async def submit(self, session: int, entries: Sequence[Entry]) -> None:
+        """Queue the writes of an attached session, waiting while the replica is overloaded."""
         while True:
             try:
-                self._replica.writes.submit(session, entries)
+                self.replica.writes.submit(session, entries)
             except Overloaded:
                 self._write_capacity.clear()
                 await self._write_capacity.wait()
@@ -323,21 +307,24 @@ class Node:
                 return
 
     async def read_barrier(self) -> None:
+        """Wait until the local store is current enough for a linearizable read."""
         try:
-            request_id = self._replica.read()
+            request_id = self.replica.read()
         except Overloaded:
             raise TooManyRequests from None
         self._count_requests(1)
         try:
             await self._reads.wait(request_id)
         finally:
-            self._replica.cancel_read(request_id)
+            self.replica.cancel_read(request_id)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
-        return await self._request_lease_ttls(lambda: self._replica.keep_alive(lease_ids))
+        """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
+        return await self._request_lease_ttls(lambda: self.replica.keep_alive(lease_ids))
 
     async def time_to_live(self, lease_id: int) -> int:
-        return (await self._request_lease_ttls(lambda: self._replica.time_to_live(lease_id)))[lease_id]
+        """Return the lease's remaining seconds, or -1 if it does not exist."""
+        return (await self._request_lease_ttls(lambda: self.replica.time_to_live(lease_id)))[lease_id]
 
     async def _request_lease_ttls(self, start_request: Callable[[], int]) -> Mapping[int, int]:
         try:
@@ -348,7 +335,7 @@ class Node:
         try:
             return await self._leases.wait(request_id)
         finally:
-            self._replica.cancel_lease_request(request_id)
+            self.replica.cancel_lease_request(request_id)
 
     def _count_requests(self, requests: int) -> None:
         self._request_count += requests
@@ -357,7 +344,8 @@ class Node:
     # Status
 
     def leader(self) -> Leader:
-        status = self._replica.status()
+        """Return the leader's id, or 0 if there is none, and its client URLs."""
+        status = self.replica.status()
         leader = Leader(node_id=status.leader or 0, is_this_node=status.leader == status.node_id)
         for member in self.store.members():
             if member.node_id == status.leader:
@@ -365,12 +353,14 @@ class Node:
         return leader
 
     def header_fields(self) -> HeaderFields:
-        return HeaderFields(self._cluster_id, self._member_id, self._replica.promised.round)
+        """Return the cluster id, member id and term for a response header."""
+        return HeaderFields(self._cluster_id, self._member_id, self.replica.promised.round)
 
     def status(self) -> NodeStatus:
-        status = self._replica.status()
-        newest = self._replica.configurations()[-1].configuration
-        leaderless_s = 0.0 if self._leaderless_since is None else self._clock() - self._leaderless_since
+        """Return this node's view of the cluster."""
+        status = self.replica.status()
+        newest = self.replica.configurations()[-1].configuration
+        leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
             leader=status.leader,
             decided_end=status.decided_end,
@@ -379,7 +369,8 @@ class Node:
         )
 
     def configuration(self) -> list[ConfiguredMember]:
-        newest = self._replica.configurations()[-1].configuration
+        """Return the members of the newest decided configuration, sorted by id."""
+        newest = self.replica.configurations()[-1].configuration
         return [
             ConfiguredMember(
                 node_id=member, peer_address=newest.addresses[member], is_learner=member in newest.learners
@@ -391,11 +382,12 @@ class Node:
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[BackupStream]:
+        """Yield a copy of the current state for a backup, or raise `ApiError`."""
         if self._backups.locked():
             raise SnapshotFailed(f"{_BACKUPS_MAX} are being downloaded already; retry later")
         async with self._backups:
             self._check_not_quarantined()
-            self.store.commit()  # a copy has what was committed
+            self.store.commit()  # the copy sees only committed data
             try:
                 file = await self.copy_state()
             except StorageError as error:
@@ -424,7 +416,7 @@ class Node:
     async def next_snapshot_offer(self) -> NodeId:
         """Wait until a peer offers a snapshot that this node needs, and return that peer.
 
-        Offers that arrive while nobody waits are dropped; peers repeat them.
+        Offers that arrive while no caller is waiting are dropped; peers repeat them.
         """
         self._snapshot_offer = asyncio.get_running_loop().create_future()
         return await self._snapshot_offer
@@ -438,7 +430,7 @@ class Node:
             self._reads.fail_all(Quarantined)
             self._leases.fail_all(Quarantined)
             self._quarantined.set()
-            self._post(lambda _now: self._replica.quarantine(error))
+            self._post(lambda _now: self.replica.quarantine(error))
 
     async def wait_quarantined(self) -> StateCorrupt:
         """Wait until the node is quarantined, and return the reason."""
@@ -457,7 +449,7 @@ class Node:
     # The loop
 
     async def run(self) -> None:
-        """Runs until ``stop``; any exception out of here is fatal to the process."""
+        """Run iterations until `stop` is called. Any exception is fatal to the process."""
         seen_count = 0
         while not self._stopping:
             await self._wait_for_work()
@@ -465,39 +457,44 @@ class Node:
                 await self._gather_requests()
                 seen_count = self._request_count
             self._has_work.clear()
-            now = self._clock()
+            now = monotonic_clock()
             while self._inbox:
                 self._inbox.popleft()(now)
-            for step in self._replica.run_iteration(now):
+            for step in self.replica.run_iteration(now):
                 await self._perform(step)
-            if not self._replica.is_quarantined:
+            if not self.replica.is_quarantined:
                 self._notify_applied()
             if not self._may_vote:
                 self._check_acceptor_recovery()
 
     def stop(self) -> None:
+        """Make `run` return after the current iteration."""
         self._stopping = True
         self._has_work.set()
 
     async def transfer_leadership(self, to: NodeId | None = None) -> None:
-        """Asks another node to lead, if this one does and one could. Returns when this node leads no more."""
-        asked: asyncio.Future[NodeId | None] = asyncio.get_running_loop().create_future()
+        """Transfer leadership to `to` or to any suitable voter, and wait until this node has stepped down.
 
-        def ask(now: float) -> None:
-            if not asked.done():  # whoever asked may have given up
-                asked.set_result(self._replica.transfer_leadership(now, to=to))
+        Returns immediately if this node is not the leader or there is no successor.
+        """
+        selection: asyncio.Future[NodeId | None] = asyncio.get_running_loop().create_future()
 
-        self._post(ask)
-        successor = await asked
+        def start_transfer(now: float) -> None:
+            if not selection.done():  # the caller may have been cancelled
+                selection.set_result(self.replica.transfer_leadership(now, to=to))
+
+        self._post(start_transfer)
+        successor = await selection
         if successor is None:
             return
-        logger.info("handing leadership over to node %s", successor)
+        logger.info("transferring leadership", extra={"successor": successor})
         while self.is_leader:
             await self._wait_leadership_change()
 
     async def move_leader(self, target: int) -> None:
+        """Transfer leadership to `target`. Raise `LeaderTransferTimedOut` if a different node ends up as leader."""
         await self.transfer_leadership(NodeId(target))
-        while (leader := self._replica.status().leader) is None:
+        while (leader := self.replica.status().leader) is None:
             await self._wait_leadership_change()
         if leader != target:
             raise LeaderTransferTimedOut
@@ -507,16 +504,18 @@ class Node:
         await self._leadership_changed.wait()
 
     async def replace_state(self, install: Callable[[], bool]) -> bool:
-        """Calls ``exchange`` while no turn runs. Where it returns True, the store may have another state since.
+        """Call `install` between two iterations, and resynchronize the replica with the store if it returns True.
 
-        False as well while slots wait to be applied: they go on from the state as it is.
+        Returns:
+            The result of `install`. False, without calling it, if the node is quarantined or has decided slots that
+            must first be applied to the current database.
         """
         outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         def action(now: float) -> None:
-            done = self.corruption is None and not self._replica.has_unapplied_slots and install()
+            done = self.corruption is None and not self.replica.has_unapplied_slots and install()
             if done:
-                self._replica.on_snapshot_installed(load_configurations(self._replica.store), now)
+                self.replica.on_snapshot_installed(load_configurations(self.store), now)
             if not outcome.done():
                 outcome.set_result(done)
 
@@ -525,10 +524,12 @@ class Node:
 
     @property
     def is_leader(self) -> bool:
-        return self._replica.status().role is Role.LEADER
+        """Whether this node considers itself the leader."""
+        return self.replica.status().role is Role.LEADER
 
     @property
     def has_pending_requests(self) -> bool:
+        """Whether a unary write, a read or a lease request is waiting for its result."""
         return bool(self._writes or self._reads or self._leases)
 
     def _post(self, action: Callable[[float], None]) -> None:
@@ -536,35 +537,35 @@ class Node:
         self._has_work.set()
 
     async def _wait_for_work(self) -> None:
-        """Does not let others run where there is work already: whoever brought it did."""
-        if self.store.is_applying and not self._replica.is_quarantined:
+        """Wait for input or the next deadline. Queued work needs no yield, since other tasks just ran to queue it."""
+        if self.store.is_applying and not self.replica.is_quarantined:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
         if self._has_work.is_set():
             return
-        deadline = self._replica.next_deadline()
-        if deadline <= self._clock():
+        deadline = self.replica.next_deadline()
+        if deadline <= monotonic_clock():
             await asyncio.sleep(0)
             return
         self._schedule_wakeup(deadline)
         await self._has_work.wait()
 
     def _schedule_wakeup(self, deadline: float) -> None:
-        """One timer, kept while it is early enough: a turn for nothing now and then is cheaper than one for each."""
+        """Keep the timer if it fires early enough: an occasional idle iteration is cheaper than resetting it."""
         if deadline >= self._timer_deadline:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._timer_deadline = deadline
-        self._timer = asyncio.get_running_loop().call_later(deadline - self._clock(), self._wake)
+        self._timer = asyncio.get_running_loop().call_later(deadline - monotonic_clock(), self._wake)
 
     def _wake(self) -> None:
         self._timer_deadline = math.inf
         self._has_work.set()
 
     def _notify_applied(self) -> None:
-        """Slots were applied and nobody has been answered: the point to die at, and to tell who watches."""
-        applied_end = self._replica.store.applied_end
+        """Notify subscribers of newly applied slots. Runs before any client gets a response for them."""
+        applied_end = self.store.applied_end
         if applied_end != self._applied_end:
             self._applied_end = applied_end
             failpoint("apply.after")
@@ -574,10 +575,9 @@ class Node:
                 self.quarantine(error)
 
     async def _gather_requests(self) -> None:
-        """Lets clients' requests that are ready come in before a turn begins; none ready, no delay.
+        """Yield while client requests keep arriving, so that one iteration batches them.
 
-        A batch's worth is enough: with hundreds of busy streams one pass of the loop takes long already, and a turn
-        that waited for many would keep a leader from being heard.
+        The wait is bounded: with hundreds of busy streams each event loop pass is slow, and heartbeats would be late.
         """
         limit = self._request_count + _GATHER_ENTRIES_MAX
         for _ in range(_GATHER_PASSES_MAX):
@@ -595,23 +595,23 @@ class Node:
                 failpoint("commit.before")
                 self._append(write)
                 failpoint("commit.after")
-                self._replica.on_persisted(write.write_id, self._clock())
+                self.replica.on_persisted(write.write_id, monotonic_clock())
                 failpoint("apply.before")
             case ReadLog(read):
                 entries = self._log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
-                self._send([self._replica.log_page(read, entries)])
-            case Respond(replies):
+                self._send([self.replica.log_page(read, entries)])
+            case Respond(responses):
                 self._notify_applied()
-                for reply in replies:
-                    self._deliver(reply)
+                for response in responses:
+                    self._deliver(response)
                 self._write_capacity.set()
                 await asyncio.sleep(0)
             case LeadershipStep(change):
                 self._handle_leadership_change(change)
             case TruncateLog(first_slot):
-                failpoint("cut.before")
+                failpoint("truncate.before")
                 self._log.truncate(first_slot=first_slot)
-                failpoint("cut.after")
+                failpoint("truncate.after")
             case FetchSnapshot(source):
                 if self._snapshot_offer is not None and not self._snapshot_offer.done():
                     self._snapshot_offer.set_result(source)
@@ -623,7 +623,7 @@ class Node:
                 assert_never(step)
 
     def _append(self, write: Write) -> None:
-        """Once more, where there was no room and now there is: nothing of the first attempt is in the log."""
+        """Append to the log. A write that hits a full disk is rolled back, so it can be retried after freeing space."""
         try:
             self._log.append(write)
         except DiskFull:
@@ -634,11 +634,11 @@ class Node:
     def _send(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
         failpoint("send.before")
         for envelope in messages:
-            self._peers.send(envelope.to, envelope.message)
+            self._transport.send(envelope.to, envelope.message)
         failpoint("send.after")
 
-    def _deliver(self, reply: ClientResponse) -> None:
-        match reply:
+    def _deliver(self, response: ClientResponse) -> None:
+        match response:
             case WriteApplied(request_id, result):
                 self._writes.resolve(request_id, result)
             case WriteFailed(request_id, reason):
@@ -647,34 +647,70 @@ class Node:
                 self._reads.resolve(request_id, None)
             case LeaseTtlResult(request_id, remaining_s):
                 self._leases.resolve(request_id, remaining_s)
-            case SessionReady(number, session):
-                self._session_opens.resolve(number, session)
-            case SessionResults(session, replies):
+            case SessionReady(request_id, session):
+                self._session_opens.resolve(request_id, session)
+            case SessionResults(session, responses):
                 sink = self._sinks.get(session)
                 if sink is not None:
-                    sink(replies)
+                    sink(responses)
             case _:
-                assert_never(reply)
+                assert_never(response)
 
     def _check_acceptor_recovery(self) -> None:
-        self._may_vote = self._replica.status().may_vote
+        self._may_vote = self.replica.status().may_vote
         if self._may_vote:
-            logger.warning("votes again: every other node has told it what it may have promised and voted for")
+            logger.warning("acceptor recovery complete; this node is voting again")
 
     def _handle_leadership_change(self, change: LeadershipChanged) -> None:
         if change.role is Role.LEADER:
-            logger.info("leads in ballot %s", change.ballot)
+            logger.info("became leader", extra={"ballot": str(change.ballot)})
         elif change.leader is not None:
-            logger.info("follows node %s in ballot %s", change.leader, change.ballot)
+            logger.info("became follower", extra={"leader": change.leader, "ballot": str(change.ballot)})
         else:
-            logger.info("knows no leader; %s in ballot %s", change.role.value, change.ballot)
+            logger.info("no leader", extra={"role": change.role.value, "ballot": str(change.ballot)})
         if change.leader is not None:
             self._leaderless_since = None
         elif self._leaderless_since is None:
-            self._leaderless_since = self._clock()
+            self._leaderless_since = monotonic_clock()
         self._leadership_changed.set()
         self._on_leadership.notify()
 
 
 def _api_error(rejection: Rejection) -> ApiError:
     return LeadershipLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)
+
+
+def create_metrics(node: Node, log: SqliteAcceptorLog) -> CollectorRegistry:
+    """Return a Prometheus registry with the consensus, storage and process metrics, collected on each scrape."""
+    registry = CollectorRegistry()
+    ProcessCollector(registry=registry)
+    registry.register(_NodeMetrics(node, log))
+    return registry
+
+
+class _NodeMetrics(Collector):
+    def __init__(self, node: Node, log: SqliteAcceptorLog) -> None:
+        self._node = node
+        self._log = log
+
+    def collect(self) -> Iterator[Metric]:
+        status, log, store = self._node.replica.status(), self._log.stats(), self._node.store
+        for name, description, value in (
+            ("kvstore_paxos_is_leader", "Whether this node is the leader (1 or 0).", self._node.is_leader),
+            ("kvstore_paxos_has_leader", "Whether this node knows a leader (1 or 0).", status.leader is not None),
+            ("kvstore_paxos_ballot_round", "Round of the promised ballot, like a Raft term.", status.promised.round),
+            ("kvstore_paxos_decided_end_slots", "Decided index (exclusive).", status.decided_end),
+            ("kvstore_log_records", "Number of records in the acceptor log.", log.records),
+            ("kvstore_log_size_bytes", "Size of the acceptor log.", log.bytes_on_disk),
+            ("kvstore_state_applied_end_slots", "Applied index (exclusive).", store.applied_end),
+            ("kvstore_state_revision", "Current revision of the store.", store.revision),
+            ("kvstore_state_compacted_revision", "Revision of the last compaction.", store.compacted_revision),
+            ("kvstore_state_size_bytes", "Size of the state database.", store.size_bytes()),
+            ("kvstore_state_size_in_use_bytes", "Database size excluding free pages.", store.size_in_use_bytes()),
+            ("kvstore_state_leases", "Number of active leases.", len(store.leases())),
+        ):
+            yield GaugeMetricFamily(name, description, float(value))
+        yield CounterMetricFamily("kvstore_log_commits", "Acceptor log commits, each synced to disk.", log.commits)
+        yield CounterMetricFamily(
+            "kvstore_messages_dropped", "Peer messages dropped because the inbox was full.", self._node.dropped_messages
+        )

@@ -1,14 +1,14 @@
-"""How a process ends that must not go on: it says why and is gone. No handler runs, nothing is flushed.
+"""Node lifecycle: wires storage, peer transport, replica and client frontend together, and shuts them down.
 
-One node, put together: the disk, the peers, the replica, the API, in the order in which they may come to life.
+Start-up order:
 
-1. The ports are free, the log is this node's and whole (L11): until here nothing is touched and nobody has heard of us.
-2. The peers' port answers who we are; the cluster forms, or has formed before. Only now is there somebody to vote with.
-3. The replica recovers from log and state. After an unclean shutdown the state is verified; clients get UNAVAILABLE.
-4. The node loop runs, the links dial, clients are served.
+1. Check the ports, then open and verify the acceptor log before contacting any peer (the Log integrity invariant).
+2. Listen for peers and, on the first start, bootstrap the cluster.
+3. Recover the replica. After an unclean shutdown, verify the state database while clients get UNAVAILABLE.
+4. Start the node loop, connect to peers and serve clients.
 
-It ends in the reverse order: leadership is handed over, requests in flight end, then links and disks are closed. Where
-the loop ends by an exception instead, nothing is ended gently: what this process believes may be wrong.
+A graceful stop transfers leadership, drains requests, and closes links and databases. After a fatal error the process
+exits without any cleanup, because its in-memory state cannot be trusted.
 """
 
 import asyncio
@@ -24,11 +24,26 @@ from random import Random
 from typing import Any, Final, NoReturn
 
 from kvproto.command_pb2 import Entry, PublishMember
+from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 
 from kvstore.api import ApiError, all_methods
-from kvstore.bootstrap import SnapshotNeeded, mark_log_rolled_back, open_log, open_store, recover_replica
+from kvstore.bootstrap import (
+    SnapshotNeeded,
+    mark_log_rolled_back,
+    mark_state_corrupt,
+    open_log,
+    open_store,
+    recover_replica,
+)
 from kvstore.frontend import Frontend
-from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity, bootstrap_cluster
+from kvstore.integrity import consume_shutdown_marker
+from kvstore.integrity import mark_clean_shutdown
+from kvstore.integrity import scrub
+from kvstore.integrity import verify_state
+from kvstore.membership.bootstrap import BootstrapFailure
+from kvstore.membership.bootstrap import ClusterBootstrap
+from kvstore.membership.bootstrap import ClusterIdentity
+from kvstore.membership.bootstrap import bootstrap_cluster
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
@@ -36,13 +51,9 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpaceMonitor
-from kvstore.server.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
-from kvstore.server.metrics import create_registry
-from kvstore.server.node import Node, monotonic_clock
-from kvstore.server.quarantine import withdraw_when_quarantined
-from kvstore.snapshot.cache import SnapshotCache
-from kvstore.snapshot.create import Snapshotter
-from kvstore.snapshot.fetch import SnapshotFetcher
+from kvstore.server.node import Node, create_metrics, monotonic_clock
+from kvstore.snapshot.create import SnapshotCache
+from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.restore import finish_restore, read_origin
@@ -50,55 +61,36 @@ from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.interface import ClusterInfo
-from kvstore.storage.interface import ClusterInfo as StoredFormation
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
 from kvstore.transport.transport import MessageFilter, PeerTransport, allow_all
 
-__all__ = ["EXIT_FAILED", "ClusterMismatch", "Server", "_abort_process", "_restart_process", "publish_member", "serve"]
-
 logger = logging.getLogger(__name__)
 
-EXIT_FAILED: Final = 1
 _DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
-
-
-def _abort_process(error: BaseException) -> NoReturn:
-    """A replica that has found itself wrong, or its disk."""
-    if isinstance(error, StorageError):
-        logger.critical("%s", error)
-    elif (
-        isinstance(error, StateUnusable) and getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF in _DISK_ERROR_CODES
-    ):
-        logger.critical("%s; the node stops; what it acknowledged is in its log", error)
-    else:
-        logger.critical("the replica stops, because it must not go on wrong", exc_info=error)
-    logging.shutdown()
-    os._exit(EXIT_FAILED)
-
-
-def _restart_process(error: StateCorrupt | LogRollbackDetected) -> NoReturn:
-    """The same process, told the same, with an empty memory. Its next start makes anew what was wrong."""
-    logger.critical("%s; the node begins anew, and gets another one", error)
-    logging.shutdown()
-    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 - what runs is what ran
-
-
 _ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha
 _TRANSFER_TIMEOUT_S: Final = 2.0
 _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
 _PUBLISH_RETRY_S: Final = 0.5
+_QUARANTINE_TIMEOUT_S: Final = 5.0
+_REBUILD_BACKOFF_S: Final = 60.0
 
 
 class ClusterMismatch(Exception):
-    """This node can never be part of the cluster that it was told of. The message says why, and what to do."""
+    """This node's settings or data directory do not match the cluster, so it cannot join."""
 
 
 async def serve(config: ServerConfig) -> None:
-    """Runs a node until SIGTERM or SIGINT. Raises ConfigError, StorageError, StateUnusable at start, FormationFailed.
+    """Run a node until SIGTERM or SIGINT.
 
-    Whatever else goes wrong ends the process at once, with status 1.
+    Corruption that a rebuild can repair restarts the process. Any other failure of a running node exits with status 1.
+
+    Raises:
+        ConfigError: If a port cannot be bound.
+        StorageError: If the data directory or the acceptor log cannot be opened.
+        StateUnusable: If the state database cannot be opened.
+        ClusterMismatch: If the node cannot join its peers.
     """
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
@@ -126,16 +118,42 @@ async def serve(config: ServerConfig) -> None:
         await server.stop()
 
 
-class Server:
-    """``start`` returns when clients are served; ``failure`` completes when the node has found itself wrong.
+def _abort_process(error: BaseException) -> NoReturn:
+    sqlite_code = getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF
+    if isinstance(error, StorageError):
+        logger.critical("storage failure; exiting", extra={"reason": error})
+    elif isinstance(error, StateUnusable) and sqlite_code in _DISK_ERROR_CODES:
+        logger.critical("state.db failure; exiting, acknowledged writes are safe in the log", extra={"reason": error})
+    else:
+        logger.critical("fatal error in the replica; exiting", exc_info=error)
+    logging.shutdown()
+    os._exit(1)
 
-    ``permits`` cuts it off from peers (see ``Mesh``).
+
+def _restart_process(error: StateCorrupt | LogRollbackDetected) -> NoReturn:
+    if isinstance(error, StateCorrupt):
+        logger.critical("restarting to rebuild state.db", extra={"reason": error})
+    else:
+        logger.critical("restarting to reset the acceptor log", extra={"reason": error})
+    logging.shutdown()
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606  this process's own command line
+
+
+class Server:
+    """One complete node, on the running event loop.
+
+    Args:
+        config: The node's settings.
+        message_filter: Decides which peer messages are delivered. Tests use it to create partitions.
+
+    Attributes:
+        failure: Completes with the cause when the node must exit or restart.
     """
 
-    def __init__(self, config: ServerConfig, *, link_filter: MessageFilter = allow_all) -> None:
+    def __init__(self, config: ServerConfig, *, message_filter: MessageFilter = allow_all) -> None:
         self._config = config
-        self._link_filter = link_filter
-        self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  jitter, no secret
+        self._message_filter = message_filter
+        self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  only used for jitter
         self._cleanup = contextlib.AsyncExitStack()
         self._node: Node | None = None
         self._snapshots: SnapshotCache | None = None
@@ -145,12 +163,12 @@ class Server:
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
-        """Raises what ``serve`` raises; ``stop`` must be called in any case."""
+        """Start the node and return once it serves clients. Raises the errors of `serve`; call `stop` even then."""
         config = self._config
         clients = [("--listen-client", address) for address in (config.listen_client, *config.extra_listen_client)]
         for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
             if not is_free(str(address)):
-                raise ConfigError(f"{flag}: cannot listen on {address}: is it in use? nothing was touched")
+                raise ConfigError(f"{flag}: cannot listen on {address}; is the port in use?")
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
         space = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
         await space.wait_for_space()
@@ -161,32 +179,25 @@ class Server:
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 
+        cluster = log.cluster_info
         bootstrap = ClusterBootstrap(
             node_id=config.node_id,
             storage_id=log.identity.storage_id,
             peers=peers,
             settings=_describe_shared_settings(config, origin=read_origin(connection)),
-            identity=None
-            if log.cluster_info is None
-            else ClusterIdentity(log.cluster_info.cluster_id, log.cluster_info.storage_ids),
+            identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
         )
         transport = self._create_transport(log, bootstrap)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
         with _reporting_bind_errors("--listen-peer"):
             await transport.listen()
-        cluster = await self._bootstrap_cluster(bootstrap, log, store)
+        cluster = cluster or await self._bootstrap_cluster(bootstrap, log, store)
         finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, peers)
 
-        snapshotter = Snapshotter(log.directory.state)
+        timeout_s = config.election_timeout_ms / 1000
         node = self._node = Node(
-            replica,
-            log,
-            transport,
-            snapshotter,
-            clock=monotonic_clock,
-            free_space=space.release_reserve,
-            election_timeout_s=config.election_timeout_ms / 1000,
+            replica, log, transport, free_space=space.release_reserve, election_timeout_s=timeout_s
         )
         snapshots = self._snapshots = SnapshotCache(node)
         self._cleanup.push_async_callback(snapshots.close)
@@ -196,7 +207,7 @@ class Server:
         self._run_until_stop(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
         frontend = Frontend(
             all_methods(node, watch_progress_s=config.watch_progress_s),
-            metrics=create_registry(node, log, store),
+            metrics=create_metrics(node, log),
             on_corruption=node.quarantine,
         )
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
@@ -216,10 +227,11 @@ class Server:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
         frontend.resume()
         self._start_maintenance(node, log, store, space)
+        # Tools that launch a node wait for this exact text.
         logger.info("ready to serve client requests on %s", config.listen_client)
 
     async def stop(self) -> None:
-        """A leader hands over, requests in flight end, everything is closed. Again: nothing."""
+        """Transfer leadership, drain requests and release all resources. Idempotent."""
         if self._node_task is not None and not self.failure.done():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
@@ -227,20 +239,17 @@ class Server:
         await self._cleanup.aclose()
 
     async def crash(self) -> None:
-        """Ends as SIGKILL would end it, for tests in whose process other nodes live on.
-
-        Nobody hands over; what waits is neither sent nor answered nor written. Ports and files are free afterwards.
-        """
+        """Simulate SIGKILL for in-process tests: release ports and files, but send and write nothing more."""
         self._crashing = True
         if self._node_task is not None:
             self._node_task.cancel()
         await self._cleanup.aclose()
 
     def status(self) -> Status | None:
-        """What the replica says of itself; None before it has recovered."""
+        """Return the replica's status, or None before recovery has finished."""
         return None if self._node is None else self._node.replica.status()
 
-    # Parts
+    # Start-up and background tasks
 
     def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpaceMonitor) -> None:
         config = self._config
@@ -278,7 +287,7 @@ class Server:
 
     def _make_handshake(self, log: SqliteAcceptorLog, peer: NodeId, channel: Channel) -> Handshake:
         identity = log.identity
-        assert identity.cluster_id is not None, "nobody dials before the cluster has formed"
+        assert identity.cluster_id is not None, "the cluster is not bootstrapped"
         return Handshake(
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,
@@ -291,7 +300,7 @@ class Server:
         )
 
     def _create_transport(self, log: SqliteAcceptorLog, bootstrap: ClusterBootstrap) -> PeerTransport:
-        memory = PeerHistory(
+        history = PeerHistory(
             load_sequence=log.peer_sequence,
             store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
@@ -300,7 +309,7 @@ class Server:
             incarnation=log.identity.incarnation,
             listen=str(self._config.listen_peer),
             rng=self._rng,
-            history=memory,
+            history=history,
             make_handshake=partial(self._make_handshake, log),
             handle_hello=bootstrap.handle_hello,
             on_messages=lambda sender, messages: self._required_node().receive(sender, messages),
@@ -310,42 +319,38 @@ class Server:
             on_stale_incarnation=self._on_stale_incarnation,
             on_wrong_cluster=lambda reason: self._fail(ClusterMismatch(reason)),
             open_snapshot=self._supply_snapshot,
-            message_filter=self._link_filter,
+            message_filter=self._message_filter,
             spawn=self._spawn,
         )
 
     async def _fetch_at_startup(
         self, log: SqliteAcceptorLog, peers: dict[NodeId, str], source: NodeId, into: SnapshotDestination
     ) -> None:
-        """Before there are links. Raises SnapshotBroken."""
+        """Fetch a snapshot over a dedicated connection, since the peer links are not up yet."""
         await fetch_snapshot(peers[source], self._make_handshake(log, source, Channel.BULK), into)
 
     async def _bootstrap_cluster(
         self, bootstrap: ClusterBootstrap, log: SqliteAcceptorLog, store: Store
-    ) -> StoredFormation:
-        if log.cluster_info is None:
-            outcome = await bootstrap_cluster(bootstrap, rng=self._rng)
-            if isinstance(outcome, BootstrapFailure):
-                raise ClusterMismatch(outcome.reason)
-            # A restore removes the members. A node that only lost its log keeps its identity and rejoins its cluster.
-            if store.members() and not log.recover(from_slot=Slot(store.applied_end)).is_amnesiac:
-                raise ClusterMismatch(
-                    f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
-                    "kv-admin recover on this directory and kv-admin restore on the result"
-                )
-            log.store_cluster_info(
-                ClusterInfo(
-                    cluster_id=outcome.cluster_id,
-                    storage_ids=outcome.storage_ids,
-                    peers=bootstrap.peers,
-                    alpha=_ALPHA,
-                    lease_ms=self._config.lease_ms,
-                )
+    ) -> ClusterInfo:
+        outcome = await bootstrap_cluster(bootstrap, rng=self._rng)
+        if isinstance(outcome, BootstrapFailure):
+            raise ClusterMismatch(outcome.reason)
+        # A restore removes the members. A node that only lost its log keeps its identity and rejoins its cluster.
+        if store.members() and not log.recover(from_slot=Slot(store.applied_end)).is_recovering:
+            raise ClusterMismatch(
+                f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
+                "kv-admin recover on this directory and kv-admin restore on the result"
             )
-            bootstrap.on_persisted(outcome)
-            logger.info(
-                "formed cluster %s of nodes %s", outcome.cluster_id.hex(), ", ".join(map(str, outcome.storage_ids))
-            )
+        cluster = ClusterInfo(
+            cluster_id=outcome.cluster_id,
+            storage_ids=outcome.storage_ids,
+            peers=bootstrap.peers,
+            alpha=_ALPHA,
+            lease_ms=self._config.lease_ms,
+        )
+        log.store_cluster_info(cluster)
+        bootstrap.on_persisted(outcome)
+        logger.info("cluster bootstrapped", extra={"cluster_id": outcome.cluster_id.hex(), "nodes": [*bootstrap.peers]})
         assert log.cluster_info is not None
         return log.cluster_info
 
@@ -411,13 +416,30 @@ class Server:
             peer_urls=[f"http://{config.advertise_peer}"],
         )
 
-    # Ends
+    # Failure and shutdown
 
     async def _restart_when_quarantined(self, node: Node, frontend: Frontend, snapshots: SnapshotCache) -> None:
-        self._fail(await withdraw_when_quarantined(self._config, node, frontend, snapshots))
+        """Once the node is quarantined, take it out of service and request a restart that rebuilds its state.
+
+        Its log is intact, so it keeps voting until its CORRUPT alarm is decided and another node leads.
+        """
+        corruption = await node.wait_quarantined()
+        logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
+        mark_state_corrupt(self._config.data_dir)
+        is_repeated = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms()
+        snapshots.clear()
+        await frontend.stop(grace_s=0)
+        with contextlib.suppress(TimeoutError):  # there may be no quorum
+            async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
+                await node.wait_corrupt_alarm()
+                await node.transfer_leadership()
+        if is_repeated:
+            logger.error("state.db is corrupt again; delaying the restart", extra={"delay_s": _REBUILD_BACKOFF_S})
+            await asyncio.sleep(_REBUILD_BACKOFF_S)
+        self._fail(corruption)
 
     def _on_stale_incarnation(self, reason: str) -> None:
-        """Not now: two processes of one node would take turns for ever."""
+        # Do not restart now: two processes with the same node id would keep evicting each other.
         mark_log_rolled_back(self._config.data_dir, reason)
 
     def _on_log_rollback(self, reason: str) -> None:
@@ -429,7 +451,7 @@ class Server:
             self.failure.set_result(error)
 
     def _required_node(self) -> Node:
-        assert self._node is not None, "nobody is heard before the cluster has formed"
+        assert self._node is not None, "the node has not started"
         return self._node
 
     async def _stop_node(self) -> None:
@@ -457,11 +479,11 @@ class Server:
             mark_clean_shutdown(log.directory.state)
         stats = log.stats()
         log.close()
-        logger.info("stopped: %d commits since the start, %d records in the log", stats.commits, stats.records)
+        logger.info("stopped", extra={"commits": stats.commits, "log_records": stats.records})
 
 
 async def publish_member(member: PublishMember, node: Node) -> None:
-    """Puts this node's name and addresses into the log, unless the state has them already."""
+    """Replicate this node's name and URLs, retrying until the member list has them."""
     while True:
         try:
             await node.read_barrier()
@@ -471,13 +493,13 @@ async def publish_member(member: PublishMember, node: Node) -> None:
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                raise  # the write said what became of it in place of the cancellation
-            logger.debug("could not publish this member yet: %s", error)
+                raise  # a cancelled write reports its outcome in place of the cancellation
+            logger.debug("publishing member attributes failed; will retry", extra={"reason": error})
             await asyncio.sleep(_PUBLISH_RETRY_S)
 
 
 def _describe_shared_settings(config: ServerConfig, *, origin: str) -> str:
-    """What all nodes must have been told alike, for people to read."""
+    """Describe the settings that all nodes must share. Peers compare this text, so it is part of the protocol."""
     reads = f"reads by a lease of {config.lease_ms} ms" if config.lease_ms else ""
     token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
     backup = f"the backup {origin}" if origin else ""
@@ -486,7 +508,7 @@ def _describe_shared_settings(config: ServerConfig, *, origin: str) -> str:
 
 @contextlib.contextmanager
 def _reporting_bind_errors(flag: str) -> Iterator[None]:
-    """Somebody else may take a port after it was found free."""
+    """Convert bind errors to `ConfigError`: another process can take a port after the initial check."""
     try:
         yield
     except OSError as error:

@@ -1,39 +1,48 @@
-"""A copy of a state that somebody writes to: one whole, compact SQLite file that holds exactly one commit.
+"""Snapshot creation: consistent copies of the live state database, for backups and lagging peers.
 
-``VACUUM INTO`` on a connection of its own, which only reads: its read transaction sees one commit, the owner goes on
-writing, and nothing here ever checkpoints (SQLite 3.7.0 to 3.51.2 can corrupt a WAL database that two connections
-write and checkpoint). It is one long step of SQLite's, which gives up the interpreter lock: in a thread it hardly holds
-up the loop. While it runs the state's WAL cannot begin anew, so it grows by what is written meanwhile.
-
-Copies of the state for those who ask over a wire: made in a thread, one at a time, and read in chunks.
+A worker thread runs `VACUUM INTO` on a separate read-only connection. Its read transaction sees exactly one commit
+while the node keeps writing. It never checkpoints, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL database that
+two connections write and checkpoint. SQLite releases the GIL during the copy. The WAL cannot be reset until the copy
+is finished, so it grows by whatever is written meanwhile.
 """
 
 import asyncio
+import hashlib
 import os
+import secrets
 import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, closing
 from io import BufferedReader
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
-from kvstore.server.integrity import verify_state
+from kvstore.api.errors import Quarantined
+from kvstore.integrity import verify_state
+from kvstore.paxos.types import Slot
+from kvstore.replica.replica import Replica
+from kvstore.state.errors import StateCorrupt
 from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import DiskFull, SnapshotCopyFailed
-from kvstore.transport.snapshots import Throttle
+from kvstore.transport.snapshots import DIGEST_BYTES, SnapshotHeader, Throttle
 
-__all__ = ["BackupStream", "Snapshotter", "copy_state"]
+_CHUNK_BYTES: Final = 256 << 10
+_CACHE_TTL_S: Final = 30.0
+_SNAPSHOT_ID_BYTES: Final = 16
 
 
 def copy_state(state: Path, copy: Path) -> None:
-    """Makes the file ``copy``. Blocks. Raises DiskFull, StateUncopied; then there may be half of one."""
+    """Copy the database `state` to the new file `copy`. Blocks, and may leave a partial file on failure.
+
+    Raises:
+        DiskFull: If the copy does not fit.
+        SnapshotCopyFailed: On any other error.
+    """
     try:
         os.close(os.open(copy, os.O_CREAT | os.O_EXCL, 0o600))
-        connection = open_state_read_only(state)
-        try:
-            connection.execute("PRAGMA synchronous = OFF")  # of the copy too: nobody needs it after a loss of power
+        with closing(open_state_read_only(state)) as connection:
+            connection.execute("PRAGMA synchronous = OFF")  # the copy need not survive a power loss
             connection.execute("VACUUM INTO ?", (str(copy),))
-        finally:
-            connection.close()
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
             raise DiskFull(copy, reason=str(error)) from error
@@ -42,11 +51,8 @@ def copy_state(state: Path, copy: Path) -> None:
         raise SnapshotCopyFailed(state, reason=error.strerror or str(error)) from error
 
 
-_CHUNK_BYTES: Final = 256 << 10
-
-
 class BackupStream:
-    """A ``StateCopy``."""
+    """Streams an open snapshot file in throttled chunks. Implements the API's `SnapshotData`."""
 
     def __init__(self, file: BufferedReader) -> None:
         self._file = file
@@ -55,12 +61,14 @@ class BackupStream:
     async def __aiter__(self) -> AsyncIterator[bytes]:
         throttle = Throttle()
         self._file.seek(0)
-        while chunk := self._file.read(_CHUNK_BYTES):  # written a moment ago: in the page cache
+        while chunk := self._file.read(_CHUNK_BYTES):  # just written, so it is read from the page cache
             yield chunk
             await throttle.consume(len(chunk))
 
 
 class Snapshotter:
+    """Creates verified copies of the database file `state`, one at a time."""
+
     def __init__(self, state: Path) -> None:
         self._state = state
         self._lock = asyncio.Lock()
@@ -72,7 +80,7 @@ class Snapshotter:
             The copy, open and already unlinked. The caller closes it.
 
         Raises:
-            StateDamaged: If the state is corrupt.
+            StateCorrupt: If the state is corrupt.
             StorageError: If the copy cannot be written.
         """
         copy = self._state.with_name(f"{self._state.name}.copy")
@@ -100,3 +108,111 @@ class Snapshotter:
             if isinstance(cause, sqlite3.DatabaseError) and not isinstance(cause, sqlite3.OperationalError):
                 await verify_state(self._state)
             raise
+
+
+class SnapshotProvider(Protocol):
+    """The part of the running node that `SnapshotCache` uses."""
+
+    replica: Replica
+    corruption: StateCorrupt | None
+
+    async def copy_state(self) -> BufferedReader:
+        """Return a verified copy of the committed state."""
+
+
+class CachedSnapshot:
+    """An open snapshot file with at least the slots below `end`. Implements the transport's `SnapshotSource`."""
+
+    def __init__(self, file: BufferedReader, header: SnapshotHeader, *, end: Slot) -> None:
+        self._file = file
+        self.header = header
+        self.end = end
+        self.readers = 0
+
+    def read(self, offset: int, size_bytes: int) -> bytes:
+        """Return up to `size_bytes` bytes starting at `offset`."""
+        return os.pread(self._file.fileno(), size_bytes, offset)
+
+    def close(self) -> None:
+        """Close the file, which frees its disk space."""
+        self._file.close()
+
+
+class SnapshotCache:
+    """Keeps one snapshot of `node` for a while, so that peers can share it and resume interrupted transfers.
+
+    Log truncation stops at the cached snapshot, because its receiver needs the following slots next.
+    """
+
+    def __init__(self, node: SnapshotProvider) -> None:
+        self._node = node
+        self._snapshot: CachedSnapshot | None = None
+        self._create_task: asyncio.Task[CachedSnapshot] | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
+
+    @asynccontextmanager
+    async def acquire(self, snapshot_id: bytes) -> AsyncIterator[CachedSnapshot]:
+        """Yield the snapshot `snapshot_id` if it is still cached, or else one that the log continues without a gap.
+
+        Raises:
+            Quarantined: If the state is corrupt.
+            StorageError: If a new snapshot cannot be written.
+        """
+        snapshot, first_slot = self._snapshot, self._node.replica.status().first_slot
+        if snapshot is None or (snapshot.header.snapshot_id != snapshot_id and snapshot.end < first_slot):
+            if self._create_task is None or self._create_task.done():
+                self.clear()
+                self._create_task = asyncio.create_task(self._create(), name="snapshot")
+            # Verifying a large copy can outlast the peer's timeout. The work goes on, for the peer's next attempt.
+            snapshot = await asyncio.shield(self._create_task)
+        if self._node.corruption is not None:
+            raise Quarantined
+        snapshot.readers += 1
+        try:
+            yield snapshot
+        finally:
+            snapshot.readers -= 1
+            self._restart_expiry_timer()
+
+    def _restart_expiry_timer(self) -> None:
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self._expiry_timer = asyncio.get_running_loop().call_later(_CACHE_TTL_S, self._clear_unused)
+
+    def clear(self) -> None:
+        """Drop the cached snapshot. Transfers in progress fail, and their receivers retry."""
+        snapshot, self._snapshot = self._snapshot, None
+        if snapshot is not None:
+            snapshot.close()
+            self._node.replica.pin_log(None)
+
+    async def close(self) -> None:
+        """Abort transfers and the copy in progress."""
+        if self._create_task is not None and not self._create_task.done():
+            self._create_task.cancel()
+            await asyncio.gather(self._create_task, return_exceptions=True)
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+        self.clear()
+
+    async def _create(self) -> CachedSnapshot:
+        end = Slot(self._node.replica.store.committed_end)
+        self._node.replica.pin_log(end)
+        with ExitStack() as on_failure:
+            on_failure.callback(self._node.replica.pin_log, None)
+            file = on_failure.enter_context(await self._node.copy_state())
+            digest = await asyncio.to_thread(compute_digest, file)
+            on_failure.pop_all()
+        header = SnapshotHeader(secrets.token_bytes(_SNAPSHOT_ID_BYTES), os.fstat(file.fileno()).st_size, digest)
+        self._snapshot = CachedSnapshot(file, header, end=end)
+        self._restart_expiry_timer()
+        return self._snapshot
+
+    def _clear_unused(self) -> None:
+        if self._snapshot is not None and not self._snapshot.readers:
+            self.clear()
+
+
+def compute_digest(file: BufferedReader) -> bytes:
+    """Return the BLAKE2b digest that a snapshot header carries for `file`."""
+    return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=DIGEST_BYTES)).digest()

@@ -1,25 +1,40 @@
-"""Another node's state on its way into this data directory, and the moment in which it takes the place of the old one.
+"""Snapshot installation: how a node that lags behind its peers' truncated logs catches up.
 
-It gathers in a file of its own. Only when it is whole, proved and durable does it get the state's name, by one rename:
-a crash at any point leaves the old state or the new one. The caller sees to it that the old state is whole without its
-WAL by then, since a WAL that is left beside a new database would be taken for part of it.
+The snapshot is downloaded to a temporary file and verified while the node keeps voting and serving. Once it is
+durable, a single rename between two iterations of the node loop makes it the state database. The pause therefore
+does not depend on the snapshot's size, and a crash leaves either the old database or the new one.
 """
 
-import hashlib
+import asyncio
+import itertools
+import logging
 import os
 import sqlite3
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
+from functools import partial
 from pathlib import Path
+from typing import Final
 
-from kvstore.storage.directory import sync_directory, translate_os_errors
-from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable
+from kvstore.failpoints import failpoint
+from kvstore.paxos.types import NodeId, Slot
+from kvstore.snapshot.create import compute_digest
+from kvstore.state import Store, open_state
+from kvstore.state.errors import StateUnusable
+from kvstore.state.schema import mark_installed
+from kvstore.storage.directory import state_swap_lock, sync_directory, translate_os_errors
+from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable, StorageError
+from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader, SnapshotTransferError
 
-__all__ = ["IncomingSnapshot", "replace_database"]
+logger = logging.getLogger(__name__)
 
-_DIGEST_BYTES = 32
+_SYNC_INTERVAL_BYTES: Final = 16 << 20  # a single large sync would stall the log's commits
+_INSTALL_RETRY_S: Final = 0.2
+_FETCH_RETRY_S: Final = 1.0
 
 
 class IncomingSnapshot:
-    """What a former process left of a transfer is not used."""
+    """A resumable download next to the database file `state`. Implements the transport's `SnapshotDestination`."""
 
     def __init__(self, state: Path) -> None:
         self.path = state.with_name(state.name + ".incoming")
@@ -27,58 +42,62 @@ class IncomingSnapshot:
         self.offset = 0
         self._digest = b""
         self._size_bytes = 0
-        self.path.unlink(missing_ok=True)
+        self._unsynced_bytes = 0
+        self.path.unlink(missing_ok=True)  # left by an earlier process
 
-    @property
-    def is_complete(self) -> bool:
-        return bool(self.snapshot_id) and self.offset == self._size_bytes
-
-    def begin(self, *, snapshot_id: bytes, size_bytes: int, digest: bytes) -> None:
-        """Another id than before: from the first byte on."""
-        if snapshot_id != self.snapshot_id:
+    def begin(self, header: SnapshotHeader) -> None:
+        """Resume the download, or restart it if `header` describes a different snapshot."""
+        if header.snapshot_id != self.snapshot_id:
             self.discard()
-            self.snapshot_id, self._size_bytes, self._digest = snapshot_id, size_bytes, digest
+            self.snapshot_id, self._size_bytes, self._digest = header.snapshot_id, header.size_bytes, header.digest
 
-    def append(self, data: bytes, *, sync: bool) -> None:
-        """Blocks, for long with ``sync``. Raises DirectoryUnusable; a full disk is the likeliest reason."""
+    async def write(self, data: bytes) -> None:
+        """Append a chunk in a worker thread. On failure, discard the download and raise `DirectoryUnusable`."""
+        await asyncio.to_thread(self._append, data)
+
+    def _append(self, data: bytes) -> None:
         try:
             with translate_os_errors(self.path), self.path.open("ab") as file:
-                file.write(data)
-                if sync:
+                self._unsynced_bytes += file.write(data)
+                if self._unsynced_bytes >= _SYNC_INTERVAL_BYTES:
                     file.flush()
                     os.fdatasync(file.fileno())
+                    self._unsynced_bytes = 0
         except DirectoryUnusable:
             self.discard()
             raise
         self.offset += len(data)
 
     def verify(self) -> None:
-        """That what came is what was sent, and a sound database. Blocks. Raises DamagedSnapshot."""
-        assert self.is_complete, f"{self.offset} of {self._size_bytes} bytes have come"
+        """Check the digest and the SQLite structure of the finished download, or raise `CorruptSnapshot`. Blocks."""
+        assert self.snapshot_id, "no download has started"
+        assert self.offset == self._size_bytes, f"received {self.offset} of {self._size_bytes} bytes"
         with self.path.open("rb") as file:
-            computed = hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=_DIGEST_BYTES)).digest()
-        if computed != self._digest:
-            raise CorruptSnapshot(self.path, reason=f"its digest is {computed.hex()}, not {self._digest.hex()}")
-        connection = sqlite3.connect(self.path)
-        try:
-            result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
-        except sqlite3.Error as error:
-            raise CorruptSnapshot(self.path, reason=str(error)) from error
-        finally:
-            connection.close()
+            digest = compute_digest(file)
+        if digest != self._digest:
+            raise CorruptSnapshot(self.path, reason=f"its digest is {digest.hex()}, not {self._digest.hex()}")
+        with closing(sqlite3.connect(self.path)) as connection:
+            try:
+                result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+            except sqlite3.Error as error:
+                raise CorruptSnapshot(self.path, reason=str(error)) from error
         if result != "ok":
             raise CorruptSnapshot(self.path, reason=" ".join(str(result).split()))
 
     def discard(self) -> None:
-        """The next transfer begins anew."""
+        """Delete the download, so that the next transfer starts at offset 0."""
         self.path.unlink(missing_ok=True)
-        self.snapshot_id, self.offset = b"", 0
+        self.snapshot_id, self.offset, self._unsynced_bytes = b"", 0, 0
 
 
 def replace_database(new: Path, state: Path) -> None:
-    """``new`` becomes ``state``, durably. Nobody has the old one open for writing, and it is whole without its WAL.
+    """Atomically and durably rename `new` to `state`.
 
-    Raises DirectoryUnusable; then either has the name.
+    The old database must be fully checkpointed and have no writer. Its WAL is deleted first, because SQLite would
+    otherwise apply it to the new file.
+
+    Raises:
+        DirectoryUnusable: On an I/O error. `state` is then either the old database or the new one.
     """
     with translate_os_errors(new):
         with new.open("rb") as file:
@@ -88,3 +107,89 @@ def replace_database(new: Path, state: Path) -> None:
         sync_directory(state.parent)
         new.rename(state)
         sync_directory(state.parent)
+
+
+class SnapshotFetcher:
+    """Downloads, verifies and installs snapshots from peers.
+
+    Args:
+        state: Path of the state database.
+        store: The open store, which is reattached to the installed file.
+        fetch: Downloads a peer's snapshot into a destination.
+        run_exclusive: Calls a function while the replica is not using the store, and returns its result.
+    """
+
+    def __init__(
+        self,
+        state: Path,
+        store: Store,
+        *,
+        fetch: Callable[[NodeId, SnapshotDestination], Awaitable[None]],
+        run_exclusive: Callable[[Callable[[], bool]], Awaitable[bool]],
+    ) -> None:
+        self._state = state
+        self._store = store
+        self._fetch = fetch
+        self._run_exclusive = run_exclusive
+        self._incoming = IncomingSnapshot(state)
+
+    async def run(self, next_offer: Callable[[], Awaitable[NodeId]]) -> None:
+        """Fetch and install the snapshot of each peer that `next_offer` returns, until cancelled."""
+        try:
+            while True:
+                await self._catch_up(await next_offer())
+        finally:
+            self._incoming.discard()
+
+    async def rebuild(self, sources: Sequence[NodeId], *, min_applied_end: Slot) -> None:
+        """Fetch from `sources` in rotation until the store has all slots below `min_applied_end`. For start-up only."""
+        for source in itertools.cycle(sources):
+            await self._catch_up(source)
+            if self._store.applied_end >= min_applied_end:
+                return
+            await asyncio.sleep(_FETCH_RETRY_S)
+
+    async def _catch_up(self, source: NodeId) -> None:
+        logger.info("fetching snapshot", extra={"peer": source})
+        try:
+            await self._fetch(source, self._incoming)
+            failpoint("snapshot.fetched")
+            applied_end = await asyncio.to_thread(self._prepare)
+        except SnapshotTransferError as error:
+            logger.warning(
+                "snapshot transfer interrupted",
+                extra={"peer": source, "offset": self._incoming.offset, "reason": error},
+            )
+            return  # the next offer resumes the download
+        except (StorageError, StateUnusable, OSError, sqlite3.Error) as error:
+            logger.warning("discarding snapshot", extra={"peer": source, "reason": error})
+            self._incoming.discard()
+            return
+        while not await self._run_exclusive(partial(self._install, applied_end)):
+            logger.info("state.db is in use; delaying snapshot installation")
+            await asyncio.sleep(_INSTALL_RETRY_S)
+        self._incoming.discard()
+        logger.info("installed snapshot", extra={"peer": source, "applied_end": self._store.applied_end})
+
+    def _prepare(self) -> int:
+        """Verify the download and test that it opens as a store. Return its applied end."""
+        self._incoming.verify()
+        with closing(open_state(self._incoming.path)) as connection:
+            store = Store(connection, self._store.limits)
+            mark_installed(connection)
+            is_detached = store.detach()
+            assert is_detached, "the downloaded snapshot has another reader"
+            return store.applied_end
+
+    def _install(self, applied_end: int) -> bool:
+        """Swap the database files. Return False, changing nothing, while the old database has other readers."""
+        if applied_end <= self._store.applied_end:
+            return True  # the node caught up during the download
+        with state_swap_lock():
+            if not self._store.detach():
+                return False
+            failpoint("install.before")
+            replace_database(self._incoming.path, self._state)
+            failpoint("install.after")
+            self._store.attach(open_state(self._state))
+        return True

@@ -1,1 +1,1 @@
-"""What tests need, also those of users: a simulator, judges of histories, a real cluster in the test's process."""
+"""Test support for applications: an in-process cluster, and pytest fixtures that provide it."""

@@ -324,7 +324,7 @@ class InProcessCluster:
         }
 
     async def _start_one(self, member: _Member) -> None:
-        server = member.server = Server(member.config, link_filter=self._can_send)
+        server = member.server = Server(member.config, message_filter=self._can_send)
         server.failure.add_done_callback(lambda failure: self._on_failure(member, server, failure.result()))
         try:
             await server.start()

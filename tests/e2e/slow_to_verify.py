@@ -3,9 +3,9 @@
 from math import inf
 from pathlib import Path
 
+from kvstore import integrity
 from kvstore.cli.server import main
 from kvstore.devcluster.state import wait_until
-from kvstore.server import integrity
 
 check_database = integrity._check_database
 

@@ -164,7 +164,7 @@ def test_a_crash_while_a_snapshot_takes_effect_leaves_the_old_state_or_the_new_o
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("point", ["cut.before", "cut.after"])
+@pytest.mark.parametrize("point", ["truncate.before", "truncate.after"])
 def test_a_crash_while_the_log_is_cut_loses_nothing(tmp_path: Path, point: str) -> None:
     with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         node_id = followers_of(cluster)[0]

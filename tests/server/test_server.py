@@ -14,10 +14,10 @@ import pytest
 from kvclient import AsyncClient, KvError
 
 from kvstore.devcluster.state import wait_until
+from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown
 from kvstore.net.ports import free_base_port, is_free
 from kvstore.server import server as assembly
 from kvstore.server.config import ConfigError, ServerConfig
-from kvstore.server.integrity import consume_shutdown_marker, mark_clean_shutdown
 from kvstore.server.server import Server, serve
 from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import flip, hide_rows

@@ -14,18 +14,7 @@ from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, R
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
-from kvstore.paxos.types import (
-    ZERO_BALLOT,
-    Ballot,
-    Configuration,
-    NodeId,
-    Noop,
-    Payload,
-    ReadId,
-    Slot,
-    Value,
-    WriteId,
-)
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, ReadId, Slot, Value, WriteId
 from kvstore.sim import InvariantViolation, Simulation
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvstore import integrity
 from kvstore.bootstrap import open_store
-from kvstore.server import integrity
-from kvstore.server.integrity import verify_state
+from kvstore.integrity import verify_state
 from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until

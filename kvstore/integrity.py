@@ -1,0 +1,134 @@
+"""Detection of on-disk corruption: verification after an unclean shutdown, and a periodic background scrub.
+
+A corrupt SQLite page can hide rows without any read failing, so the server verifies the whole state database before
+serving from it. It skips this step if a clean shutdown left a marker with the file's current size and mtime.
+
+The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
+Nothing is repaired here: a corrupt state quarantines the node until it is rebuilt, and a corrupt log stops the node
+from voting (the Log integrity invariant).
+"""
+
+import asyncio
+import logging
+import sqlite3
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from kvstore.paxos.types import Slot
+from kvstore.state.errors import StateCorrupt
+from kvstore.state.verification import Verification
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.directory import open_state_read_only
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_SHUTDOWN_MARKER: Final = "state-closed"
+_ROWS_PER_STEP: Final = 500
+_LOG_PAGE_BYTES: Final = 64 << 10
+_LOG_PAGE_PAUSE_S: Final = 0.1
+_SCRUB_CPU_SHARE: Final = 0.0125
+_SCRUB_INTERVAL_S: Final = 600.0
+_OPEN_RETRY_S: Final = 5.0
+
+
+def mark_clean_shutdown(state: Path) -> None:
+    """Write the clean-shutdown marker, provided that all connections to the database `state` are closed."""
+    if state.exists() and not state.with_name(f"{state.name}-wal").exists():
+        state.with_name(_SHUTDOWN_MARKER).write_bytes(_fingerprint(state))
+
+
+def consume_shutdown_marker(state: Path) -> bool:
+    """Delete the clean-shutdown marker, and return whether `state` can skip verification. Call before opening it."""
+    marker = state.with_name(_SHUTDOWN_MARKER)
+    fingerprint = marker.read_bytes() if marker.exists() else None
+    marker.unlink(missing_ok=True)
+    return not state.exists() or fingerprint == _fingerprint(state)
+
+
+def _fingerprint(state: Path) -> bytes:
+    status = state.stat()
+    return b"%d bytes, changed at %d\n" % (status.st_size, status.st_mtime_ns)
+
+
+async def verify_state(state: Path, *, cpu_share: float = 1.0) -> None:
+    """Check a state database's pages, row checksums and cross-table references, in a worker thread.
+
+    Args:
+        state: The database file. Its owner may keep writing to it.
+        cpu_share: Fraction of one core to spend on the rows.
+
+    Raises:
+        StateCorrupt: If the database is corrupt.
+    """
+    await _run_check(_check_database, state)
+    verification, is_done = Verification(), False
+    while not is_done:
+        is_done, elapsed_s = await _run_check(_verify_step, state, verification)
+        await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
+
+
+async def scrub(log: SqliteAcceptorLog) -> None:
+    """Verify the log and the state database next to it periodically, until cancelled.
+
+    Raises:
+        StateCorrupt: If the state database is corrupt.
+        StorageError: If the log is corrupt or unreadable.
+    """
+    while True:
+        await verify_state(log.directory.state, cpu_share=_SCRUB_CPU_SHARE)
+        await _verify_log(log)
+        await asyncio.sleep(_SCRUB_INTERVAL_S)
+
+
+async def _verify_log(log: SqliteAcceptorLog) -> None:
+    start, end = log.slot_range
+    while (start := max(start, log.slot_range[0])) < end:  # the log may be truncated meanwhile
+        page = log.read_decided(start, end, bytes_max=_LOG_PAGE_BYTES)
+        start = Slot(page[-1].slot + 1 if page else start + 1)
+        await asyncio.sleep(_LOG_PAGE_PAUSE_S)
+
+
+class _OpenFailed(Exception):
+    """The database exists but cannot be opened, usually for lack of file descriptors. This is not corruption."""
+
+
+async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float]:
+    """Run `check` in a thread, retrying until the database opens. Return its result and the last attempt's seconds."""
+    while True:
+        start_time = time.monotonic()
+        try:
+            return await asyncio.to_thread(check, *arguments), time.monotonic() - start_time
+        except _OpenFailed as error:
+            logger.warning("cannot open state.db for verification; too many open files?", extra={"reason": error})
+            await asyncio.sleep(_OPEN_RETRY_S)
+
+
+def _open(state: Path) -> sqlite3.Connection:
+    try:
+        return open_state_read_only(state)
+    except OSError as error:  # a lazy import needs a file descriptor too
+        raise _OpenFailed(error.strerror) from error
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state.exists():
+            raise _OpenFailed(str(error)) from error
+        raise StateCorrupt(error) from error
+
+
+def _verify_step(state: Path, verification: Verification) -> bool:
+    with closing(_open(state)) as connection:
+        return verification.step(connection, rows_max=_ROWS_PER_STEP)
+
+
+def _check_database(state: Path) -> None:
+    try:
+        with closing(_open(state)) as connection:
+            result = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])
+    except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
+        raise StateCorrupt(error) from error
+    if result != "ok":
+        raise StateCorrupt(" ".join(result.split()))

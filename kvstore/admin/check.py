@@ -1,7 +1,7 @@
-"""Everything that can be verified of a data directory, read and not changed.
+"""Read-only verification of a data directory, for `kv-admin check`.
 
-The acceptor log of a running node opens for its owner alone. Its files are copied then; a copy that was taken in the
-middle of a checkpoint proves nothing, so another one is taken.
+A running node locks its acceptor log exclusively, so the log is verified on a copy. A copy taken during a checkpoint
+can be inconsistent, so a failed verification is retried while the node is running.
 """
 
 import itertools
@@ -26,17 +26,15 @@ from kvstore.storage.meta import Meta, read_meta
 from kvstore.storage.recovery import check_same_owner, read_rows, verify_identity, verify_log
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
-__all__ = ["CheckResult", "check_log", "check_state", "copy_log", "open_verified_log"]
-
 _COPY_ATTEMPTS: Final = 10
 _ROWS_PER_STEP: Final = 10_000
 _LOG_FILES: Final = ("high-water", "acceptor.db", "acceptor.db-wal")
-"""In this order: the log may be ahead of its witness, never behind it."""
+"""In copy order: the log may be ahead of its high-water mark, but never behind it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckResult:
-    """What was looked at, whether it is as it should be, and what was found."""
+    """The outcome of one check. `detail` is a summary or an error message."""
 
     name: str
     ok: bool
@@ -45,9 +43,13 @@ class CheckResult:
 
 @contextmanager
 def copy_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | StorageError]]:
-    """A copy of the acceptor log of a node, running or not; what it says of itself, or why it cannot be proved whole.
+    """Copy the acceptor log to a temporary directory and verify the copy.
 
-    Raises AdminError where there is none.
+    Yields:
+        The path of the copy, and either its metadata or the verification error.
+
+    Raises:
+        AdminError: If `data_dir` has no acceptor log.
     """
     if not (data_dir / "acceptor.db").exists():
         raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
@@ -66,7 +68,7 @@ def copy_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | Storage
 
 @contextmanager
 def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta]]:
-    """The same, open for reading, where it is whole. Raises AdminError, StorageError."""
+    """Yield a connection to a verified copy of the log, and its metadata. Raise `AdminError` or `StorageError`."""
     with copy_log(data_dir) as (log, meta_or_error):
         if not isinstance(meta_or_error, Meta):
             raise meta_or_error
@@ -75,7 +77,7 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta
 
 
 def check_log(data_dir: Path) -> CheckResult:
-    """The log against its checksums, its chain and the high-water file (L11)."""
+    """Verify the acceptor log's checksums, hash chain and high-water mark (the Log integrity invariant)."""
     try:
         with open_verified_log(data_dir) as (connection, meta):
             count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
@@ -86,25 +88,27 @@ def check_log(data_dir: Path) -> CheckResult:
         name="acceptor log",
         ok=True,
         detail=f"node {identity.node_id}, {count} records up to {last or meta.anchor.sequence}, "
-        f"slots from {meta.anchor.first_slot}: each checksum, the chain and the high-water file agree",
+        f"slots from {meta.anchor.first_slot}: checksums, hash chain and high-water mark verified",
     )
 
 
 def check_state(
-    data_dir: Path, *, progress: Callable[[int, int], None] = lambda _verified, _steps: None
+    data_dir: Path, *, progress: Callable[[int, int], None] = lambda _step, _total: None
 ) -> list[CheckResult]:
-    """The state as a database, the checksums of its rows, and whether its tables agree with each other.
+    """Verify the state database's SQLite structure, row checksums and cross-table references.
 
-    ``progress`` hears how many steps, of how many, have verified rows.
+    Args:
+        data_dir: The data directory of a running or stopped node.
+        progress: Called with the number of completed steps and the total.
     """
     state = data_dir / "state.db"
     if not state.exists():
-        return [CheckResult(name="state", ok=False, detail="there is none: the node makes it anew when it starts")]
+        return [CheckResult(name="state", ok=False, detail="state.db is missing; the next start rebuilds it")]
     try:
         with closing(open_state_read_only(state)) as connection:
             check_format(connection)
             message = " ".join(str(connection.execute("PRAGMA integrity_check(1)").fetchone()[0]).split())
-            integrity = CheckResult(name="state as a database", ok=message == "ok", detail=message)
+            integrity = CheckResult(name="SQLite integrity", ok=message == "ok", detail=message)
             if not integrity.ok:
                 return [integrity]
             verification, steps = Verification(), _count_steps(connection)
@@ -116,34 +120,30 @@ def check_state(
             end = read_progress(connection)
     except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
         cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
-        # What merely cannot be opened, on a disk that is read-only for instance, may be sound.
+        # A database that merely cannot be opened, for example on a read-only disk, may be intact.
         needs_rebuild = isinstance(cause, StateCorrupt | StateFormatError)
-        remedy = "; kv-admin rebuild lets the node get another one's" if needs_rebuild else ""
+        remedy = "; run kv-admin rebuild to fetch a copy from a peer" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
-    summary = (
-        f"slots below {end.applied_end}, revision {end.revision}, hash {end.state_hash[:16]}: each "
-        "checksum is right, and the tables agree with each other"
-    )
+    summary = f"applied index {end.applied_end}, revision {end.revision}, hash {end.state_hash[:16]}: all rows verified"
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
 
 
 def _count_steps(connection: sqlite3.Connection) -> int:
-    """In how many steps a state is verified: none has rows of two tables. Counting takes little beside it."""
+    """Predict the number of verification steps. A step never spans two tables."""
     tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
-    counts = [connection.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for (name,) in tables]  # noqa: S608 - our own
+    counts = [connection.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for (name,) in tables]  # noqa: S608
     return sum(count // _ROWS_PER_STEP + 1 for count in counts)
 
 
 def _verify_copy(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:
-    """What the log in ``copy`` says beside its records, or why it is not the whole one of ``data_dir``."""
     try:
         with closing(sqlite3.connect(copy / "acceptor.db", isolation_level=None)) as connection:
             mark = read_mark(copy / "high-water")
             meta = read_meta(connection)
             if meta is None:
-                return AdminError(f"the acceptor log of {data_dir} does not say which node it belongs to")
+                return AdminError(f"the acceptor log of {data_dir} has no node identity")
             if mark is None:
-                return AdminError(f"{data_dir} has no high-water file: nothing says whether its acceptor log is whole")
+                return AdminError(f"{data_dir} has no high-water file, so its acceptor log cannot be verified")
             check_same_owner(data_dir, mark, meta.identity)
             verify_identity(meta.identity, mark)
             rows = read_rows(connection, anchor=meta.anchor, path=data_dir / "acceptor.db")
@@ -156,6 +156,5 @@ def _verify_copy(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError
 
 
 def _is_running(data_dir: Path) -> bool:
-    """Whether a process holds the directory."""
     pid = (data_dir / "lock").read_text(errors="replace").strip() if (data_dir / "lock").exists() else ""
     return pid.isdecimal() and 0 < int(pid) < 1 << 31 and psutil.pid_exists(int(pid))

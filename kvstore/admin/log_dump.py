@@ -1,7 +1,7 @@
-"""What the acceptor log says, record by record, with its commands in readable form.
+"""Decodes the acceptor log into JSON-compatible records, for `kv-admin dump-log`.
 
-A damaged log is told as well, as far as it can be read: whoever looks into one wants to know what is left. A record is
-proved by itself and against the one before it, unless that one is damaged: then it brings no other into disrepute.
+A corrupt log is dumped as far as it is readable. Each record is verified against its checksum and its predecessor's
+chain hash. The chain check is skipped after a corrupt record, so that one error is reported only once.
 """
 
 import sqlite3
@@ -28,9 +28,7 @@ from kvstore.storage.records import (
 from kvstore.storage.recovery import try_read_meta
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
-__all__ = ["dump"]
-
-_KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_DONE: "healed"}
+_KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_DONE: "recovered"}
 _SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence"
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"
 _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
@@ -38,19 +36,20 @@ _SEQUENCE_MAX: Final = (1 << 63) - 1
 
 
 def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
-    """The records in the order in which they were written; with a bound, those of the slots [from_slot, to_slot).
+    """Yield the log's records in write order, optionally only those of the slots in [from_slot, to_slot).
 
-    What is wrong comes in any case, as ``damage``: with the record that has it, or alone where there is none.
+    Errors are reported regardless of the bounds, in a `corruption` field. If a record is missing or unreadable, that
+    is the item's only field.
     """
     meta = try_read_meta(log)
     previous = None if meta is None else (meta.anchor.sequence, meta.anchor.chain)
     for row in _read_rows(log):
         if isinstance(row, str):
-            yield {"damage": row}
+            yield {"corruption": row}
             previous = None
             continue
         if previous is not None and row.sequence != previous[0] + 1:
-            yield {"damage": _summarize(MissingRecord(previous[0] + 1, found=row.sequence))}
+            yield {"corruption": _summarize(MissingRecord(previous[0] + 1, found=row.sequence))}
             previous = None
         try:
             if previous is None:
@@ -58,7 +57,7 @@ def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[d
             else:
                 verify_row(row, sequence=previous[0], chain=previous[1])
         except StorageError as error:
-            yield _format_header(row) | _format_corrupt_value(row) | {"damage": _summarize(error)}
+            yield _format_header(row) | _format_corrupt_value(row) | {"corruption": _summarize(error)}
             previous = None
             continue
         previous = row.sequence, row.chain
@@ -70,9 +69,9 @@ def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[d
 
 
 def _read_rows(log: Path) -> Iterator[Row | str]:
-    """All that SQLite finds. Where it gives up, why, and then what can be reached from the other end.
+    """Yield all readable rows, and an error message for each unreadable range.
 
-    One by one: Python's module is a row ahead of what it returns, and loses that with the next.
+    Each row has its own query, because `sqlite3` reads ahead and would lose the last good row before an error.
     """
     last = -1
     with closing(sqlite3.connect(log)) as connection:
@@ -80,10 +79,10 @@ def _read_rows(log: Path) -> Iterator[Row | str]:
             try:
                 columns = connection.execute(_NEXT, (last,)).fetchone()
                 if columns is not None and columns[0] <= last:
-                    raise sqlite3.DatabaseError(f"record {columns[0]} comes next")
+                    raise sqlite3.DatabaseError(f"record {columns[0]} is out of order")
             except SQLITE_READ_ERRORS as error:
-                what = f"what follows record {last}" if last >= 0 else "the beginning"
-                yield f"{what} of the acceptor log cannot be read: {format_sqlite_error(error)}"
+                position = f"after record {last}" if last >= 0 else "at its start"
+                yield f"the acceptor log is unreadable {position}: {format_sqlite_error(error)}"
                 columns = _find_row_after_corruption(connection, last)
             if columns is None:
                 return
@@ -92,7 +91,7 @@ def _read_rows(log: Path) -> Iterator[Row | str]:
 
 
 def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> tuple[Any, ...] | None:
-    """The first row behind a damage that follows the record ``last``."""
+    """Scan backwards from the end for the earliest readable row after sequence `last`."""
     first, sequence = None, _SEQUENCE_MAX
     with suppress(*SQLITE_READ_ERRORS):
         while (row := connection.execute(_PREVIOUS, (sequence,)).fetchone()) and last < row[0] < sequence:
@@ -101,7 +100,7 @@ def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> tup
 
 
 def _summarize(error: StorageError) -> str:
-    """What is wrong, without what follows for the node."""
+    """Return the error's description without the advice that follows it."""
     return str(error).partition("; ")[0]
 
 
@@ -110,37 +109,31 @@ def _format_header(row: Row) -> dict[str, Any]:
 
 
 def _format_corrupt_value(row: Row) -> dict[str, Any]:
-    """Of a damaged record: its words, if it still has any, or else its bytes."""
     if row.value is None:
         return {}
     slot = {} if row.slot is None else {"slot": _to_json(row.slot)}
     try:
         return slot | _format_value(decode_value(row.value))
-    except Exception:  # the decoders trust what they are given: it may be any
+    except Exception:  # the decoders assume valid input, so corrupt input can raise anything
         return slot | {"value": _to_json(row.value)}
 
 
 def _format_value(value: Value) -> dict[str, Any]:
     match value:
         case Payload(data):
-            return {"commands": [_readable(entry) for entry in decode_batch(data).entries]}
+            return {"commands": [_to_json(entry) for entry in decode_batch(data).entries]}
         case Configuration():
             return {"configuration": {"epoch": value.epoch, "voters": value.voters, "learners": value.learners}}
         case Noop():
             return {"noop": True}
 
 
-def _readable(message: Message) -> dict[str, Any]:
-    """Its fields by name; bytes as text where they are printable, else in hex."""
-    return {field.name: _to_json(content) for field, content in message.ListFields()}
-
-
 def _to_json(content: Any) -> Any:
     if isinstance(content, Message):
-        return _readable(content)
+        return {field.name: _to_json(value) for field, value in content.ListFields()}
     if isinstance(content, bytes):
         text = content.decode("utf-8", errors="replace")
         return text if text.isprintable() and "\ufffd" not in text else f"0x{content.hex()}"
     if isinstance(content, int | str | float):
         return content
-    return [_to_json(one) for one in content]
+    return [_to_json(item) for item in content]

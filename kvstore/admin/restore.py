@@ -1,14 +1,8 @@
-"""What a node's log holds beyond its state, applied to a copy of that state: for the last resort alone.
+"""Disaster recovery: restore a backup, make one without a quorum, or reset a node's databases.
 
-A state is committed some times a second, the log with each write; so a node that died has voted for more than its state
-shows. While a quorum lives, only that may say what of it was chosen. Where none is left it is the best there is: it has
-every write that was acknowledged with this node's vote, and may have some that nobody was told of.
-
-A data directory for a new cluster, made from a backup.
-
-A backup is what ``Maintenance/Snapshot`` streams: a whole ``state.db``, with or without its SHA-256 behind it, as
-``etcdctl snapshot save`` writes it. Every node of the new cluster begins with the same one. The new cluster
-gets a new id when its nodes first meet; `kvstore.state.restore` explains how its first revision is chosen.
+A backup is a complete `state.db`, optionally followed by its SHA-256, as written by `etcdctl snapshot save`. Every
+node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
+`kvstore.state.restore` explains how its first revision is chosen.
 """
 
 import hashlib
@@ -31,51 +25,25 @@ from kvstore.state.restore import prepare_for_restore
 from kvstore.state.verification import Verification
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.recovery import reset_log as begin_another_log
-from kvstore.storage.recovery import try_read_meta
-
-__all__ = ["AdminError", "RestoreSummary", "delete_state", "replay_log", "reset_acceptor_log", "restore", "save_state"]
-
-
-def replay_log(log: sqlite3.Connection, state: Path) -> int:
-    """Applies the newest record of each slot from the state's end on, up to the first slot without one.
-
-    Returns how many slots that were. Nobody else has ``state`` open.
-    """
-    store = Store(open_state(state))
-    first = store.applied_end
-    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
-    store.begin()
-    while (encoded := values.get(store.applied_end)) is not None:
-        value = decode_value(encoded)
-        batch = decode_batch(value.data) if isinstance(value, Payload) else None
-        configuration = encode_value(value) if isinstance(value, Configuration) else None
-        store.apply(store.applied_end, batch, configuration=configuration)
-    store.end_iteration()
-    is_detached = store.detach()
-    assert is_detached, "somebody else reads a copy that nobody knows of"
-    return store.applied_end - first
-
+from kvstore.storage.recovery import reset_log, try_read_meta
 
 _DIGEST_BYTES: Final = 32
-_PAGE_BYTES: Final = 512
-"""What every SQLite file is a multiple of."""
-
+_PAGE_BYTES: Final = 512  # the size of every SQLite file is a multiple of this
 _CHUNK_BYTES: Final = 1 << 20
-_REVISION_MAX: Final = 1 << 62
-"""Highest revision after a bump; leaves half of the int64 range for later writes."""
+_REVISION_MAX: Final = 1 << 62  # after a bump; leaves half of the int64 range for later writes
 
 
 class AdminError(Exception):
-    """It cannot be done. One line: why, and what to do."""
+    """An operation failed. The one-line message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreSummary:
+    """The revision and key count of a restored backup."""
+
     revision: int
     keys: int
-    origin: str
-    """The first 16 hex digits of the backup's SHA-256."""
+    origin: str  # the first 16 hex digits of the backup's SHA-256
 
 
 def restore(
@@ -108,11 +76,10 @@ def restore(
     try:
         with backup.open("rb") as source, incoming.open("xb") as target:
             origin = _extract_database(source, target, backup, progress)
-        connection = open_state(incoming)
-        try:
+        with closing(open_state(incoming)) as connection:
             result = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
             if result != "ok":
-                raise AdminError(f"{backup} is damaged: {' '.join(str(result).split())}")
+                raise AdminError(f"{backup} is corrupt: {' '.join(str(result).split())}")
             store = Store(connection)
             (keys,) = connection.execute("SELECT count(*) FROM head WHERE deleted = 0").fetchone()
             summary = RestoreSummary(revision=store.revision, keys=keys, origin=origin)
@@ -126,8 +93,6 @@ def restore(
             else:
                 origin += " with the default revision bump"
             prepare_for_restore(connection, origin=origin, bump_at_start=bump_revision is None)
-        finally:
-            connection.close()
         with incoming.open("rb") as file:
             os.fsync(file.fileno())
         incoming.rename(directory.state)
@@ -135,7 +100,7 @@ def restore(
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
     except (sqlite3.Error, StateUnusable) as error:
-        raise AdminError(f"{backup} is no backup of a state: {error}") from error
+        raise AdminError(f"{backup} is not a valid backup: {error}") from error
     finally:
         for leftover in data_dir.glob(incoming.name + "*"):
             leftover.unlink()
@@ -143,15 +108,22 @@ def restore(
 
 
 def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], None]) -> None:
-    """A backup from the directory of a node, running or not. Raises AdminError, StorageError.
+    """Write a backup directly from the data directory of a running or stopped node.
 
-    ``complete`` may add to the copy, which is a database of its own, before it is saved.
+    Args:
+        data_dir: The node's data directory.
+        backup: The file to create.
+        update_copy: May modify a temporary copy of the database before it is verified and saved.
+
+    Raises:
+        AdminError: If the database is missing or corrupt, or `backup` exists.
+        StorageError: If the database cannot be copied.
     """
     state = data_dir / "state.db"
     if not state.exists():
         raise AdminError(f"{data_dir} has no state.db; is it a node's data directory?")
     if backup.exists():
-        raise AdminError(f"{backup} is there already; name another file")
+        raise AdminError(f"{backup} already exists; choose another file")
     if is_state_marked_corrupt(data_dir):
         raise AdminError(f"{state} was quarantined as corrupt; use another node's directory or an earlier backup")
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
@@ -163,6 +135,31 @@ def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], No
         except StateCorrupt as error:
             raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
         _write_backup(copy, backup)
+
+
+def replay_log(log: sqlite3.Connection, state: Path) -> int:
+    """Apply the log's last value for each unapplied slot, up to the first gap, and return the number of slots.
+
+    Only for disaster recovery, when no quorum is left to determine which values were chosen. The result has the
+    writes that this node accepted, including some that may never have been acknowledged.
+
+    Args:
+        log: Connection to a verified acceptor log.
+        state: A private copy of the same node's state database.
+    """
+    store = Store(open_state(state))
+    first = store.applied_end
+    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
+    store.begin()
+    while (encoded := values.get(store.applied_end)) is not None:
+        value = decode_value(encoded)
+        batch = decode_batch(value.data) if isinstance(value, Payload) else None
+        configuration = encode_value(value) if isinstance(value, Configuration) else None
+        store.apply(store.applied_end, batch, configuration=configuration)
+    store.end_iteration()
+    is_detached = store.detach()
+    assert is_detached, "the private copy has another reader"
+    return store.applied_end - first
 
 
 def _verify_rows(state: Path) -> None:
@@ -184,7 +181,7 @@ def _write_backup(state: Path, backup: Path) -> None:
 
 
 def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:
-    """Copies the database without its sum. Returns how the sum begins. Raises AdminError where it is another one."""
+    """Copy the database out of a backup, verify the trailing digest if present, and return a prefix of the digest."""
     size = os.fstat(source.fileno()).st_size
     has_digest = size % _PAGE_BYTES == _DIGEST_BYTES
     remaining = size - _DIGEST_BYTES if has_digest else size
@@ -195,26 +192,21 @@ def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress
         remaining -= len(chunk)
         progress(len(chunk))
     if has_digest and (expected := source.read()) != digest.digest():
-        raise AdminError(f"{backup} is damaged: its SHA-256 is {digest.hexdigest()}, it says {expected.hex()}")
+        raise AdminError(f"{backup} is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
     return digest.hexdigest()[:16]
 
 
 def reset_acceptor_log(data_dir: Path) -> None:
-    """A stopped node forgets what it promised and voted for: it has no vote until all others have told it (L11).
-
-    Raises AdminError, StorageError.
-    """
+    """Reset a stopped node's log. It then does not vote until it has recovered (the Log integrity invariant)."""
     meta = try_read_meta(data_dir / "acceptor.db")
     if meta is not None and meta.cluster_info is not None and len(meta.cluster_info.storage_ids) == 1:
-        raise AdminError(f"{data_dir} is that of a single node: nobody could tell it anything; nothing was changed")
-    if not begin_another_log(data_dir):
-        raise AdminError(
-            f"{data_dir} does not say for certain which node it belongs to; nothing was changed; see kv-admin check"
-        )
+        raise AdminError(f"cannot reset the log in {data_dir}: a single node has no peer to recover from")
+    if not reset_log(data_dir):
+        raise AdminError(f"cannot reset the log in {data_dir}: the node's identity is unreadable; run kv-admin check")
 
 
 def delete_state(data_dir: Path) -> None:
-    """Deletes the state of a stopped node: it gets another one's at its next start. Raises AdminError, StorageError."""
+    """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot."""
     if not (data_dir / "acceptor.db").exists():
         raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
     directory = DataDirectory(data_dir)

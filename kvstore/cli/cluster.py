@@ -1,11 +1,7 @@
-"""kv-cluster: a local cluster in the foreground, and the means to hurt it from another terminal.
-
-Only words and exit codes live here; what is done is in ``local_cluster``. Exit codes: 0 done, 1 it could not be done
-(one line says why), 2 wrong usage.
-"""
+"""The `kv-cluster` command: argument parsing and output for `kvstore.devcluster`."""
 
 import signal
-import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,17 +15,21 @@ from rich.table import Table
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.devcluster.state import ClusterError, is_alive, send_signal, wait_until
 
-__all__ = ["cli", "main"]
-
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S: Final = 0.2
 _SHUTDOWN_TIMEOUT_S: Final = 20.0
+_COLORS: Final = {ProcessState.RUNNING: "green", ProcessState.PAUSED: "yellow", ProcessState.DEAD: "red"}
+_HEALTH_LABELS: Final = {
+    Health.SERVING: "[green]serving[/green]",
+    Health.NOT_SERVING: "[yellow]no leader[/yellow]",
+    Health.UNREACHABLE: "[red]unreachable[/red]",
+}
 
 _console = Console(highlight=False, soft_wrap=True)
 
 
 class _Cli(click.Group):
-    """Shows a ClusterError as click shows its own errors."""
+    """Reports a `ClusterError` without a traceback."""
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
@@ -42,28 +42,21 @@ _data_dir = click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("kv-data"),
-    show_default=True,
     envvar="KV_CLUSTER_DATA_DIR",
     show_envvar=True,
-    help="Where the nodes' data, their logs and the cluster's state file are.",
+    help="Directory for the nodes' data and logs, and for the cluster's state file.",
 )
 _node_id = click.argument("node_id", metavar="ID", type=click.IntRange(min=1))
 
 
-@click.group(
-    cls=_Cli,
-    context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="""\b
-Examples:
-  kv-cluster up                     three nodes on ports 2379, 2389 and 2399
-  kv-cluster status                 from another terminal: who lives, who serves
-  kv-cluster kill 1                 node 1 crashes (SIGKILL)
-  kv-cluster restart 1              and comes back with its data
-  kv-cluster down                   stop what `up` started""",
-)
+@click.group(cls=_Cli, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.version_option(package_name="kvstore", prog_name="kv-cluster")
 def cli() -> None:
-    """Run a cluster of kv-server nodes on this machine, and make things happen to it."""
+    """Run a local cluster of kv-server processes and inject faults.
+
+    Start with `kv-cluster up`, which runs three nodes on ports 2379, 2389 and 2399, and use the other commands from a
+    second terminal. The exit status is 0 on success, 1 on failure and 2 for a usage error.
+    """
 
 
 @cli.command(
@@ -73,22 +66,20 @@ Examples:
   kv-cluster up --nodes 5 --base-port 12379 --data-dir /tmp/five
   kv-cluster up -- --log-level debug --election-timeout-ms 500""",
 )
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="How many nodes.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, help="Number of nodes.")
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65535),
     default=2379,
-    show_default=True,
-    help="Client port of node 1; node i has this + 10 · (i - 1), and the next port for its peers.",
+    help="Client port of node 1. Each further node adds 10. A node's peer port is its client port plus 1.",
 )
 @_data_dir
 @click.argument("server_flags", metavar="[-- SERVER_FLAGS]", nargs=-1, type=click.UNPROCESSED)
 def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, ...]) -> None:
-    """Start a cluster and keep it in the foreground until Ctrl-C.
+    """Run a cluster in the foreground until Ctrl-C.
 
-    Prints the clients' endpoints when every node serves. A node that dies stays dead until `kv-cluster restart`.
-    Everything after -- goes to every node's kv-server. The data stay in the data directory: the next `up` goes on
-    with them.
+    Prints the client endpoints once every node is serving. SERVER_FLAGS are passed to each kv-server. Nodes that exit
+    are not restarted automatically. Data is kept for the next `up`.
     """
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, server_flags=server_flags)
     for number in _STOP_SIGNALS:
@@ -125,7 +116,7 @@ def kill(*, node_id: int, data_dir: Path) -> None:
 @_node_id
 @_data_dir
 def restart(*, node_id: int, data_dir: Path) -> None:
-    """Start node ID again with the same flags; one that runs is stopped first."""
+    """Start node ID with its original flags, stopping it first if necessary."""
     cluster = LocalCluster.attach(data_dir)
     cluster.restart(node_id)
     cluster.wait_ready(node_id)
@@ -136,7 +127,7 @@ def restart(*, node_id: int, data_dir: Path) -> None:
 @_node_id
 @_data_dir
 def pause(*, node_id: int, data_dir: Path) -> None:
-    """Stop node ID in its tracks with SIGSTOP; its connections stay open."""
+    """Pause node ID with SIGSTOP. Its connections stay open."""
     LocalCluster.attach(data_dir).pause(node_id)
     _console.print(f"node {node_id} is paused")
 
@@ -145,23 +136,19 @@ def pause(*, node_id: int, data_dir: Path) -> None:
 @_node_id
 @_data_dir
 def resume(*, node_id: int, data_dir: Path) -> None:
-    """Let a paused node ID go on."""
+    """Resume the paused node ID with SIGCONT."""
     LocalCluster.attach(data_dir).resume(node_id)
-    _console.print(f"node {node_id} goes on")
+    _console.print(f"node {node_id} is running")
 
 
 @cli.command(epilog="\b\nExample:\n  kv-cluster status --data-dir /tmp/five")
 @_data_dir
 def status(*, data_dir: Path) -> None:
-    """Show every node's process and what it says of its health.
-
-    A node serves while it knows a leader.
-    """
+    """Show each node's endpoint, process state and health."""
     table = Table("node", "endpoint", "pid", "process", "health")
-    colors = {ProcessState.RUNNING: "green", ProcessState.PAUSED: "yellow", ProcessState.DEAD: "red"}
     for node in LocalCluster.attach(data_dir).status():
-        color = colors[node.process_state]
-        health = "-" if node.process_state is not ProcessState.RUNNING else _health_words(node.health)
+        color = _COLORS[node.process_state]
+        health = _HEALTH_LABELS[node.health] if node.process_state is ProcessState.RUNNING else "-"
         pid = "-" if node.pid is None else str(node.pid)
         table.add_row(str(node.node_id), node.endpoint, pid, f"[{color}]{node.process_state.value}[/{color}]", health)
     _console.print(table)
@@ -170,59 +157,50 @@ def status(*, data_dir: Path) -> None:
 @cli.command(epilog="\b\nExample:\n  kv-cluster down")
 @_data_dir
 def down(*, data_dir: Path) -> None:
-    """Stop the whole cluster, as Ctrl-C in the terminal of `up` does. The data stay."""
+    """Stop all nodes and the `up` command. Data is kept."""
     cluster = LocalCluster.attach(data_dir)
     supervisor = cluster.supervisor()
     if send_signal(supervisor, signal.SIGTERM) and not wait_until(
         lambda: not is_alive(supervisor), timeout_s=_SHUTDOWN_TIMEOUT_S
     ):
         raise ClusterError(
-            f"kv-cluster up (process {supervisor.pid}) still lives {_SHUTDOWN_TIMEOUT_S:g} s after SIGTERM"
+            f"kv-cluster up (process {supervisor.pid}) is running {_SHUTDOWN_TIMEOUT_S:g} s after SIGTERM"
         )
-    # Left over where `up` itself was killed.
+    # Nodes are still running if `up` itself was killed.
     cluster.stop()
     _console.print("the cluster is down")
 
 
 def main() -> None:
+    """Run `kv-cluster`."""
     cli(prog_name="kv-cluster")
 
 
 def _report_changes(cluster: LocalCluster) -> None:
-    """Forever: say when a node dies and when somebody has restarted it. Looking also reaps the dead."""
-    seen = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
-    never = threading.Event()
-    while not never.wait(_POLL_INTERVAL_S):
+    """Print node exits and restarts until interrupted. Polling also reaps child processes."""
+    previous = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
+    while True:
+        time.sleep(_POLL_INTERVAL_S)
         for node_id in cluster.node_ids:
-            now = (cluster.process(node_id), cluster.is_alive(node_id))
-            if now == seen[node_id]:
+            current = process, is_running = cluster.process(node_id), cluster.is_alive(node_id)
+            if current == previous[node_id]:
                 continue
-            before, seen[node_id] = seen[node_id][0], now
-            process, lives = now
-            if lives and process is not None:
-                what = "was restarted" if process != before else "lives"
-                _console.print(f"node {node_id} {what} (process {process.pid})")
+            previous[node_id] = current
+            if is_running and process is not None:
+                _console.print(f"node {node_id} was restarted (process {process.pid})")
             else:
-                _console.print(f"node {node_id} is dead{_how(cluster.exit_code(node_id))}")
+                _console.print(f"node {node_id} is dead{_describe_exit(cluster.exit_code(node_id))}")
 
 
-def _how(exit_code: int | None) -> str:
+def _describe_exit(exit_code: int | None) -> str:
     if exit_code is None:
         return ""
     return f": killed by {signal.Signals(-exit_code).name}" if exit_code < 0 else f": it exited with code {exit_code}"
 
 
-def _health_words(health: Health) -> str:
-    return {
-        Health.SERVING: "[green]serving[/green]",
-        Health.NOT_SERVING: "[yellow]knows no leader[/yellow]",
-        Health.UNREACHABLE: "[red]does not answer[/red]",
-    }[health]
-
-
 @contextmanager
 def _defer_stop_signals() -> Iterator[None]:
-    """Signals that would stop this process wait until the work is done, so that no node is left behind."""
+    """Block the stop signals temporarily, so that an interrupt cannot orphan a node."""
     signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
     try:
         yield

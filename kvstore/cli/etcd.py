@@ -1,16 +1,14 @@
-"""``kvstore-etcd``: starts a node by etcd's own flags, for tools that launch an etcd.
+"""The `kvstore-etcd` command: runs a node with etcd's flags, for tools that launch an etcd binary.
 
-The flags that say who a member is, where it listens and who else there is mean what they mean to etcd. Those about
-etcd's inner workings are taken and named once in the log, so that nobody believes them at work. Those that would weaken
-or change what was asked for if they were ignored (TLS, discovery, …) are refused.
+Identity, address and timing flags have their etcd meaning. Flags that tune etcd's internals are ignored and logged.
+Flags that would be unsafe to ignore, such as those for TLS and discovery, are rejected.
 """
 
 import logging
 import re
 import sys
-from collections.abc import Sequence
 from dataclasses import replace
-from importlib.metadata import version
+from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -18,10 +16,16 @@ from urllib.parse import urlsplit
 import click
 
 from kvstore.api import ETCD_API_VERSION
-from kvstore.cli.server import run_command, run_node
+from kvstore.cli.server import (
+    HELP_SETTINGS,
+    RETENTION_HELP,
+    WATCH_PROGRESS_HELP,
+    compaction_mode_option,
+    run_command,
+    run_node,
+)
 from kvstore.net import is_wildcard
 from kvstore.server.config import (
-    DEFAULT_RETENTION,
     QUOTA_BYTES,
     WATCH_PROGRESS_INTERVAL,
     Address,
@@ -31,10 +35,9 @@ from kvstore.server.config import (
 from kvstore.server.logs import configure
 from kvstore.server.server import serve
 
-__all__ = ["build_config", "main"]
-
 logger = logging.getLogger(__name__)
 
+_CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
 
 EPILOG: Final = """\b
@@ -42,8 +45,8 @@ Example:
   kvstore-etcd --name a --data-dir a.etcd --initial-cluster a=http://127.0.0.1:2380
 
 \b
-Tools that start etcd from the PATH find this one there after
-  ln -s "$(command -v kvstore-etcd)" SOMEWHERE/ON/THE/PATH/etcd
+To replace etcd for tools that look it up on PATH:
+  ln -s "$(command -v kvstore-etcd)" ~/.local/bin/etcd
 
 Every flag is also an environment variable, as for etcd: --data-dir is ETCD_DATA_DIR."""
 
@@ -123,21 +126,18 @@ def build_config(
     quota_backend_bytes: int,
     watch_progress_interval: str,
 ) -> ServerConfig:
-    """What the same words would make of an etcd. Members are numbered by the order of their names.
-
-    Raises ConfigError.
-    """
+    """Translate etcd's flags to a `ServerConfig`, or raise `ConfigError`. Node ids follow the sorted member names."""
     advertised = _parse_single_url(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
     members = _parse_members(initial_cluster or f"{name}=http://{advertised}")
     if name not in members:
-        raise ConfigError(f"--name {name} is not in --initial-cluster, which names {', '.join(members)}")
+        raise ConfigError(f"--name {name} is not in --initial-cluster, which lists {', '.join(members)}")
     if initial_advertise_peer_urls and members[name].port != advertised.port:  # a host may have several names
         raise ConfigError(
             f"--initial-cluster has {members[name]} for {name}, --initial-advertise-peer-urls has {advertised}"
         )
     directory = Path(data_dir or f"{name}.etcd")
     if initial_cluster_state == "existing" and not (directory / "acceptor.db").exists():
-        raise ConfigError(f"--initial-cluster-state existing: {directory} holds no member; none can be added yet")
+        raise ConfigError(f"--initial-cluster-state existing: {directory} has no data; adding members is unsupported")
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
     config = ServerConfig.build(
         node_id=1 + list(members).index(name),
@@ -157,12 +157,11 @@ def build_config(
 
 
 def _parse_members(text: str) -> dict[str, Address]:
-    """``a=http://HOST:PORT,b=…``, in the order of the names."""
     members: dict[str, Address] = {}
     for part in filter(None, (part.strip() for part in text.split(","))):
         name, _, url = part.partition("=")
         if name in members:
-            raise ConfigError(f"--initial-cluster names {name} twice; a member has one peer URL here")
+            raise ConfigError(f"--initial-cluster lists {name} twice; only one peer URL per member is supported")
         members[name] = _parse_url(url, "--initial-cluster")
     return dict(sorted(members.items()))
 
@@ -170,92 +169,86 @@ def _parse_members(text: str) -> dict[str, Address]:
 def _parse_single_url(text: str, flag: str) -> Address:
     addresses = _parse_urls(text, flag)
     if len(addresses) != 1:
-        raise ConfigError(f"{flag} has {len(addresses)} URLs; a member has one here")
+        raise ConfigError(f"{flag} has {len(addresses)} URLs; only one is supported")
     return addresses[0]
 
 
 def _parse_urls(text: str, flag: str) -> list[Address]:
     """Parse URLs and drop duplicates. Both wildcards are the same address, since either covers IPv4 and IPv6."""
     addresses = [_parse_url(url, flag) for url in text.split(",")]
-    return list({("" if is_wildcard(one.host) else one.host, one.port): one for one in addresses}.values())
+    return list({("" if is_wildcard(item.host) else item.host, item.port): item for item in addresses}.values())
 
 
 def _parse_url(url: str, flag: str) -> Address:
     parts = urlsplit(url.strip())
     if parts.scheme != "http" or parts.path.strip("/"):
-        raise ConfigError(f"{flag}: {url!r} is not http://HOST:PORT; there is no TLS yet, and no socket file")
+        raise ConfigError(f"{flag}: {url!r} is not http://HOST:PORT; TLS and Unix sockets are not supported")
     return Address.parse(parts.netloc, flag=flag)
 
 
-@click.command(epilog=EPILOG, context_settings={"auto_envvar_prefix": "ETCD", "help_option_names": ["-h", "--help"]})
-@click.option("--name", default="default", show_default=True, help="This member's name.")
-@click.option("--data-dir", metavar="DIR", help="The member's data.  [default: NAME.etcd]")
-@click.option("--listen-client-urls", metavar="URLS", default="http://localhost:2379", show_default=True)
-@click.option("--advertise-client-urls", metavar="URLS", default="http://localhost:2379", show_default=True)
-@click.option("--listen-peer-urls", metavar="URL", default=_PEER_URL, show_default=True)
-@click.option("--initial-advertise-peer-urls", metavar="URL", help="Where the others connect.  [default: as above]")
-@click.option("--initial-cluster", metavar="NAME=URL,…", help="All members.  [default: this one alone]")
-@click.option("--initial-cluster-token", default="etcd-cluster", show_default=True, help="The same on all members.")
-@click.option("--initial-cluster-state", type=click.Choice(["new", "existing"]), default="new", show_default=True)
-@click.option("--heartbeat-interval", type=int, default=100, show_default=True, help="Milliseconds.")
-@click.option("--election-timeout", type=int, default=1000, show_default=True, help="Milliseconds.")
+@click.command(epilog=EPILOG, context_settings={"auto_envvar_prefix": "ETCD", **HELP_SETTINGS})
+@click.option("--name", default="default", help="Name of this member.")
+@click.option("--data-dir", metavar="DIR", help="Data directory.  [default: NAME.etcd]")
+@click.option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
+@click.option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
+@click.option("--listen-peer-urls", metavar="URL", default=_PEER_URL, help="URL to listen on for peers.")
+@click.option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
+@click.option("--initial-cluster", metavar="NAME=URL,…", help="Peer URLs of all members.  [default: this member only]")
+@click.option("--initial-cluster-token", default="etcd-cluster", help="Token that all members must share.")
 @click.option(
-    "--auto-compaction-mode", type=click.Choice(list(DEFAULT_RETENTION)), default="periodic", show_default=True
+    "--initial-cluster-state",
+    type=click.Choice(["new", "existing"]),
+    default="new",
+    help="With 'existing', the data directory must already belong to a member.",
 )
-@click.option("--auto-compaction-retention", default="0", show_default=True, help="0: all history stays.")
-@click.option("--quota-backend-bytes", type=int, default=0, help=f"0: {QUOTA_BYTES}; less: no quota.")
+@click.option("--heartbeat-interval", default=100, help="Heartbeat interval in milliseconds.")
+@click.option("--election-timeout", default=1000, help="Election timeout in milliseconds.")
+@compaction_mode_option
+@click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
+@click.option("--quota-backend-bytes", default=0, help=f"Database size limit. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
 @click.option(
     "--watch-progress-notify-interval",
     "--experimental-watch-progress-notify-interval",
     "watch_progress_interval",
+    metavar="DURATION",
     default=WATCH_PROGRESS_INTERVAL,
-    show_default=True,
+    help=WATCH_PROGRESS_HELP,
 )
-@click.option("--log-level", default="info", show_default=True, help="debug, info, warn, error.")
-@click.option("--version", is_flag=True, help="Show the versions and exit.")
+@click.option("--log-level", default="info", help="Log level: debug, info, warn or error.")
+@click.option("--version", is_flag=True, help="Show the etcd API version and the kvstore version, and exit.")
 @click.pass_context
 def command(context: click.Context, /, *, log_level: str, version: bool, **settings: Any) -> None:
-    """A node of kvstore in the place of an etcd."""
-    ignored = [name for name in IGNORED_FLAGS if settings.pop(name.replace("-", "_")) is not None]
+    """Run a kvstore node with etcd's command-line flags.
+
+    Flags that tune etcd's internals are ignored. TLS, authentication, discovery and proxy flags are rejected.
+    """
+    ignored_flags = [name for name in IGNORED_FLAGS if settings.pop(name.replace("-", "_")) is not None]
     for name in REJECTED_FLAGS:
         value = settings.pop(name.replace("-", "_"))
         if value is not None and value != "false":
-            raise ConfigError(f"--{name} {value} cannot be honoured, and to ignore it would not be what was asked for")
+            raise ConfigError(f"--{name} {value} is not supported and cannot be safely ignored")
     if version:
-        click.echo(_versions())
+        click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('kvstore')}")
         context.exit()
     config = build_config(**settings)
     level = {"warn": "warning", "panic": "error", "fatal": "error"}.get(log_level, log_level)
     configure(level=level, log_format="text", node_id=config.node_id)
-    if ignored:
-        logger.info("without meaning here: --%s", ", --".join(ignored))
-    _prepare(config.data_dir)
+    if ignored_flags:
+        logger.info("ignoring unsupported flags", extra={"flags": ignored_flags})
+    if config.data_dir.is_dir() and not any(config.data_dir.iterdir()):
+        config.data_dir.chmod(0o700)  # launchers often create the directory with default permissions
     run_node(serve(config))
 
 
 for _name in (*IGNORED_FLAGS, *REJECTED_FLAGS):
-    # A flag of etcd's may stand alone or have a value: both are taken.
+    # etcd's flags can appear with or without a value.
     command.params.append(click.Option([f"--{_name}"], is_flag=False, flag_value="true", hidden=True))
 
 
-def _versions() -> str:
-    return f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {version('kvstore')}"
-
-
-def _prepare(directory: Path) -> None:
-    """Whoever launches an etcd may have made its directory, with the rights that are usual."""
-    if directory.is_dir() and not any(directory.iterdir()):
-        directory.chmod(0o700)
-
-
-def _with_two_dashes(arguments: Sequence[str]) -> list[str]:
-    """etcd takes ``-name`` for ``--name``."""
-    return [f"-{one}" if re.match(r"-[a-z]{2}", one) else one for one in arguments]
-
-
 def main() -> None:
-    """The entry point. Always exits."""
-    run_command(command, "kvstore-etcd", _with_two_dashes(sys.argv[1:]))
+    """Run `kvstore-etcd`. Like etcd, accept `-name` as well as `--name`."""
+    arguments = [f"-{argument}" if re.match(r"-[a-z]{2}", argument) else argument for argument in sys.argv[1:]]
+    run_command(command, "kvstore-etcd", arguments)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,7 @@
-"""A cluster of real nodes on this machine, for trying things out and for tests.
+"""Starts, kills, pauses and restarts the `kv-server` processes of a local cluster.
 
-``LocalCluster`` starts ``kv-server`` processes and does to them what an operator or a fault would: kill, pause, start
-again, stop. It keeps nothing in memory that another process needs: all is in the state file (see ``cluster_state``), so
-``LocalCluster.attach`` from another process works on the same nodes. A node that dies stays dead until somebody
-restarts it.
-
-Every method that changes a node returns when the change is seen: a killed node is dead, a paused one is stopped. That a
-started node serves is for ``wait_ready`` (its listeners are up) and ``wait_serving`` (it knows a leader).
+All shared state is in a file (see `kvstore.devcluster.state`), so another process can control the same nodes through
+`LocalCluster.attach`. Nodes are never restarted automatically.
 """
 
 import contextlib
@@ -17,7 +12,6 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
 import grpc
@@ -39,20 +33,15 @@ from kvstore.devcluster.state import (
 )
 from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
 
-__all__ = ["ClusterError", "Health", "LocalCluster", "NodeStatus", "ProcessState"]
-
-READY: Final = b"ready to serve client requests on "
-"""What a node logs, followed by its address, when it serves."""
-
+READY: Final = b"ready to serve client requests on "  # logged by kv-server, followed by the address
 _KV_SERVER: Final = (sys.executable, "-m", "kvstore.cli.server")
 _NODES_MAX: Final = 9
-_TIMEOUT_S: Final = 60.0
-"""What is told to start or stop needs a second or two; a busy machine may need far more."""
+_TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
 _LOG_TAIL_LINES: Final = 8
 
 
 class ProcessState(enum.Enum):
-    """What a node's process does."""
+    """The state of a node's operating system process."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -60,34 +49,37 @@ class ProcessState(enum.Enum):
 
 
 class Health(enum.Enum):
-    """What a node says of itself through the standard health service."""
+    """The result of a gRPC health check."""
 
     SERVING = "serving"
-    NOT_SERVING = "not serving"
-    """It answers, and knows no leader."""
+    NOT_SERVING = "not serving"  # reachable, but without a leader
     UNREACHABLE = "unreachable"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """A look at one node. ``health`` was asked only of a running one."""
+    """One row of `kv-cluster status`. A paused or dead node counts as unreachable."""
 
     node_id: int
     endpoint: str
     pid: int | None
     process_state: ProcessState
     health: Health
-    log: Path
 
 
 class LocalCluster:
-    """``nodes`` kv-server processes on the loopback interface.
+    """A cluster of `kv-server` processes on the loopback interface.
 
-    Node i listens for clients on ``base_port + 10 · (i - 1)`` and for peers on the port after it. ``server_flags`` are
-    given to every node, ``environment`` is added to every node's (``KV_…`` variables of this process are not passed on:
-    they would be meant for one node). ``server_command`` is what a node runs.
+    As a context manager, it starts the nodes, waits until all have a leader, and stops them on exit. Methods that send
+    a signal wait for its effect. All failures raise `ClusterError`.
 
-    Used as a context manager it starts, waits until every node knows a leader, and stops at the end.
+    Args:
+        data_dir: Directory for the nodes' data and logs, and for the state file.
+        nodes: Number of nodes, from 1 to 9.
+        base_port: Client port of node 1. Each further node adds 10; a peer port is the client port plus 1.
+        server_flags: Extra flags for every node.
+        environment: Extra variables for every node. This process's own `KV_*` variables are not inherited.
+        server_command: The program that each node runs.
     """
 
     def __init__(
@@ -105,11 +97,13 @@ class LocalCluster:
         last_port = base_port + PORTS_PER_NODE * (nodes - 1) + 1
         if base_port < 1 or last_port > 65535:
             raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
-        self._base_port = base_port  # which may be claimed as long as it is kept
+        self._base_port = base_port  # a port from `free_base_port` stays reserved while it is referenced
         data_dir = data_dir.absolute()  # the state file is read from other working directories too
         self._file = StateFile(data_dir)
+        self.data_dir = data_dir
+        self.node_ids = tuple(range(1, nodes + 1))
         self._exit_codes: dict[Process, int] = {}
-        clients = {i: base_port + PORTS_PER_NODE * (i - 1) for i in range(1, nodes + 1)}
+        clients = {i: base_port + PORTS_PER_NODE * (i - 1) for i in self.node_ids}
         peers = ",".join(f"{i}={HOST}:{port + 1}" for i, port in clients.items())
         self._nodes = {
             i: NodeState(
@@ -129,23 +123,13 @@ class LocalCluster:
 
     @classmethod
     def attach(cls, data_dir: Path) -> Self:
-        """The cluster that runs in ``data_dir``, whoever started it."""
+        """Return a handle to the cluster that is already running in `data_dir`."""
         state = StateFile(data_dir).read()
         if state is None:
             raise ClusterError(f"no cluster runs in {data_dir}: start one with kv-cluster up")
         base_port = int(state.nodes[1].client.rpartition(":")[2])
-        # The flags are not needed: a node is restarted as the state file says that it was started.
+        # The flags are not needed: restarts take their command from the state file.
         return cls(data_dir, nodes=len(state.nodes), base_port=base_port)
-
-    # Where to find things
-
-    @property
-    def data_dir(self) -> Path:
-        return self._file.data_dir
-
-    @property
-    def node_ids(self) -> tuple[int, ...]:
-        return tuple(self._nodes)
 
     @property
     def endpoints(self) -> list[str]:
@@ -153,61 +137,66 @@ class LocalCluster:
         return [node.client for node in self._nodes.values()]
 
     def endpoint(self, node_id: int) -> str:
+        """Return a node's client address as `HOST:PORT`."""
         return self._node(node_id).client
 
     def log_path(self, node_id: int) -> Path:
-        """Where all output of the node goes, of all its processes."""
+        """Return the file that collects a node's output across restarts."""
         return Path(self._node(node_id).log)
 
     def node_dir(self, node_id: int) -> Path:
+        """Return a node's data directory."""
         return self.data_dir / str(self._node(node_id).node_id)
 
     def supervisor(self) -> Process:
-        """The process that started the cluster; it may be dead."""
+        """Return the process that started the cluster, which may have exited."""
         return self._state().supervisor
 
     def process(self, node_id: int) -> Process | None:
-        """The node's process, the last one if it is dead."""
+        """Return a node's current or last process."""
         self._node(node_id)
         return self._state().nodes[node_id].process
 
     def is_alive(self, node_id: int) -> bool:
+        """Return whether a node is running or paused."""
         process = self.process(node_id)
         return process is not None and self._poll_alive(process)
 
     def exit_code(self, node_id: int) -> int | None:
-        """How the node's last process ended, minus a signal's number if by one; None if unknown to this process."""
+        """Return a node's exit code or negated signal number, or None if it is alive or another process's child."""
         process = self.process(node_id)
         if process is None:
             return None
         self._poll_alive(process)
         return self._exit_codes.get(process)
 
-    # From the first start to the last stop
+    # Lifecycle
 
     def start(self) -> None:
-        """Start all nodes; does not wait for them."""
+        """Start all nodes without waiting for them to become ready."""
         self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._file.locked():
             state = self._file.read()
             if state is not None:
-                living = [str(i) for i, node in state.nodes.items() if self._runs(node)]
-                if living or (is_alive(state.supervisor) and state.supervisor != _this_process()):
-                    who = f"nodes {', '.join(living)} live" if living else "its supervisor lives"
+                live_ids = [
+                    str(i) for i, node in state.nodes.items() if node.process and self._poll_alive(node.process)
+                ]
+                if live_ids or (is_alive(state.supervisor) and state.supervisor != _this_process()):
+                    detail = f"nodes {', '.join(live_ids)}" if live_ids else f"process {state.supervisor.pid}"
                     raise ClusterError(
-                        f"a cluster runs in {self.data_dir} already ({who}): "
+                        f"a cluster is already running in {self.data_dir} ({detail}): "
                         f"stop it with kv-cluster down --data-dir {self.data_dir}"
                     )
             for node in self._nodes.values():
                 _check_ports_free(node)
             state = ClusterState(supervisor=_this_process(), nodes=dict(self._nodes))
-            # Written after each node, so that no node can be left that nobody knows of.
+            # Written after each node, so that a failure leaves no untracked process.
             for node in self._nodes.values():
                 state = state.with_node(_spawn_node(node))
                 self._file.write(state)
 
     def stop(self, *, timeout_s: float = _TIMEOUT_S) -> tuple[int, ...]:
-        """End all nodes and forget the cluster; its data stay. Returns those that did not end in time on their own."""
+        """Stop all nodes, keeping their data. Return the ids of those that had to be killed after `timeout_s`."""
         with self._file.locked():
             state = self._file.read()
             if state is None:
@@ -232,30 +221,25 @@ class LocalCluster:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exc_info: object) -> None:
         self.stop()
 
-    # What can happen to a node
+    # Fault injection
 
     def kill(self, node_id: int) -> None:
-        """SIGKILL: what a crash does."""
+        """Crash a node with SIGKILL."""
         with self._lock_node(node_id) as node:
             self._wait_killed(self._signal(node, signal.SIGKILL))
 
     def terminate(self, node_id: int, *, timeout_s: float = _TIMEOUT_S) -> None:
-        """SIGTERM: the node hands over, ends what is in flight, and exits."""
+        """Stop a node gracefully with SIGTERM."""
         with self._lock_node(node_id) as node:
             process = self._signal(node, signal.SIGTERM)
             if not wait_until(lambda: not self._poll_alive(process), timeout_s=timeout_s):
-                raise ClusterError(f"node {node_id} (process {process.pid}) still lives {timeout_s:g} s after SIGTERM")
+                raise ClusterError(f"node {node_id} (process {process.pid}) is alive {timeout_s:g} s after SIGTERM")
 
     def restart(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
-        """Start the node as it was started before; one that runs is stopped first, gently if it can be.
-
-        ``environment`` is added for this one process.
-        """
+        """Stop a node if it is running, and start it again. `environment` adds variables for this start only."""
         with self._lock_node(node_id) as node:
             if node.process is not None and send_signal(node.process, signal.SIGTERM):
                 process = node.process
@@ -264,44 +248,42 @@ class LocalCluster:
                     send_signal(process, signal.SIGKILL)
                     self._wait_killed(process)
             _check_ports_free(node)
-            started = _spawn_node(replace(node, environment={**node.environment, **(environment or {})}))
-            self._file.write(self._state().with_node(replace(started, environment=node.environment)))
+            new_node = _spawn_node(replace(node, environment={**node.environment, **(environment or {})}))
+            self._file.write(self._state().with_node(replace(new_node, environment=node.environment)))
 
     def pause(self, node_id: int) -> None:
-        """SIGSTOP: the node holds still, its connections stay open."""
+        """Pause a node with SIGSTOP. Its connections stay open."""
         with self._lock_node(node_id) as node:
             process = self._signal(node, signal.SIGSTOP)
             if not wait_until(lambda: is_paused(process) or not self._poll_alive(process), timeout_s=_TIMEOUT_S):
                 raise ClusterError(f"node {node_id} (process {process.pid}) still runs {_TIMEOUT_S:g} s after SIGSTOP")
 
     def resume(self, node_id: int) -> None:
-        """SIGCONT: the node goes on, as if no time had passed."""
+        """Resume a paused node with SIGCONT."""
         with self._lock_node(node_id) as node:
             if node.process is not None and is_alive(node.process) and not is_paused(node.process):
                 raise ClusterError(f"node {node_id} is not paused")
             process = self._signal(node, signal.SIGCONT)
             wait_until(lambda: not is_paused(process), timeout_s=_TIMEOUT_S)
 
-    # Waiting and looking
+    # Readiness and status
 
     def wait_ready(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
-        """Until each of these nodes (all, if none is named) has logged that it serves clients.
-
-        Raises ClusterError, with the end of the node's log, when one dies or the time is over.
-        """
+        """Wait until the given nodes (default: all) accept client requests. Fail early if one exits."""
         for node_id in node_ids or self.node_ids:
             self._wait(node_id, self._is_ready, "is not ready", timeout_s=timeout_s)
 
     def wait_serving(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
-        """Until each of these nodes (all, if none is named) says that it serves, which means that it knows a leader."""
+        """Wait until the given nodes (default: all) are ready and have a leader. Fail early if one exits."""
 
-        def serves(node_id: int) -> bool:
+        def is_serving(node_id: int) -> bool:
             return self._is_ready(node_id) and self.health(node_id) is Health.SERVING
 
         for node_id in node_ids or self.node_ids:
-            self._wait(node_id, serves, "does not serve", timeout_s=timeout_s)
+            self._wait(node_id, is_serving, "is not serving", timeout_s=timeout_s)
 
     def health(self, node_id: int, *, timeout_s: float = 1.0) -> Health:
+        """Query a node's gRPC health service."""
         with grpc.insecure_channel(self.endpoint(node_id)) as channel:
             stub = health_pb2_grpc.HealthStub(channel)
             try:
@@ -312,7 +294,7 @@ class LocalCluster:
         return Health.SERVING if serving else Health.NOT_SERVING
 
     def status(self) -> tuple[NodeStatus, ...]:
-        """What each node does at this moment."""
+        """Return the process state and health of every node."""
         statuses = []
         for node_id, node in self._state().nodes.items():
             process_state = ProcessState.DEAD
@@ -325,15 +307,13 @@ class LocalCluster:
                     pid=None if node.process is None or process_state is ProcessState.DEAD else node.process.pid,
                     process_state=process_state,
                     health=self.health(node_id) if process_state is ProcessState.RUNNING else Health.UNREACHABLE,
-                    log=Path(node.log),
                 )
             )
         return tuple(statuses)
 
     def log_tail(self, node_id: int) -> str:
-        """The last lines that the node's present or last process logged."""
-        node = self._state().nodes[node_id]
-        lines = _read_from(Path(node.log), offset=node.log_offset).decode(errors="replace").splitlines()
+        """Return the last log lines of a node's current or last process."""
+        lines = self._read_log(node_id).decode(errors="replace").splitlines()
         return "\n".join(lines[-_LOG_TAIL_LINES:])
 
     # Helpers
@@ -353,7 +333,6 @@ class LocalCluster:
 
     @contextlib.contextmanager
     def _lock_node(self, node_id: int) -> Iterator[NodeState]:
-        """The node as it is now, while nobody else may change it."""
         self._node(node_id)
         with self._file.locked():
             yield self._state().nodes[node_id]
@@ -372,16 +351,19 @@ class LocalCluster:
             self._exit_codes[process] = code
         return False
 
-    def _runs(self, node: NodeState) -> bool:
-        return node.process is not None and self._poll_alive(node.process)
-
     def _wait_killed(self, process: Process) -> None:
         if not wait_until(lambda: not self._poll_alive(process), timeout_s=_TIMEOUT_S):
-            raise ClusterError(f"process {process.pid} still lives {_TIMEOUT_S:g} s after SIGKILL")
+            raise ClusterError(f"process {process.pid} is alive {_TIMEOUT_S:g} s after SIGKILL")
 
     def _is_ready(self, node_id: int) -> bool:
+        return READY in self._read_log(node_id)
+
+    def _read_log(self, node_id: int) -> bytes:
         node = self._state().nodes[node_id]
-        return READY in _read_from(Path(node.log), offset=node.log_offset)
+        with contextlib.suppress(FileNotFoundError), open(node.log, "rb") as file:
+            file.seek(node.log_offset)
+            return file.read()
+        return b""
 
     def _wait(self, node_id: int, condition: Callable[[int], bool], problem: str, *, timeout_s: float) -> None:
         if not wait_until(lambda: condition(node_id) or not self.is_alive(node_id), timeout_s=timeout_s):
@@ -390,14 +372,13 @@ class LocalCluster:
             )
         if not self.is_alive(node_id):
             code = self.exit_code(node_id)
-            how = (
+            outcome = (
                 "died" if code is None else f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
             )
-            raise ClusterError(f"node {node_id} {how}; its log ends:\n{self.log_tail(node_id)}")
+            raise ClusterError(f"node {node_id} {outcome}; its log ends:\n{self.log_tail(node_id)}")
 
 
 def _spawn_node(node: NodeState) -> NodeState:
-    """Start the node's process."""
     log = Path(node.log)
     log_offset = log.stat().st_size if log.exists() else 0
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
@@ -406,22 +387,13 @@ def _spawn_node(node: NodeState) -> NodeState:
 
 
 def _check_ports_free(node: NodeState) -> None:
-    """Somebody else's server on our port would answer in the node's place."""
+    """Fail if a port is in use, because the other server would respond to health checks in the node's place."""
     for address in (node.client, node.peer):
         if not is_free(address):
             raise ClusterError(f"node {node.node_id} cannot use {address}: another process listens there")
 
 
-def _read_from(path: Path, *, offset: int) -> bytes:
-    try:
-        with path.open("rb") as file:
-            file.seek(offset)
-            return file.read()
-    except FileNotFoundError:
-        return b""
-
-
 def _this_process() -> Process:
-    this = find_process(os.getpid())
-    assert this is not None, "this process exists"
-    return this
+    process = find_process(os.getpid())
+    assert process is not None
+    return process

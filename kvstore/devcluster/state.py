@@ -1,16 +1,7 @@
-"""Processes that outlive whoever started them.
+"""The state of a local cluster that is shared between terminals: process identities and the `cluster.json` file.
 
-A node of a local cluster may be started from one terminal and killed from another, so a process is known by its number
-*and* the moment of its birth: numbers are used again. Nobody here is a parent in earnest: a process is spawned in a
-session of its own (Ctrl-C in a terminal reaches only who runs there), it is reaped by whoever happens to be its parent,
-and a zombie counts as dead, because its parent may be somebody else who has not looked yet. Not one that still has
-threads, though: they are on their way out, and until the last has gone the process keeps its files, locks and ports.
-
-What a local cluster's terminals share: one JSON file in its data directory.
-
-It says which nodes there are, how each was started and which process each is now, so that a node can be killed or
-started again from another terminal. It is replaced atomically, and changed only under a lock, so that two terminals
-never work on one node at once. No file: no cluster.
+One terminal may start a node and another may kill it, so the file records each node's command and current process.
+It is replaced atomically under a lock, and exists only while the cluster runs.
 """
 
 import contextlib
@@ -26,36 +17,21 @@ from typing import Any, Final
 
 import psutil
 
-__all__ = [
-    "ClusterError",
-    "ClusterState",
-    "NodeState",
-    "Process",
-    "StateFile",
-    "find_process",
-    "is_alive",
-    "is_paused",
-    "reap",
-    "send_signal",
-    "spawn",
-    "wait_until",
-]
-
-_POLL_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
+_FORMAT: Final = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """A process identity that can be saved to a file. ``birth`` distinguishes processes that reuse a pid."""
+    """A process identity that can be saved to a file, and is not confused by pid reuse."""
 
     pid: int
-    birth: str
+    birth: str  # hash of the pid and the start time; the field name is part of the cluster.json format
 
 
 def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) -> Process:
-    """Start ``command`` in a session of its own, with no input and its output appended to ``log``."""
-    # posix_spawn and not subprocess.Popen: no object that insists on waiting for its child, no fork of a process that
-    # may run threads. Files that Python opens are not inherited.
+    """Start `command` in a new session, out of reach of the terminal's Ctrl-C, and append its output to `log`."""
+    # Unlike subprocess.Popen, posix_spawn leaves no object that must be waited for, and is safe with threads.
     pid = os.posix_spawnp(
         command[0],
         list(command),
@@ -70,7 +46,7 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) 
         setsigdef=[signal.SIGINT, signal.SIGTERM],
     )
     process = find_process(pid)
-    assert process is not None, f"process {pid} is our child and was not reaped: it exists"
+    assert process is not None, f"child process {pid} disappeared before it was reaped"
     return process
 
 
@@ -83,15 +59,17 @@ def find_process(pid: int) -> Process | None:
 
 
 def is_alive(process: Process) -> bool:
+    """Return whether the process is running or paused. A zombie is dead, since its parent may be slow to reap it."""
     return _status(process) not in {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
 
 
 def is_paused(process: Process) -> bool:
+    """Return whether the process is stopped by a signal or a debugger."""
     return _status(process) in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP}
 
 
 def send_signal(process: Process, number: signal.Signals) -> bool:
-    """Send a signal; False if the process was dead already."""
+    """Send a signal, and return False if the process had already exited."""
     if not is_alive(process):
         return False
     try:
@@ -102,10 +80,7 @@ def send_signal(process: Process, number: signal.Signals) -> bool:
 
 
 def reap(process: Process) -> int | None:
-    """How a dead child of ours ended: its exit code, or minus the signal that killed it.
-
-    None if it lives, or was reaped before, or is somebody else's child.
-    """
+    """Reap a child and return its exit code or negated signal number. Return None if it cannot be reaped."""
     try:
         pid, status = os.waitpid(process.pid, os.WNOHANG)
     except ChildProcessError:
@@ -114,12 +89,12 @@ def reap(process: Process) -> int | None:
 
 
 def wait_until(condition: Callable[[], bool], *, timeout_s: float) -> bool:
-    """Whether ``condition`` came true within the time."""
+    """Poll `condition`, and return whether it became true within `timeout_s` seconds."""
     deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() >= deadline:
             return False
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     return True
 
 
@@ -134,24 +109,19 @@ def _status(process: Process) -> str:
         if _identity(handle) != process:
             return psutil.STATUS_DEAD
         status = handle.status()
+        # A zombie keeps its files, locks and ports until its last thread has exited.
         return psutil.STATUS_RUNNING if status == psutil.STATUS_ZOMBIE and handle.num_threads() > 1 else status
     except psutil.NoSuchProcess:
         return psutil.STATUS_DEAD
 
 
-_FORMAT: Final = 1
-
-
 class ClusterError(Exception):
-    """What a person at a terminal can act on, in one line (or with a node's last log lines below it)."""
+    """A cluster operation failed. The message is meant for the user, and may end with a node's last log lines."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeState:
-    """One node: how it is started, and which process it is or last was.
-
-    ``log_offset`` is where the log of the present process begins in its file.
-    """
+    """A node's launch settings and its current or last process."""
 
     node_id: int
     client: str
@@ -159,22 +129,25 @@ class NodeState:
     command: tuple[str, ...]
     environment: dict[str, str] = field(default_factory=dict)
     log: str
-    log_offset: int = 0
+    log_offset: int = 0  # where the output of `process` starts in the log file
     process: Process | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterState:
-    """``supervisor`` is the process of ``kv-cluster up`` or of whoever else started the cluster."""
+    """The contents of the state file. `supervisor` is the process that started the cluster."""
 
     supervisor: Process
     nodes: dict[int, NodeState]
 
     def with_node(self, node: NodeState) -> "ClusterState":
+        """Return a copy with the entry for `node` replaced."""
         return replace(self, nodes={**self.nodes, node.node_id: node})
 
 
 class StateFile:
+    """The `cluster.json` file in `data_dir`."""
+
     def __init__(self, data_dir: Path) -> None:
         self.data_dir = data_dir
         self._path = data_dir / "cluster.json"
@@ -182,7 +155,7 @@ class StateFile:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Keeps other terminals waiting. Not reentrant."""
+        """Hold the inter-process lock. Not reentrant."""
         if not self.data_dir.is_dir():
             raise ClusterError(f"no cluster runs in {self.data_dir}: there is no such directory")
         with open(self._lock, "a", encoding="ascii") as lock:
@@ -190,7 +163,7 @@ class StateFile:
             yield
 
     def read(self) -> ClusterState | None:
-        """The state, or None where no cluster runs."""
+        """Return the state, or None if no cluster is running. Raise `ClusterError` if the file is invalid."""
         try:
             text = self._path.read_text(encoding="utf-8")
         except FileNotFoundError:
@@ -201,12 +174,14 @@ class StateFile:
             raise ClusterError(f"{self._path} is not a state file of format {_FORMAT}: {error!r}") from error
 
     def write(self, state: ClusterState) -> None:
+        """Replace the file atomically."""
         text = json.dumps({"format": _FORMAT, **asdict(state)}, indent=2)
         draft = self._path.with_suffix(".json.draft")
         draft.write_text(text + "\n", encoding="utf-8")
         os.replace(draft, self._path)
 
     def remove(self) -> None:
+        """Delete the file if it exists."""
         self._path.unlink(missing_ok=True)
 
 
@@ -218,11 +193,5 @@ def _decode(data: dict[str, Any]) -> ClusterState:
 
 
 def _decode_node(data: dict[str, Any]) -> NodeState:
-    process = data["process"]
-    return NodeState(
-        **{
-            **data,
-            "command": tuple(data["command"]),
-            "process": None if process is None else Process(**process),
-        }
-    )
+    process = None if data["process"] is None else Process(**data["process"])
+    return NodeState(**(data | {"command": tuple(data["command"]), "process": process}))

@@ -1,23 +1,8 @@
-"""An event loop in a thread of its own, for callers that block; and what gRPC leaves behind in it, tidied up.
+"""An in-process cluster for tests, with crash and partition injection.
 
-gRPC's asyncio half has one poller for the whole process, which wakes every loop for every event. The loop that comes
-too late finds nothing, and that is reported as an error in a callback, though nothing is wrong. While a loop thread
-runs, these reports are dropped, from every loop: the tests' own as well. And gRPC's servers are reference cycles, whose
-collection ends the poller's thread: without one, a stopped loop would leave that thread for the collector to find.
-
-A real cluster inside this process, for tests that hurt it: started in a moment, gone without a trace.
-
-Every node is a whole one: its own log and state on disk, its ports on the loopback interface, the same code as in
-``kv-server``. What they share is the interpreter: one thread runs the event loop of all nodes, and the methods below,
-called from any other thread, work through it. The clocks are short, so that a lost leader is replaced in a fraction of
-a second.
-
-What is not real, because nodes share a process: a node that stalls (a slow disk, a long computation) stalls them all,
-and they all die with the process. For such stories there is ``kvstore.devcluster.cluster``, with a process a node.
-
-This is the one module of ``kvstore.testing`` that knows ``kvstore.server``.
-
-A real cluster inside this process, for tests that hurt it.
+Each node runs the same code as `kv-server`, with its own data directory and loopback ports. All nodes share one event
+loop in a background thread, so a node that stalls also stalls the others. To pause or slow down a single node, use
+`kvstore.devcluster.cluster.LocalCluster`, which runs one process per node.
 """
 
 import asyncio
@@ -31,7 +16,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
@@ -40,13 +24,16 @@ from kvstore.paxos.types import NodeId
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.server import Server
 
-__all__ = ["ClusterError", "InProcessCluster", "LoopThread", "NodeFailed"]
-
 T = TypeVar("T")
 
+_NODES_MAX: Final = 9
+_START_ATTEMPTS: Final = 5
+_TIMEOUT_S: Final = 30.0
+_POLL_INTERVAL_S: Final = 0.005
 
-class LoopThread:
-    """Runs from the construction to ``stop``."""
+
+class _LoopThread:
+    """An event loop in a background thread, for blocking callers."""
 
     def __init__(self, name: str) -> None:
         self._log_filter = _SpuriousWakeupFilter()
@@ -57,7 +44,7 @@ class LoopThread:
         self._started.wait()
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """What ``work`` returns or raises; who is interrupted while waiting cancels it."""
+        """Run `work` on the loop and return its result. Cancel it if the caller is interrupted."""
         assert threading.current_thread() is not self._thread, "the loop's own thread would wait for itself"
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
@@ -67,10 +54,9 @@ class LoopThread:
             raise
 
     def stop(self) -> None:
-        """Whatever still runs in the loop is cancelled."""
         self._loop.call_soon_threadsafe(self._stopping.set)
         self._thread.join()
-        gc.collect()
+        gc.collect()  # gRPC's poller thread exits only when its objects' reference cycles are collected
         logging.getLogger("asyncio").removeFilter(self._log_filter)
 
     async def _run(self) -> None:
@@ -81,25 +67,19 @@ class LoopThread:
 
 
 class _SpuriousWakeupFilter(logging.Filter):
+    """Drops the harmless error that asyncio logs when gRPC's process-wide poller wakes a loop that has no event."""
+
     def filter(self, record: logging.LogRecord) -> bool:
-        late = record.exc_info and isinstance(record.exc_info[1], BlockingIOError)
-        return not (late and "PollerCompletionQueue._handle_events" in record.getMessage())
-
-
-HEARTBEAT_MS: Final = 20
-ELECTION_TIMEOUT_MS: Final = 200
-_NODES_MAX: Final = 9
-_START_ATTEMPTS: Final = 5
-_TIMEOUT_S: Final = 30.0
-_POLL_INTERVAL_S: Final = 0.005
+        would_block = record.exc_info and isinstance(record.exc_info[1], BlockingIOError)
+        return not (would_block and "PollerCompletionQueue._handle_events" in record.getMessage())
 
 
 class ClusterError(Exception):
-    """The cluster cannot do what was asked: the message says why."""
+    """A cluster operation is invalid in the current state, or timed out."""
 
 
 class NodeFailed(ClusterError):
-    """A node found itself wrong, and stopped. As a process it would have exited; the cause is attached."""
+    """A node hit a fatal error, which is attached as `__cause__`. As a process, it would have exited."""
 
 
 @dataclass(slots=True)
@@ -109,26 +89,29 @@ class _Member:
 
 
 class InProcessCluster:
-    """``nodes`` nodes, numbered from 1. Not to be used from within an event loop that must go on: methods block.
+    """A cluster of real nodes inside the current process.
 
-    Used as a context manager it starts, waits until every node knows a leader, and stops at the end. The data live in
-    ``data_dir``, which is created or was empty and which ``stop`` leaves for the next ``start``; or else in a temporary
-    directory that ``stop`` removes. A node that is killed stays dead until it is restarted. Raises ClusterError where a
-    node is not there or not in the state that is needed, and NodeFailed where one has found itself wrong.
+    As a context manager, it starts the nodes, waits until all have a leader, and stops them on exit. Methods block the
+    calling thread. They raise `ClusterError` for an unknown node or one in the wrong state.
+
+    Args:
+        data_dir: A missing or empty directory, which keeps its data from `stop` to the next `start`. By default, a
+            temporary directory that `stop` removes.
+        nodes: Number of nodes, from 1 to 9.
+        heartbeat_ms: Heartbeat interval in milliseconds.
+        election_timeout_ms: Election timeout in milliseconds. The default is short, for fast failover.
+
+    Attributes:
+        node_ids: The ids of all nodes, starting at 1.
     """
 
     def __init__(
-        self,
-        data_dir: Path | None = None,
-        *,
-        nodes: int = 3,
-        heartbeat_ms: int = HEARTBEAT_MS,
-        election_timeout_ms: int = ELECTION_TIMEOUT_MS,
+        self, data_dir: Path | None = None, *, nodes: int = 3, heartbeat_ms: int = 20, election_timeout_ms: int = 200
     ) -> None:
         if not 1 <= nodes <= _NODES_MAX:
             raise ClusterError(f"an in-process cluster has from 1 to {_NODES_MAX} nodes, not {nodes}")
         self._given_dir = data_dir
-        self._node_ids = tuple(NodeId(number) for number in range(1, nodes + 1))
+        self.node_ids = tuple(NodeId(number) for number in range(1, nodes + 1))
         self._heartbeat_ms = heartbeat_ms
         self._election_timeout_ms = election_timeout_ms
         self._base_port: int | None = None
@@ -136,16 +119,16 @@ class InProcessCluster:
         self._failures: list[tuple[NodeId, BaseException]] = []
         self._crash_tasks: set[asyncio.Future[None]] = set()
         self._blocked_links: set[tuple[NodeId, NodeId]] = set()
-        self._loop: LoopThread | None = None
+        self._loop: _LoopThread | None = None
         self._temp_dir: Path | None = None
 
-    # From the first start to the last stop
+    # Lifecycle
 
     def start(self) -> None:
-        """Returns when every node serves clients and knows a leader."""
+        """Start all nodes, and wait until each serves clients and has a leader."""
         if self._loop is not None:
-            raise ClusterError("the cluster runs already")
-        self._loop = LoopThread("in-process cluster")
+            raise ClusterError("the cluster is already running")
+        self._loop = _LoopThread("in-process cluster")
         try:
             if self._given_dir is None:
                 self._temp_dir = Path(tempfile.mkdtemp(prefix="kv-cluster-"))
@@ -158,7 +141,11 @@ class InProcessCluster:
             raise
 
     def stop(self) -> None:
-        """Ends all nodes. Raises NodeFailed where one has found itself wrong meanwhile. Again: nothing."""
+        """Stop all nodes. Idempotent.
+
+        Raises:
+            NodeFailed: If any node hit a fatal error while the cluster was running.
+        """
         self._shut_down()
         failures, self._failures = self._failures, []
         _raise_first(failures)
@@ -167,16 +154,10 @@ class InProcessCluster:
         self.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_exc_info: object) -> None:
         self.stop()
 
-    # Where to find things
-
-    @property
-    def node_ids(self) -> tuple[int, ...]:
-        return self._node_ids
+    # Addresses and state
 
     @property
     def endpoints(self) -> list[str]:
@@ -184,23 +165,25 @@ class InProcessCluster:
         return [str(member.config.listen_client) for member in self._running_members().values()]
 
     def endpoint(self, node_id: int) -> str:
+        """Return a node's client address as `HOST:PORT`."""
         return str(self._member(node_id).config.listen_client)
 
     @property
     def data_dir(self) -> Path:
-        """Where the nodes keep their data, each in a directory named after its id."""
+        """The parent of the nodes' data directories, which are named after their ids."""
         directory = self._given_dir or self._temp_dir
         if directory is None:
-            raise ClusterError("the cluster does not run")
+            raise ClusterError("the cluster is not running")
         return directory
 
     def is_alive(self, node_id: int) -> bool:
+        """Return whether a node is running."""
         return self._member(node_id).server is not None
 
-    # What can happen to a node
+    # Fault injection
 
     def kill(self, node_id: int) -> None:
-        """What SIGKILL does: nothing is handed over, flushed or answered; what was durable is there at a restart."""
+        """Crash a node as SIGKILL would. It stays down until `restart`, and keeps only what was durable."""
         member = self._member(node_id)
 
         async def kill() -> None:
@@ -212,9 +195,9 @@ class InProcessCluster:
         self._run(kill())
 
     def restart(self, node_id: int) -> None:
-        """Starts the node again from its disk; one that lives is stopped gently first. Returns when it serves clients.
+        """Start a node from its data directory, first stopping it gracefully if it is running.
 
-        It may not have caught up, nor know a leader: ``wait_serving`` waits for that.
+        Returns once the node accepts client requests. Use `wait_serving` to wait until it has a leader.
         """
         member = self._member(node_id)
 
@@ -226,14 +209,13 @@ class InProcessCluster:
 
         self._run(restart())
 
-    # What can happen between nodes
-
     def partition(self, *groups: int | Iterable[int], one_way: bool = False) -> None:
-        """Cuts every two nodes of different groups off from each other, until ``heal``.
+        """Silently drop peer messages between groups of nodes, until `heal`. Repeated calls accumulate.
 
-        ``partition(1, {2, 3})`` isolates node 1. ``one_way``: only what a group would say to a later one is lost, so
-        ``partition(1, 2, one_way=True)`` lets node 1 hear node 2, but not the reverse. Further calls cut further
-        links. A node in no group keeps its links. Messages are lost in silence; connections stay open.
+        Args:
+            *groups: Two or more disjoint groups, each a node id or a collection of ids. For example,
+                `partition(1, {2, 3})` isolates node 1. A node in no group keeps its links.
+            one_way: Drop only the messages from each group to the groups listed after it.
         """
         sets = [self._group(group) for group in groups]
         if len(sets) < 2:
@@ -251,42 +233,44 @@ class InProcessCluster:
         self._run(apply())
 
     def heal(self) -> None:
-        """Every node reaches every other again."""
+        """Remove all partitions."""
 
         async def apply() -> None:
             self._blocked_links.clear()
 
         self._run(apply())
 
-    # Waiting and looking
+    # Waiting
 
     def leader(self, *, timeout_s: float = _TIMEOUT_S) -> int:
-        """The node that leads a majority, as soon as there is one: it says so, and a majority that hears it agrees.
+        """Wait for a leader that a majority follows and can reach, and return its id.
 
-        A leader that has been cut off from the majority is none, even while it does not know yet.
+        Raises:
+            ClusterError: If there is none after `timeout_s` seconds.
+            NodeFailed: If a node hit a fatal error.
         """
         return self._run(self._wait_for(self._find_leader, timeout_s, "no node leads a majority"))
 
     def wait_serving(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
-        """Until each of these nodes (all that live, if none is named) knows a leader."""
+        """Wait until the given nodes (default: all running ones) have a leader. Raises the same errors as `leader`."""
         for node_id in node_ids:
             if not self.is_alive(node_id):
                 raise ClusterError(f"node {node_id} is dead: restart it first")
 
-        def served() -> bool:
+        def all_have_leader() -> bool:
             members = {NodeId(node_id): self._members[NodeId(node_id)] for node_id in node_ids} or self._members
             return all(_knows_leader(member.server) for member in members.values() if member.server is not None)
 
-        self._run(self._wait_for(served, timeout_s, "not every node knows a leader"))
+        self._run(self._wait_for(all_have_leader, timeout_s, "not every node knows a leader"))
 
-    # In the loop's thread
+    # Methods that run on the event loop thread
 
     async def _start_all(self) -> None:
-        """Somebody else may take a port after it was found free: then a new cluster begins anew with other ports."""
+        """Start the nodes. A new cluster retries on other ports if another process takes one first."""
         attempts_left = _START_ATTEMPTS if self._base_port is None else 1
         while True:
             attempts_left -= 1
-            base_port = self._base_port or free_base_port(nodes=len(self._node_ids))
+            base_port = self._base_port or free_base_port(nodes=len(self.node_ids))
             self._members = self._configure_members(base_port)
             starts = [asyncio.ensure_future(self._start_one(member)) for member in self._members.values()]
             try:
@@ -298,29 +282,26 @@ class InProcessCluster:
                 await self._crash_all()
                 if not isinstance(error, ConfigError) or not attempts_left:
                     raise
-                for member in self._members.values():  # nodes remember where their peers were
+                for member in self._members.values():  # the old peer addresses are stored on disk
                     shutil.rmtree(member.config.data_dir, ignore_errors=True)
             else:
                 self._base_port = base_port
                 return
 
     def _configure_members(self, base_port: int) -> dict[NodeId, _Member]:
-        clients = {node_id: base_port + PORTS_PER_NODE * (node_id - 1) for node_id in self._node_ids}
+        clients = {node_id: base_port + PORTS_PER_NODE * (node_id - 1) for node_id in self.node_ids}
         peers = ",".join(f"{node_id}={HOST}:{port + 1}" for node_id, port in clients.items())
         return {
             node_id: _Member(
                 ServerConfig.build(
                     node_id=node_id,
                     peers=peers,
-                    listen_client=f"{HOST}:{port}",
-                    listen_peer=None,
-                    advertise_client=None,
                     data_dir=str(self.data_dir / str(node_id)),
                     heartbeat_ms=self._heartbeat_ms,
                     election_timeout_ms=self._election_timeout_ms,
                 )
             )
-            for node_id, port in clients.items()
+            for node_id in self.node_ids
         }
 
     async def _start_one(self, member: _Member) -> None:
@@ -362,7 +343,6 @@ class InProcessCluster:
         return None
 
     async def _wait_for(self, poll: Callable[[], T | None], timeout_s: float, problem: str) -> T:
-        """What ``look`` returns once that is true."""
         deadline = time.monotonic() + timeout_s
         while True:
             _raise_first(self._failures)
@@ -383,11 +363,11 @@ class InProcessCluster:
     def _run(self, work: Coroutine[Any, Any, T]) -> T:
         if self._loop is None:
             work.close()
-            raise ClusterError("the cluster does not run")
+            raise ClusterError("the cluster is not running")
         return self._loop.run(work)
 
     def _shut_down(self) -> None:
-        """Nodes that end together have nobody to hand over to, so all crash: that is quick, and nothing is lost."""
+        """Crash all nodes. This loses no acknowledged write, and skips pointless leadership transfers."""
         loop, self._loop = self._loop, None
         if loop is None:
             return
@@ -403,7 +383,7 @@ class InProcessCluster:
 
     def _running_members(self) -> dict[NodeId, _Member]:
         if not self._members:
-            raise ClusterError("the cluster does not run")
+            raise ClusterError("the cluster is not running")
         return self._members
 
     def _member(self, node_id: int) -> _Member:
@@ -425,4 +405,4 @@ def _knows_leader(server: Server) -> bool:
 
 def _raise_first(failures: list[tuple[NodeId, BaseException]]) -> None:
     for node_id, cause in failures:
-        raise NodeFailed(f"node {node_id} found itself wrong and stopped: {cause}") from cause
+        raise NodeFailed(f"node {node_id} failed: {cause}") from cause

@@ -1,12 +1,12 @@
-"""The pytest plugin ``kvstore``: a real cluster for a test, and a client of it.
+"""The pytest plugin that provides the `kv_cluster` and `kv_client` fixtures.
 
-    def test_a_write_survives_the_leader(kv_cluster, kv_client):
+    def test_write_survives_leader_crash(kv_cluster, kv_client):
         kv_client.put("greeting", "hello")
         kv_cluster.kill(kv_cluster.leader())
         assert kv_client.get("greeting").value == b"hello"
 
-pytest loads this module in every project that has kvstore installed. Therefore it imports nothing of kvstore, not even
-indirectly, before a test asks for a fixture: no time is lost, and whatever measures coverage sees the imports.
+pytest loads this module in every project that has kvstore installed. The fixtures therefore import lazily, which
+keeps start-up fast and lets coverage tools see the imports.
 """
 
 from collections.abc import Iterator
@@ -20,24 +20,21 @@ if TYPE_CHECKING:
 
     from kvstore.testing.cluster import InProcessCluster
 
-__all__ = ["kv_client", "kv_cluster", "pytest_configure"]
 
-_NODES = 3
+_DEFAULT_NODES = 3
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", f"kv_cluster(nodes={_NODES}): how many nodes the fixture kv_cluster starts")
+    """Register the `kv_cluster` marker."""
+    config.addinivalue_line("markers", f"kv_cluster(nodes={_DEFAULT_NODES}): size of the kv_cluster fixture")
 
 
 @pytest.fixture
 def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InProcessCluster]":
-    """An in-process cluster of three nodes, or of as many as ``@pytest.mark.kv_cluster(nodes=...)`` says, all serving.
+    """Start a fresh `InProcessCluster` of three nodes. `@pytest.mark.kv_cluster(nodes=5)` changes the size."""
+    nodes = _cluster_size(request)
 
-    It is this test's own: see ``InProcessCluster`` for what can be done to it.
-    """
-    nodes = _nodes_wanted(request)
-
-    from kvstore.testing.cluster import InProcessCluster  # noqa: PLC0415  see above
+    from kvstore.testing.cluster import InProcessCluster  # noqa: PLC0415
 
     with InProcessCluster(tmp_path / "kv-cluster", nodes=nodes) as cluster:
         yield cluster
@@ -45,18 +42,18 @@ def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InPr
 
 @pytest.fixture
 def kv_client(kv_cluster: "InProcessCluster") -> "Iterator[Client]":
-    """A client that knows all nodes of ``kv_cluster``."""
-    from kvclient import Client  # noqa: PLC0415  see above
+    """Provide a `Client` with the endpoints of all nodes of `kv_cluster`."""
+    from kvclient import Client  # noqa: PLC0415
 
     with Client(kv_cluster.endpoints) as client:
         yield client
 
 
-def _nodes_wanted(request: pytest.FixtureRequest) -> int:
+def _cluster_size(request: pytest.FixtureRequest) -> int:
     marker = request.node.get_closest_marker("kv_cluster")
     if marker is None:
-        return _NODES
-    nodes = marker.kwargs.get("nodes", _NODES)
+        return _DEFAULT_NODES
+    nodes = marker.kwargs.get("nodes", _DEFAULT_NODES)
     if marker.args or set(marker.kwargs) - {"nodes"} or not isinstance(nodes, int):
         raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
     return nodes

@@ -1,4 +1,4 @@
-"""A damaged state is made anew where somebody has what was in it, and refused where nobody has."""
+"""Start-up recovery: replacing corrupt databases, and reconciling the acceptor log with the state."""
 
 from contextlib import closing
 from pathlib import Path
@@ -25,11 +25,11 @@ from kvstore.storage.interface import ClusterInfo
 from tests.storage.helpers import accept, open_sqlite, write
 
 PEERS = {NodeId(1): "127.0.0.1:1", NodeId(2): "127.0.0.1:2"}
-NONSENSE = b"this is no database" * 100
+GARBAGE = b"this is no database" * 100
 
 
 def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
-    me = log.identity.node_id
+    node_id = log.identity.node_id
     log.store_cluster_info(
         ClusterInfo(
             cluster_id=b"cluster1", storage_ids=dict.fromkeys(PEERS, log.identity.storage_id), peers=PEERS, alpha=64
@@ -38,8 +38,8 @@ def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
     return recover_replica(
         log,
         store,
-        paxos_config=PaxosConfig(node_id=me),
-        replica_config=ReplicaConfig(node_id=me, incarnation=1),
+        paxos_config=PaxosConfig(node_id=node_id),
+        replica_config=ReplicaConfig(node_id=node_id, incarnation=1),
         rng=Random(0),
         now=0.0,
     )
@@ -52,36 +52,32 @@ def apply_no_ops(store: Store, count: int) -> None:
     store.commit()
 
 
-def test_a_state_that_is_none_is_made_anew(tmp_path: Path) -> None:
-    """From the log, which reaches back to the first slot."""
+def test_invalid_state_is_rebuilt(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    log.directory.state.write_bytes(NONSENSE)
+    log.directory.state.write_bytes(GARBAGE)
     connection, store = open_store(log, has_peers=False)
     assert store.applied_end == 0
-    assert (tmp_path / "data" / "state.db.damaged").read_bytes() == NONSENSE
+    assert (tmp_path / "data" / "state.db.damaged").read_bytes() == GARBAGE
     connection.close()
     log.close()
 
 
-def test_a_state_that_was_found_damaged_is_not_used_again(tmp_path: Path) -> None:
+def test_quarantined_state_is_not_reused(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     connection, store = open_store(log, has_peers=True)
-    store.begin()
-    store.apply(0, None)
-    store.commit()
+    apply_no_ops(store, 1)
     connection.close()
     mark_state_corrupt(tmp_path / "data")
-    for _ in range(2):  # the second start uses what the first one made
+    for _ in range(2):  # the second start opens the rebuilt database
         connection, store = open_store(log, has_peers=True)
         assert store.applied_end == 0
         connection.close()
     log.close()
 
 
-def test_a_log_that_was_put_back_is_begun_anew_once(tmp_path: Path) -> None:
-    """L11: from inside nothing is wrong with it. The second start goes on with what the first one began."""
+def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     open_sqlite(tmp_path / "data").close()
-    mark_log_rolled_back(tmp_path / "data", "node 2 has seen more of it")
+    mark_log_rolled_back(tmp_path / "data", "node 2 saw a higher sequence")
     sequences = []
     for _ in range(2):
         log = open_log(tmp_path / "data", node_id=NodeId(1), peers=PEERS, lease_ms=0)
@@ -91,23 +87,23 @@ def test_a_log_that_was_put_back_is_begun_anew_once(tmp_path: Path) -> None:
     assert sequences[0] == sequences[1] > 0
 
 
-def test_what_nobody_else_has_is_not_thrown_away(tmp_path: Path) -> None:
+def test_only_copy_of_state_is_preserved(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"one")))
     log.truncate(first_slot=Slot(1))
-    log.directory.state.write_bytes(NONSENSE)
-    with pytest.raises(StateFailed, match=r"^state database is corrupt: file is not a database, and nobody else"):
+    log.directory.state.write_bytes(GARBAGE)
+    with pytest.raises(StateFailed, match="restore a backup"):
         open_store(log, has_peers=False)
-    assert log.directory.state.read_bytes() == NONSENSE
+    assert log.directory.state.read_bytes() == GARBAGE
     log.close()
 
 
-def test_a_crash_between_a_snapshot_and_the_cut_of_the_log_leaves_nothing_to_mistake_for_a_decision(
+def test_log_is_truncated_after_crash_during_snapshot_install(
     tmp_path: Path,
 ) -> None:
-    """L5: slot 1 was accepted here and never chosen; the state that came contains what was."""
+    """The Agreement invariant: the value accepted in slot 1 was never chosen, and must not be served as decided."""
     log = open_sqlite(tmp_path / "data")
-    log.append(write(accept(1, 1, b"never chosen"), accept(4, 2, b"voted for since")))
+    log.append(write(accept(1, 1, b"never chosen"), accept(4, 2, b"accepted later")))
     connection, store = open_store(log, has_peers=True)
     apply_no_ops(store, 3)
     mark_installed(connection)
@@ -130,7 +126,7 @@ def test_log_is_truncated_if_it_lacks_an_applied_slot(tmp_path: Path, slots: tup
 
 def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_path: Path) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
-        log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"never chosen"), accept(4, 2, b"voted for since")))
+        log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"never chosen"), accept(4, 2, b"accepted later")))
         log.truncate(first_slot=Slot(1))
         connection, store = open_store(log, has_peers=True)
         with closing(store):

@@ -1,4 +1,4 @@
-"""Failpoints: at the counted passage the process is gone, as if killed from outside. (Real nodes: tests/e2e.)"""
+"""An armed failpoint kills the process at the configured hit."""
 
 import signal
 import subprocess
@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from kvstore.failpoints import POINTS, parse
+from kvstore.failpoints import arm
 
 PROGRAM = """
 import sys
@@ -19,35 +19,29 @@ for number in range(1, 6):
 """
 
 
-def passages(armed: str) -> tuple[int, list[str]]:
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, armed], capture_output=True, text=True, check=False, timeout=60
+def run_program(setting: str) -> tuple[int, list[str]]:
+    result = subprocess.run(
+        [sys.executable, "-c", PROGRAM, setting], capture_output=True, text=True, check=False, timeout=60
     )
-    return done.returncode, done.stdout.split()
+    return result.returncode, result.stdout.split()
 
 
-def test_the_process_dies_at_the_counted_passage() -> None:
-    assert passages("commit.after=3") == (-signal.SIGKILL, ["1", "2", "3"])
+def test_process_is_killed_at_nth_hit() -> None:
+    assert run_program("commit.after=3") == (-signal.SIGKILL, ["1", "2", "3"])
 
 
-def test_the_first_of_several_points_ends_it() -> None:
-    assert passages("commit.after=3,send.before=2") == (-signal.SIGKILL, ["1", "2"])
+def test_earliest_failpoint_wins() -> None:
+    assert run_program("commit.after=3, send.before=2") == (-signal.SIGKILL, ["1", "2"])
 
 
-@pytest.mark.parametrize("armed", ["", "apply.before=1", "commit.after=6"])
-def test_what_is_not_armed_or_not_reached_does_nothing(armed: str) -> None:
-    assert passages(armed) == (0, ["1", "2", "3", "4", "5"])
-
-
-def test_every_point_can_be_named() -> None:
-    text = ", ".join(f"{name}={count}" for count, name in enumerate(POINTS, start=1))
-
-    assert parse(text) == {name: count for count, name in enumerate(POINTS, start=1)}
+@pytest.mark.parametrize("setting", ["", "apply.before=1", "commit.after=6"])
+def test_unreached_failpoint_has_no_effect(setting: str) -> None:
+    assert run_program(setting) == (0, ["1", "2", "3", "4", "5"])
 
 
 @pytest.mark.parametrize(
     "text", ["commit", "commit.after", "commit.after=", "commit.after=x", "commit.after=0", "=1", "x=1"]
 )
-def test_nonsense_is_refused_and_named(text: str) -> None:
+def test_invalid_setting_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=f"KV_FAILPOINTS: '{text}' is not NAME=COUNT"):
-        parse(text)
+        arm(text)

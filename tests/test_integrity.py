@@ -1,6 +1,7 @@
-"""What is damage, and what is not."""
+"""State verification and the clean-shutdown marker."""
 
 import asyncio
+import os
 import resource
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,56 +10,69 @@ import pytest
 
 from kvstore import integrity
 from kvstore.bootstrap import open_store
-from kvstore.integrity import verify_state
+from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
 from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until
 
 
-def test_a_state_that_cannot_be_opened_for_a_while_is_not_damaged(
+def test_descriptor_exhaustion_is_not_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Clients may have all the descriptors."""
-    monkeypatch.setattr(integrity, "_AGAIN_S", 0.01)
+    monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0.01)
     log = open_sqlite(tmp_path / "data")
     state = log.directory.state
     connection, _ = open_store(log, has_peers=False)
     connection.close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
 
-    async def story() -> None:
-        await asyncio.to_thread(int)  # for which Python has to open a file once
+    async def scenario() -> None:
+        await asyncio.to_thread(int)  # triggers lazy imports while files can still be opened
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
         try:
-            scrubbing = asyncio.create_task(verify_state(state))
-            await until(lambda: "cannot be verified now" in caplog.text)
-            assert not scrubbing.done()
+            task = asyncio.create_task(verify_state(state))
+            await until(lambda: "cannot open state.db" in caplog.text)
+            assert not task.done()
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        await scrubbing
+        await task
 
-    asyncio.run(story())
+    asyncio.run(scenario())
     log.close()
 
 
-def test_waiting_for_descriptors_is_no_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or the scrub would rest eighty times as long for it."""
+def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scrub sleeps for a multiple of the reported time."""
     now = 0.0
-    tries = iter((5.0, 2.0))
+    durations = iter((5.0, 2.0))
 
-    def look() -> str:
+    def check() -> str:
         nonlocal now
-        now += (took_s := next(tries))
-        if took_s == 5.0:
-            raise integrity._Unopened("too many open files")
-        return "found"
+        now += (elapsed_s := next(durations))
+        if elapsed_s == 5.0:
+            raise integrity._OpenFailed("too many open files")
+        return "result"
 
-    monkeypatch.setattr(integrity, "_AGAIN_S", 0)
+    monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0)
     monkeypatch.setattr(integrity, "time", SimpleNamespace(monotonic=lambda: now))
-    assert asyncio.run(integrity._once_opened(look)) == ("found", 2.0)
+    assert asyncio.run(integrity._run_check(check)) == ("result", 2.0)
 
 
-def test_a_state_that_is_gone_is_damaged(tmp_path: Path) -> None:
+def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Path) -> None:
+    state = tmp_path / "state.db"
+    assert consume_shutdown_marker(state), "a missing database needs no verification"
+    state.write_bytes(b"one")
+    mark_clean_shutdown(state)
+    assert consume_shutdown_marker(state)
+    assert not consume_shutdown_marker(state)
+    mark_clean_shutdown(state)
+    os.utime(state, ns=(0, 0))
+    assert not consume_shutdown_marker(state)
+    state.with_name("state-closed").write_bytes(b"\xff is not UTF-8")
+    assert not consume_shutdown_marker(state)
+
+
+def test_missing_database_is_corruption(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     with pytest.raises(StateCorrupt, match="unable to open"):
         asyncio.run(integrity.scrub(log))

@@ -1,4 +1,4 @@
-"""kv-admin dump-log on a damaged log: all that can be read, and a mark at what is not as it was written."""
+"""`kv-admin dump-log` prints the readable part of a corrupt log and marks the corruption."""
 
 import json
 import sqlite3
@@ -21,7 +21,7 @@ RECORDS = 40
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """Of a stopped node that promised, and voted in the slots 0 to 38: the sequence 2 is slot 0."""
+    """Create a log with one promise followed by accepts for slots 0 to 38. Slot n has sequence n + 2."""
     log = open_sqlite(tmp_path / "node")
     log.append(write(promise(1)))
     for slot in range(RECORDS - 1):
@@ -31,29 +31,29 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "node"
 
 
-def dumped(directory: Path, *options: str) -> tuple[Result, list[dict[str, Any]]]:
-    done = CliRunner().invoke(cli, ["dump-log", str(directory), "-o", "json", *options])
-    return done, [json.loads(line) for line in done.output.splitlines() if line.startswith("{")]
+def dump_log(directory: Path, *options: str) -> tuple[Result, list[dict[str, Any]]]:
+    result = CliRunner().invoke(cli, ["dump-log", str(directory), "-o", "json", *options])
+    return result, [json.loads(line) for line in result.output.splitlines() if line.startswith("{")]
 
 
-def flip_a_value(directory: Path) -> None:
+def flip_value_bit(directory: Path) -> None:
     log = directory / "acceptor.db"
     flip(log, log.read_bytes().index(b"key/20"))
 
 
-def break_the_chain(directory: Path) -> None:
+def break_hash_chain(directory: Path) -> None:
     edit(directory, "UPDATE records SET chain = x'00' WHERE sequence = 22")
 
 
-def change_the_types(directory: Path) -> None:
+def change_column_types(directory: Path) -> None:
     edit(directory, "UPDATE records SET kind = 'x', slot = x'ff', value = x'ff' WHERE sequence = 22")
 
 
-def delete_a_record(directory: Path) -> None:
+def delete_record(directory: Path) -> None:
     edit(directory, "DELETE FROM records WHERE sequence = 22")
 
 
-def overwrite_a_page(directory: Path) -> None:
+def overwrite_page(directory: Path) -> None:
     log = directory / "acceptor.db"
     with closing(sqlite3.connect(log)) as connection:
         pages = [page for (page,) in connection.execute("SELECT pageno FROM dbstat WHERE pagetype = 'leaf'")]
@@ -63,69 +63,66 @@ def overwrite_a_page(directory: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("damage", "said", "unread_max"),
+    ("corrupt", "message", "lost_records_max"),
     [
-        (flip_a_value, "record 22 of the acceptor log is corrupt: stored checksum ", 1),
-        (break_the_chain, "record 22 of the acceptor log breaks the hash chain: stored 00", 1),
-        (change_the_types, "record 22 of the acceptor log is corrupt: stored checksum ", 1),
-        (delete_a_record, "record 22 of the acceptor log is missing: record 23 was found in its place", 1),
-        (overwrite_a_page, " of the acceptor log cannot be read: database disk image is malformed", 3),
+        (flip_value_bit, "record 22 of the acceptor log is corrupt: stored checksum ", 1),
+        (break_hash_chain, "record 22 of the acceptor log breaks the hash chain: stored 00", 1),
+        (change_column_types, "record 22 of the acceptor log is corrupt: stored checksum ", 1),
+        (delete_record, "record 22 of the acceptor log is missing: record 23 was found in its place", 1),
+        (overwrite_page, "database disk image is malformed", 3),
     ],
 )
-def test_one_damage_is_marked_and_the_rest_is_told(
-    directory: Path, damage: Callable[[Path], None], said: str, unread_max: int
+def test_corruption_is_marked_and_other_records_are_dumped(
+    directory: Path, corrupt: Callable[[Path], None], message: str, lost_records_max: int
 ) -> None:
-    done, whole = dumped(directory)
-    assert (done.exit_code, len(whole)) == (0, RECORDS)
-    damage(directory)
+    result, original = dump_log(directory)
+    assert (result.exit_code, len(original)) == (0, RECORDS)
+    corrupt(directory)
 
-    done, found = dumped(directory)
+    result, records = dump_log(directory)
 
-    assert done.exit_code == 1
-    (marked,) = (place for place, record in enumerate(found) if "damage" in record)
-    assert said in found[marked]["damage"]
-    rest = found[:marked] + found[marked + 1 :]
-    assert rest == whole[:marked] + whole[marked - len(rest) :], "in order, on both sides of it"
-    assert RECORDS - unread_max <= len(rest) < RECORDS
+    assert result.exit_code == 1
+    (bad_index,) = (index for index, record in enumerate(records) if "corruption" in record)
+    assert message in records[bad_index]["corruption"]
+    rest = records[:bad_index] + records[bad_index + 1 :]
+    assert rest == original[:bad_index] + original[bad_index - len(rest) :]
+    assert RECORDS - lost_records_max <= len(rest) < RECORDS
 
 
-def test_people_see_the_mark_before_the_record(directory: Path) -> None:
-    """Whichever slots they asked for."""
-    flip_a_value(directory)
-    done = CliRunner().invoke(cli, ["dump-log", str(directory), "--from", "3", "--to", "4"])
-    lines = done.output.splitlines()
+def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> None:
+    flip_value_bit(directory)
+    result = CliRunner().invoke(cli, ["dump-log", str(directory), "--from", "3", "--to", "4"])
+    lines = result.output.splitlines()
     assert "slot 3: " in lines[0]
-    assert lines[1].startswith(" DAMAGED  record 22 ")
+    assert lines[1].startswith(" CORRUPT  record 22 ")
     assert 'slot 20: commands [{"put": {"key": "jey/20"' in lines[2]
     assert lines[3].startswith("Error: record 22 of the acceptor log is corrupt")
 
 
-def test_a_log_that_lost_its_end_is_told_up_to_there(directory: Path) -> None:
-    """Nothing is wrong with what is left: the high-water file knows that there was more."""
+def test_missing_tail_is_reported(directory: Path) -> None:
     edit(directory, f"DELETE FROM records WHERE sequence = {RECORDS}")
-    done, found = dumped(directory)
-    assert (done.exit_code, len(found)) == (1, RECORDS - 1)
-    assert "records were lost (high-water file: sequence 40; database: sequence 39)" in done.output
+    result, records = dump_log(directory)
+    assert (result.exit_code, len(records)) == (1, RECORDS - 1)
+    assert "records were lost (high-water file: sequence 40; database: sequence 39)" in result.output
 
 
 @pytest.mark.slow
-def test_a_bit_flipped_anywhere_keeps_it_from_nothing(directory: Path) -> None:
-    """Whatever SQLite and the decoders make of it: it ends, in lines for programs, and says what is wrong."""
+def test_random_bit_flips_never_crash_the_dump(directory: Path) -> None:
     log, rng = directory / "acceptor.db", Random(5)
     intact = log.read_bytes()
-    marked = 0
+    failures = 0
     for _ in range(60):
         flip(log, random_used_offset(log, rng), rng.randrange(8))
-        done, found = dumped(directory)
-        assert isinstance(done.exception, SystemExit | None), repr(done.exception)
-        assert len(found) + done.output.count("Error: ") == len(done.output.splitlines())
-        marked += done.exit_code
+        result, records = dump_log(directory)
+        assert isinstance(result.exception, SystemExit | None), repr(result.exception)
+        assert len(records) + result.output.count("Error: ") == len(result.output.splitlines())
+        failures += result.exit_code
         log.write_bytes(intact)
-    assert marked > 30
+    assert failures > 30
 
 
-def test_of_a_log_that_is_no_database_nothing_can_be_told(directory: Path) -> None:
+def test_unreadable_file_is_reported(directory: Path) -> None:
     (directory / "acceptor.db").write_bytes(b"no database" * 1000)
-    done, found = dumped(directory)
-    assert done.exit_code == 1
-    assert found == [{"damage": "the beginning of the acceptor log cannot be read: file is not a database"}]
+    result, records = dump_log(directory)
+    assert result.exit_code == 1
+    assert records == [{"corruption": "the acceptor log is unreadable at its start: file is not a database"}]

@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
-from kvstore.server.node import Node
+from kvstore.server.node import Node, monotonic_clock
 from kvstore.server.server import publish_member
 from kvstore.storage.errors import DiskFull
 from kvstore.testing.cluster import InProcessCluster, NodeFailed
@@ -53,7 +53,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
         nodes = nodes_of(cluster)
         run(
             cluster,
-            until(lambda: all(len(n.replica.store.members()) == size and not n.has_pending_requests for n in nodes)),
+            until(lambda: all(len(n.store.members()) == size and not n.has_pending_requests for n in nodes)),
         )
         yield cluster
 
@@ -65,20 +65,20 @@ def test_write_is_applied_locally_before_it_is_acknowledged(cluster: InProcessCl
     async def check() -> None:
         for node in nodes_of(cluster):
             result = await node.write(put(b"key"))
-            assert node.replica.store.range(RangeRequest(key=b"key")).kvs[0].mod_revision == result.header.revision
-        await until(lambda: len({node.replica.store.state_hash for node in nodes_of(cluster)}) == 1)
+            assert node.store.range(RangeRequest(key=b"key")).kvs[0].mod_revision == result.header.revision
+        await until(lambda: len({node.store.state_hash for node in nodes_of(cluster)}) == 1)
 
     run(cluster, check())
 
 
 def test_acknowledged_write_is_on_a_majority_of_disks(cluster: InProcessCluster) -> None:
-    def holders() -> int:
+    def count_copies() -> int:
         logs = cluster.data_dir.glob("*/acceptor.db*")
         return len({file.parent for file in logs if b"a needle" in file.read_bytes()})
 
     async def check() -> None:
         await node_of(cluster, 1).write(put(b"a needle"))
-        assert holders() >= 2
+        assert count_copies() >= 2
 
     run(cluster, check())
 
@@ -89,7 +89,7 @@ def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: InProce
             await writer.write(put(b"key", b"%d" % number))
             for reader in nodes_of(cluster):
                 await reader.read_barrier()
-                assert reader.replica.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
+                assert reader.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
 
     run(cluster, check())
 
@@ -112,17 +112,17 @@ def test_write_that_times_out_without_a_leader_fails_definitely(cluster: InProce
 
 def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: InProcessCluster, monkeypatch) -> None:
     async def check(follower: Node) -> None:
-        send = follower._peers.send
+        send = follower._transport.send
 
         def cancel_on_forward(to, message) -> None:
             send(to, message)
             if isinstance(message, Forward):
-                writing.cancel()
+                task.cancel()
 
-        monkeypatch.setattr(follower._peers, "send", cancel_on_forward)
-        writing = asyncio.create_task(follower.write(put(b"key")))
-        await asyncio.wait([writing])
-        assert writing.cancelled()
+        monkeypatch.setattr(follower._transport, "send", cancel_on_forward)
+        task = asyncio.create_task(follower.write(put(b"key")))
+        await asyncio.wait([task])
+        assert task.cancelled()
         assert not follower.has_pending_requests
 
     run(cluster, check(follower_of(cluster)))
@@ -148,34 +148,34 @@ def test_leadership_transfer_returns_on_a_single_node(cluster: InProcessCluster)
 
 
 def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> None:
-    seen: dict[Node, int | None] = {}
+    leaders: dict[Node, int | None] = {}
 
     async def listen(node: Node) -> None:
-        node.watch_leadership(lambda: seen.update({node: node.status().leader}))
+        node.watch_leadership(lambda: leaders.update({node: node.status().leader}))
 
     for node in nodes_of(cluster):
         run(cluster, listen(node))
     cluster.partition(1, 2, 3)
-    run(cluster, until(lambda: list(seen.values()) == [None] * 3))
+    run(cluster, until(lambda: list(leaders.values()) == [None] * 3))
     cluster.heal()
     run(
         cluster,
-        until(lambda: any(set(seen.values()) == {i} and node_of(cluster, i).is_leader for i in cluster.node_ids)),
+        until(lambda: any(set(leaders.values()) == {i} and node_of(cluster, i).is_leader for i in cluster.node_ids)),
     )
 
 
 @single_node
-def test_log_write_failure_stops_the_node_without_an_answer(cluster: InProcessCluster, monkeypatch) -> None:
+def test_log_write_failure_stops_the_node_without_a_response(cluster: InProcessCluster, monkeypatch) -> None:
     def fail(_write: object) -> None:
         raise DiskFull("acceptor.db", reason="injected")
 
     async def check(node: Node) -> None:
         monkeypatch.setattr(node._log, "append", fail)
-        writing = await start_task(node.write(put(b"key")))
+        task = await start_task(node.write(put(b"key")))
         await until(lambda: not cluster.is_alive(1))
-        assert not writing.done()
-        writing.cancel()
-        await asyncio.gather(writing, return_exceptions=True)
+        assert not task.done()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
 
     run(cluster, check(node_of(cluster, 1)))
     with pytest.raises(NodeFailed) as failure:
@@ -186,24 +186,24 @@ def test_log_write_failure_stops_the_node_without_an_answer(cluster: InProcessCl
 @single_node
 def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster, monkeypatch) -> None:
     async def check(node: Node) -> None:
-        (member,) = node.replica.store.members()
-        monkeypatch.setattr(node, "write", write := AsyncMock())
+        (member,) = node.store.members()
+        monkeypatch.setattr(node, "replicate", replicate := AsyncMock())
         await publish_member(member, node)
-        write.assert_not_called()
+        replicate.assert_not_called()
 
     run(cluster, check(node_of(cluster, 1)))
 
 
 def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster, monkeypatch) -> None:
-    """A cancelled write raises a retryable error instead of CancelledError, and ``publish`` must not retry it."""
+    """A cancelled write raises a retryable error instead of CancelledError, and publish_member must not retry it."""
 
     async def check(node: Node) -> None:
-        monkeypatch.setattr(node, "linearizable", AsyncMock())  # as if the leader was lost just after the read
-        publishing = await start_task(publish_member(PublishMember(node_id=1, name="renamed"), node))
+        monkeypatch.setattr(node, "read_barrier", AsyncMock())  # as if the leader was lost just after the read
+        task = await start_task(publish_member(PublishMember(node_id=1, name="renamed"), node))
         assert node.has_pending_requests
-        publishing.cancel()
-        await until(publishing.done)
-        assert isinstance(publishing.exception(), NoLeader | NotProposed)
+        task.cancel()
+        await until(task.done)
+        assert isinstance(task.exception(), NoLeader | NotProposed)
         assert not node.has_pending_requests
 
     isolate_all(cluster)
@@ -215,15 +215,15 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
     async def check(node: Node) -> None:
         node.stop()
         await cluster._member(1).server._node_task
-        replica, now = node.replica, node._clock()
+        replica, now = node.replica, monotonic_clock()
         replica.write(put(b"key"))
         (commit,) = (step for step in replica.run_iteration(now) if isinstance(step, Commit))
         replica.on_persisted(commit.write.write_id, now)
         assert replica.has_unapplied_slots
-        replacing = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))
+        task = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))
         while node._inbox:
             node._inbox.popleft()(now)
-        assert await replacing is False
+        assert await task is False
 
     run(cluster, check(node_of(cluster, 1)))
 

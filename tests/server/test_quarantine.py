@@ -20,7 +20,7 @@ from kvstore.admin.restore import AdminError, save_state
 from kvstore.api.errors import Quarantined
 from kvstore.bootstrap import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.net.ports import free_base_port
-from kvstore.server import server as assembly
+from kvstore.server import server as server_module
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
 from kvstore.state.errors import StateCorrupt
@@ -52,11 +52,11 @@ async def call(channel: grpc.aio.Channel, path: str, requests: list[Message]) ->
     return [response async for response in channel.stream_stream(path)(encoded, timeout=WAIT_S)]
 
 
-async def assert_unavailable(calling: Awaitable[object], text: str = "") -> None:
-    with pytest.raises(grpc.aio.AioRpcError) as raised:
-        await calling
-    assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
-    assert text in raised.value.details()
+async def assert_unavailable(request: Awaitable[object], text: str = "") -> None:
+    with pytest.raises(grpc.aio.AioRpcError) as error:
+        await request
+    assert error.value.code() is grpc.StatusCode.UNAVAILABLE
+    assert text in error.value.details()
 
 
 def http_status(config: ServerConfig, path: str) -> int:
@@ -66,7 +66,7 @@ def http_status(config: ServerConfig, path: str) -> int:
 
 
 @asynccontextmanager
-async def node(config: ServerConfig) -> AsyncIterator[tuple[Server, grpc.aio.Channel]]:
+async def open_server(config: ServerConfig) -> AsyncIterator[tuple[Server, grpc.aio.Channel]]:
     """Yield a server that has not been started, and a channel to it."""
     server = Server(config)
     options = [("grpc.use_local_subchannel_pool", 1)]
@@ -83,23 +83,20 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
     config = ServerConfig.build(
         node_id=1,
         peers=f"1=127.0.0.1:{free_base_port(nodes=1) + 1}",
-        listen_client=None,
-        listen_peer=None,
-        advertise_client=None,
         data_dir=str(tmp_path_factory.mktemp("template") / "data"),
         heartbeat_ms=10,
         election_timeout_ms=50,
     )
 
     async def fill() -> None:
-        async with node(config) as (server, channel):
+        async with open_server(config) as (server, channel):
             await server.start()
             await call(channel, "/etcdserverpb.Lease/LeaseGrant", [rpc.LeaseGrantRequest(ID=LEASE, TTL=3600)])
             await call(channel, "/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY, value=VALUE, lease=LEASE)])
             await server.stop()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(assembly, "scrub", lambda _log: asyncio.sleep(0))
+        patch.setattr(server_module, "scrub", lambda _log: asyncio.sleep(0))
         asyncio.run(fill())
     return config
 
@@ -107,7 +104,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
 @pytest.fixture
 def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerConfig:
     """Return a copy of the template. The scrub is off, so that only the test's own reads find corruption."""
-    monkeypatch.setattr(assembly, "scrub", lambda _log: asyncio.sleep(0))
+    monkeypatch.setattr(server_module, "scrub", lambda _log: asyncio.sleep(0))
     port = free_base_port(nodes=1)
     client, peer = (type(template.listen_client)("127.0.0.1", number) for number in (port, port + 1))
     return replace(
@@ -129,7 +126,7 @@ def corrupt(config: ServerConfig, *, table: str | None = None) -> None:
 
 def assert_quarantines(config: ServerConfig, read: Callable[[Server, grpc.aio.Channel], Awaitable[object]]) -> None:
     async def run() -> None:
-        async with node(config) as (server, channel):
+        async with open_server(config) as (server, channel):
             await server.start()
             await call(channel, "/etcdserverpb.Lease/LeaseLeases", [rpc.LeaseLeasesRequest()])
             assert not is_state_marked_corrupt(config.data_dir)
@@ -177,43 +174,43 @@ def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig, table: str | 
 
 def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
     async def diverge(server: Server, _: object) -> None:
-        running = server._required_node()
+        node = server._required_node()
         async with server._supply_snapshot(b"") as snapshot:
-            waiting = asyncio.gather(running.read_barrier(), running.time_to_live(LEASE), return_exceptions=True)
+            reads = asyncio.gather(node.read_barrier(), node.time_to_live(LEASE), return_exceptions=True)
             await asyncio.sleep(0)
-            running.quarantine(StateCorrupt("its hash differs from the majority's"))
-        for source in (server._supply_snapshot(snapshot.header.snapshot_id), running.snapshot()):
+            node.quarantine(StateCorrupt("its hash differs from the majority's"))
+        for source in (server._supply_snapshot(snapshot.header.snapshot_id), node.snapshot()):
             with pytest.raises(Quarantined):
                 async with source:
                     pass
-        assert [type(result) for result in await waiting] == [Quarantined, Quarantined]
+        assert [type(result) for result in await reads] == [Quarantined, Quarantined]
 
     assert_quarantines(config, diverge)
 
 
 @pytest.mark.parametrize(
-    "spoil", [corrupt, lambda config: mark_state_corrupt(config.data_dir)], ids=["corrupt", "marked"]
+    "inject", [corrupt, lambda config: mark_state_corrupt(config.data_dir)], ids=["corrupt", "marked"]
 )
 def test_offline_backup_refuses_bad_state(
-    config: ServerConfig, tmp_path: Path, spoil: Callable[[ServerConfig], None]
+    config: ServerConfig, tmp_path: Path, inject: Callable[[ServerConfig], None]
 ) -> None:
-    spoil(config)
+    inject(config)
     with pytest.raises(AdminError, match="corrupt"):
         save_state(config.data_dir, tmp_path / "backup.db", update_copy=lambda _copy: None)
     assert not (tmp_path / "backup.db").exists()
 
 
 def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
-    verifying, verified = asyncio.Event(), asyncio.Event()
+    has_started, may_finish = asyncio.Event(), asyncio.Event()
 
     async def verify(_state: Path) -> None:
-        verifying.set()
-        await verified.wait()
+        has_started.set()
+        await may_finish.wait()
 
     async def run() -> None:
-        async with node(config) as (server, channel):
-            starting = await start_task(server.start())
-            await verifying.wait()
+        async with open_server(config) as (server, channel):
+            start = await start_task(server.start())
+            await has_started.wait()
             for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
                 await assert_unavailable(call(channel, path, requests[:1]), "etcdserver: not proposed")
             for path, status in {
@@ -223,24 +220,24 @@ def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monke
                 "/health?serializable=true": 503,
             }.items():
                 assert await asyncio.to_thread(http_status, config, path) == status, path
-            verified.set()
-            await starting
+            may_finish.set()
+            await start
             (response,) = await call(channel, RANGE, [GET])
             assert rpc.RangeResponse.FromString(response).kvs[0].value == VALUE
 
     os.utime(config.data_dir / "state.db", ns=(0, 0))
-    monkeypatch.setattr(assembly, "verify_state", verify)
+    monkeypatch.setattr(server_module, "verify_state", verify)
     asyncio.run(run())
 
 
 @pytest.mark.parametrize(
     "task",
     [
-        "server.assembly.scrub",
-        "server.assembly.publish",
-        "server.disk_space.DiskSpace.watch",
-        "server.snapshot_fetcher.SnapshotFetcher.run",
-        "sockets.listener.Listener._accept_loop",
+        "server.server.scrub",
+        "server.server.publish_member",
+        "server.disk_space.DiskSpaceMonitor.run",
+        "snapshot.install.SnapshotFetcher.run",
+        "net.listener.Listener._accept_loop",
     ],
 )
 def test_failed_background_task_stops_the_node(
@@ -250,7 +247,7 @@ def test_failed_background_task_stops_the_node(
         raise ZeroDivisionError
 
     async def run() -> None:
-        async with node(config) as (server, _):
+        async with open_server(config) as (server, _):
             await server.start()
             await until(server.failure.done)
             assert isinstance(server.failure.result(), ZeroDivisionError)

@@ -60,9 +60,9 @@ def random_batch(rng: Random, session: int) -> bytes:
     return batch.SerializeToString()
 
 
-def fuzz_stream(channel: grpc.Channel, rng: Random, known: list[Open], cleanup: ExitStack) -> None:
+def fuzz_stream(channel: grpc.Channel, rng: Random, sessions: list[Open], cleanup: ExitStack) -> None:
     """Open, resume or forge a session and send it random batches; the stream may be left open."""
-    request = rng.choice([Open(), Open(), Open(session=rng.randrange(1, 6)), *known[-2:]])
+    request = rng.choice([Open(), Open(), Open(session=rng.randrange(1, 6)), *sessions[-2:]])
     outgoing: SimpleQueue[bytes | None] = SimpleQueue()
     outgoing.put(ClientBatch(open=request).SerializeToString())
     call = channel.stream_stream(STREAM_METHOD, None, ServerBatch.FromString)(iter(outgoing.get, None), timeout=WAIT_S)
@@ -70,7 +70,9 @@ def fuzz_stream(channel: grpc.Channel, rng: Random, known: list[Open], cleanup: 
     cleanup.callback(outgoing.put, None)
     try:
         first = next(call)
-        known.append(Open(session=first.opened.session, token=first.opened.token, cluster_id=first.header.cluster_id))
+        sessions.append(
+            Open(session=first.opened.session, token=first.opened.token, cluster_id=first.header.cluster_id)
+        )
         for _ in range(rng.randrange(4)):
             outgoing.put(random_batch(rng, first.opened.session))
         if rng.random() < 0.7:
@@ -91,15 +93,15 @@ def cluster() -> Iterator[InProcessCluster]:
 @pytest.mark.parametrize("rounds", [3, pytest.param(40, marks=pytest.mark.slow)])
 def test_random_session_messages_leave_every_node_serving(cluster: InProcessCluster, rounds: int) -> None:
     rng = Random(rounds)
-    known: list[Open] = []
+    sessions: list[Open] = []
     with ExitStack() as stack:
         channels = [stack.enter_context(grpc.insecure_channel(endpoint)) for endpoint in cluster.endpoints]
         for _ in range(rounds):
             with ExitStack() as cleanup:
                 for _ in range(10):
-                    fuzz_stream(rng.choice(channels), rng, known, cleanup)
+                    fuzz_stream(rng.choice(channels), rng, sessions, cleanup)
             cluster.wait_serving()
-    assert known
+    assert sessions
     for endpoint in cluster.endpoints:
         with Client(endpoint, pipelined=False, timeout=WAIT_S) as client:
             client.put("key", endpoint)

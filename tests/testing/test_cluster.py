@@ -1,4 +1,4 @@
-"""The in-process cluster does to its nodes what it says, and leaves nothing behind."""
+"""Lifecycle, crashes and partitions of `InProcessCluster`."""
 
 import asyncio
 import socket
@@ -19,9 +19,7 @@ from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DirectoryLocked
 from kvstore.testing import cluster as cluster_module
 from kvstore.testing.cluster import ClusterError, InProcessCluster, NodeFailed
-from tests.waiting import until_blocking
-
-WAIT_S = 60.0
+from tests.waiting import WAIT_S, until_blocking
 
 
 @pytest.fixture
@@ -31,17 +29,17 @@ def cluster() -> Iterator[InProcessCluster]:
 
 
 def client_of(cluster: InProcessCluster, *node_ids: int, timeout: float = WAIT_S) -> Client:
-    """Of all nodes; or of these alone, without a session, which would take it to the leader."""
+    """Connect to all nodes, or only to `node_ids`. The latter disables pipelining, which would follow the leader."""
     endpoints = [cluster.endpoint(i) for i in node_ids or cluster.node_ids]
     return Client(endpoints, timeout=timeout, pipelined=not node_ids)
 
 
-def eventually(act: Callable[[], object]) -> None:
-    """Until it raises no KvError: only for what may be done more than once."""
+def eventually(operation: Callable[[], object]) -> None:
+    """Retry an idempotent operation until it raises no `KvError`."""
     deadline = time.monotonic() + WAIT_S
     while True:
         try:
-            act()
+            operation()
         except KvError:
             if time.monotonic() > deadline:
                 raise
@@ -49,9 +47,9 @@ def eventually(act: Callable[[], object]) -> None:
             return
 
 
-def value(client: Client, key: str, *, serializable: bool = False) -> bytes | None:
-    found = client.get(key, serializable=serializable)
-    return found and found.value
+def get_value(client: Client, key: str, *, serializable: bool = False) -> bytes | None:
+    entry = client.get(key, serializable=serializable)
+    return entry and entry.value
 
 
 def open_files() -> set[object]:
@@ -60,10 +58,10 @@ def open_files() -> set[object]:
     return {file.path for file in process.open_files()} | {(s.fd, s.laddr) for s in process.net_connections("all")}
 
 
-# Coming and going
+# Lifecycle
 
 
-def test_every_node_serves_what_another_one_took(cluster: InProcessCluster) -> None:
+def test_writes_are_visible_on_every_node(cluster: InProcessCluster) -> None:
     for node_id in cluster.node_ids:
         with client_of(cluster, node_id) as client:
             client.put(f"through {node_id}", str(node_id))
@@ -75,12 +73,12 @@ def test_every_node_serves_what_another_one_took(cluster: InProcessCluster) -> N
 
 
 def test_starting_a_cluster_takes_little_cpu_time() -> None:
-    began = time.process_time()
+    start_time = time.process_time()
     with InProcessCluster():
-        assert time.process_time() - began < 3.0
+        assert time.process_time() - start_time < 3.0
 
 
-def test_it_leaves_no_thread_no_file_no_descriptor_and_no_port() -> None:
+def test_stop_releases_all_resources() -> None:
     threads, descriptors = set(threading.enumerate()), open_files()
     with InProcessCluster() as cluster:
         addresses, scratch = cluster.endpoints, cluster.data_dir
@@ -93,7 +91,7 @@ def test_it_leaves_no_thread_no_file_no_descriptor_and_no_port() -> None:
     assert not scratch.exists()
 
 
-def test_a_start_that_fails_leaves_nothing_either(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_start_releases_resources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_module, "_START_ATTEMPTS", 1)
     base_port = cluster_module.free_base_port(nodes=3)
     port = base_port + 20  # the last node's
@@ -103,32 +101,32 @@ def test_a_start_that_fails_leaves_nothing_either(tmp_path: Path, monkeypatch: p
         with pytest.raises(Exception, match=f"cannot listen on 127.0.0.1:{port}"):
             cluster.start()
     assert not any(thread.name == "in-process cluster" for thread in threading.enumerate())
-    with pytest.raises(ClusterError, match="does not run"):
+    with pytest.raises(ClusterError, match="is not running"):
         cluster.endpoints  # noqa: B018
 
 
-def test_ports_that_somebody_took_meanwhile_are_exchanged(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_retries_on_port_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
     find = cluster_module.free_base_port
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        bases = [taken.getsockname()[1] - 10]
+    with socket.create_server(("127.0.0.1", 0)) as blocker:
+        bases = [blocker.getsockname()[1] - 10]
         monkeypatch.setattr(cluster_module, "free_base_port", lambda *, nodes: (bases or [find(nodes=nodes)]).pop())
         with InProcessCluster() as cluster, client_of(cluster) as client:
             assert client.put("key", "value").revision == 2
             assert bases == []
 
 
-def test_a_directory_of_ones_own_keeps_the_data_from_one_start_to_the_next(tmp_path: Path) -> None:
+def test_explicit_directory_keeps_data(tmp_path: Path) -> None:
     cluster = InProcessCluster(tmp_path / "cluster")
     with cluster, client_of(cluster) as client:
         client.put("key", "value")
     with cluster, client_of(cluster) as client:
-        assert value(client, "key") == b"value"
+        assert get_value(client, "key") == b"value"
     with pytest.raises(ClusterError, match="is not empty"):
         InProcessCluster(tmp_path / "cluster").start()
     assert (tmp_path / "cluster" / "1").is_dir()
 
 
-def test_two_clusters_and_a_loop_of_the_tests_own_do_not_disturb_each_other(caplog: pytest.LogCaptureFixture) -> None:
+def test_multiple_event_loops_log_no_errors(caplog: pytest.LogCaptureFixture) -> None:
     async def write(endpoints: list[str]) -> None:
         async with AsyncClient(endpoints, timeout=WAIT_S) as client:
             for number in range(50):
@@ -140,8 +138,7 @@ def test_two_clusters_and_a_loop_of_the_tests_own_do_not_disturb_each_other(capl
     assert not [record for record in caplog.records if record.name == "asyncio"]
 
 
-def test_nodes_that_end_under_their_clients_leave_no_task_unfinished(caplog: pytest.LogCaptureFixture) -> None:
-    """Streams are open when they die; asyncio has nothing to complain of."""
+def test_crash_with_open_streams_leaks_no_tasks(caplog: pytest.LogCaptureFixture) -> None:
     with InProcessCluster() as cluster, client_of(cluster) as client:
         client.put("key", "value")
         cluster.kill(cluster.leader())
@@ -150,10 +147,10 @@ def test_nodes_that_end_under_their_clients_leave_no_task_unfinished(caplog: pyt
     assert not [record for record in caplog.records if record.name == "asyncio"]
 
 
-# Deaths
+# Crashes
 
 
-def test_what_was_acknowledged_survives_the_leader(cluster: InProcessCluster) -> None:
+def test_acknowledged_write_survives_leader_crash(cluster: InProcessCluster) -> None:
     with client_of(cluster) as client:
         client.put("key", "before")
         first = cluster.leader()
@@ -161,15 +158,15 @@ def test_what_was_acknowledged_survives_the_leader(cluster: InProcessCluster) ->
         assert not cluster.is_alive(first)
         second = cluster.leader()
         assert second != first
-        assert value(client, "key") == b"before"
+        assert get_value(client, "key") == b"before"
         eventually(lambda: client.put("key", "after"))
         cluster.restart(first)
         cluster.wait_serving(first)
     with client_of(cluster, first) as client:
-        assert value(client, "key") == b"after"
+        assert get_value(client, "key") == b"after"
 
 
-def test_a_dead_node_is_not_reached_and_gets_its_own_data_back(cluster: InProcessCluster) -> None:
+def test_killed_node_is_unreachable_until_restart(cluster: InProcessCluster) -> None:
     victim = min(set(cluster.node_ids) - {cluster.leader()})
     with client_of(cluster, victim) as client:
         client.put("key", "value")
@@ -178,11 +175,10 @@ def test_a_dead_node_is_not_reached_and_gets_its_own_data_back(cluster: InProces
         with pytest.raises(KvError):
             client.get("key", timeout=0.5)
         cluster.restart(victim)
-        until_blocking(lambda: value(client, "key", serializable=True) == b"value")  # its log has what its state lacks
+        until_blocking(lambda: get_value(client, "key", serializable=True) == b"value")  # once it is reapplied
 
 
-def test_a_killed_node_lets_go_of_its_log_and_forgets_nothing_durable(cluster: InProcessCluster) -> None:
-    """The log opens as after SIGKILL: whole, the incarnation after the last one."""
+def test_kill_releases_log_lock(cluster: InProcessCluster) -> None:
     with client_of(cluster) as client:
         for number in range(20):
             client.put("key", str(number))
@@ -198,7 +194,7 @@ def test_a_killed_node_lets_go_of_its_log_and_forgets_nothing_durable(cluster: I
         log.close()
 
 
-def test_all_nodes_die_and_come_back_with_everything(cluster: InProcessCluster) -> None:
+def test_data_survives_crash_of_all_nodes(cluster: InProcessCluster) -> None:
     with client_of(cluster) as client:
         client.put("key", "value")
         for node_id in cluster.node_ids:
@@ -206,11 +202,10 @@ def test_all_nodes_die_and_come_back_with_everything(cluster: InProcessCluster) 
         for node_id in cluster.node_ids:
             cluster.restart(node_id)
         cluster.wait_serving()
-        assert value(client, "key") == b"value"
+        assert get_value(client, "key") == b"value"
 
 
-def test_a_write_that_waits_when_its_node_dies_ends_with_an_error(cluster: InProcessCluster) -> None:
-    """It waits for a quorum that is not there; then there is nobody to wait for."""
+def test_pending_write_fails_when_node_crashes(cluster: InProcessCluster) -> None:
     leader = cluster.leader()
     cluster.partition(leader, set(cluster.node_ids) - {leader})
     outcomes: list[KvError] = []
@@ -230,17 +225,16 @@ def test_a_write_that_waits_when_its_node_dies_ends_with_an_error(cluster: InPro
     assert len(outcomes) == 1
 
 
-def test_a_session_takes_its_writes_to_the_next_leader(cluster: InProcessCluster) -> None:
-    """Each is done once, whichever copy of it arrived before the leader died."""
+def test_session_writes_apply_once_across_failover(cluster: InProcessCluster) -> None:
     with client_of(cluster) as client:
         client.put("counter", "0")
         cluster.kill(cluster.leader())
         for number in range(20):
             assert client.compare_and_swap("counter", str(number), str(number + 1))
-        assert value(client, "counter") == b"20"
+        assert get_value(client, "counter") == b"20"
 
 
-def test_a_living_node_that_is_restarted_stops_gently_first(cluster: InProcessCluster) -> None:
+def test_restart_of_running_leader(cluster: InProcessCluster) -> None:
     leader = cluster.leader()
     cluster.restart(leader)
     cluster.wait_serving()
@@ -249,7 +243,7 @@ def test_a_living_node_that_is_restarted_stops_gently_first(cluster: InProcessCl
         eventually(lambda: client.put("key", "value"))
 
 
-def test_without_a_quorum_there_is_no_leader_and_with_one_there_is(cluster: InProcessCluster) -> None:
+def test_leader_requires_quorum(cluster: InProcessCluster) -> None:
     cluster.kill(1)
     cluster.kill(2)
     with pytest.raises(ClusterError, match=r"no node leads a majority after 0\.3 s"):
@@ -258,10 +252,10 @@ def test_without_a_quorum_there_is_no_leader_and_with_one_there_is(cluster: InPr
     assert cluster.leader() in {1, 3}
 
 
-# Cuts
+# Partitions
 
 
-def test_a_leader_that_is_cut_off_is_replaced_and_learns_what_it_missed(cluster: InProcessCluster) -> None:
+def test_isolated_leader_is_replaced_and_catches_up(cluster: InProcessCluster) -> None:
     old = cluster.leader()
     others = set(cluster.node_ids) - {old}
     cluster.partition({old}, others)
@@ -272,12 +266,12 @@ def test_a_leader_that_is_cut_off_is_replaced_and_learns_what_it_missed(cluster:
     with client_of(cluster, old) as client:
         with pytest.raises(KvError):
             client.get("key", timeout=0.5)
-        assert value(client, "key", serializable=True) is None
+        assert get_value(client, "key", serializable=True) is None
         cluster.heal()
-        assert value(client, "key") == b"value"
+        assert get_value(client, "key") == b"value"
 
 
-def test_a_minority_neither_writes_nor_reads_while_it_is_cut_off() -> None:
+def test_minority_cannot_read_or_write() -> None:
     with InProcessCluster(nodes=5) as cluster:
         cluster.partition({1, 2}, {3, 4, 5})
         assert cluster.leader() in {3, 4, 5}
@@ -290,33 +284,32 @@ def test_a_minority_neither_writes_nor_reads_while_it_is_cut_off() -> None:
             eventually(lambda: client.put("key", "majority"))
         cluster.heal()
         with client_of(cluster, 1, 2) as client:
-            assert value(client, "key") == b"majority"
+            assert get_value(client, "key") == b"majority"
 
 
-def test_cut_one_way_a_follower_speaks_and_is_not_spoken_to(cluster: InProcessCluster) -> None:
-    """It misses what the leader decides; the others go on with or without it."""
+def test_one_way_partition(cluster: InProcessCluster) -> None:
     leader = cluster.leader()
-    deaf = next(i for i in cluster.node_ids if i != leader)
-    others = set(cluster.node_ids) - {deaf}
-    cluster.partition(others, deaf, one_way=True)
+    follower = next(i for i in cluster.node_ids if i != leader)
+    others = set(cluster.node_ids) - {follower}
+    cluster.partition(others, follower, one_way=True)
     with client_of(cluster, *others) as client:
         eventually(lambda: client.put("key", "value"))
-    with client_of(cluster, deaf) as client:
-        assert value(client, "key", serializable=True) is None
+    with client_of(cluster, follower) as client:
+        assert get_value(client, "key", serializable=True) is None
         cluster.heal()
-        assert value(client, "key") == b"value"
+        assert get_value(client, "key") == b"value"
 
 
-def test_cut_from_each_other_two_followers_go_on_through_their_leader(cluster: InProcessCluster) -> None:
+def test_partition_between_followers_is_harmless(cluster: InProcessCluster) -> None:
     one, other = sorted(set(cluster.node_ids) - {cluster.leader()})
     cluster.partition(one, other)
     for node_id in (one, other):
         with client_of(cluster, node_id) as client:
             eventually(lambda client=client, n=node_id: client.put(f"through {n}", "value"))  # type: ignore[misc]
-            assert value(client, f"through {node_id}") == b"value"
+            assert get_value(client, f"through {node_id}") == b"value"
 
 
-def test_three_groups_are_three_islands(cluster: InProcessCluster) -> None:
+def test_three_way_partition_has_no_leader(cluster: InProcessCluster) -> None:
     cluster.partition(1, 2, 3)
     with pytest.raises(ClusterError, match="no node leads a majority"):
         cluster.leader(timeout_s=0.3)
@@ -324,7 +317,7 @@ def test_three_groups_are_three_islands(cluster: InProcessCluster) -> None:
     assert cluster.leader() in cluster.node_ids
 
 
-def test_a_cut_outlives_a_restart(cluster: InProcessCluster) -> None:
+def test_partition_survives_restart(cluster: InProcessCluster) -> None:
     cluster.partition(3, {1, 2})
     cluster.kill(3)
     cluster.restart(3)
@@ -334,28 +327,27 @@ def test_a_cut_outlives_a_restart(cluster: InProcessCluster) -> None:
     cluster.wait_serving(3)
 
 
-# Mistakes, the caller's and a node's
+# Errors
 
 
-def test_what_cannot_be_done_is_said(cluster: InProcessCluster) -> None:
+def test_invalid_operations_raise(cluster: InProcessCluster) -> None:
     cluster.kill(1)
-    for act, complaint in (
+    for operation, message in (
         (lambda: cluster.kill(1), "node 1 is dead already"),
         (lambda: cluster.wait_serving(1), "node 1 is dead"),
         (lambda: cluster.kill(4), "there is no node 4: this cluster has nodes 1, 2, 3"),
         (lambda: cluster.partition(1), "at least two groups"),
         (lambda: cluster.partition(1, {1, 2}), "node 1 is in two groups"),
         (lambda: cluster.partition(1, 7), "there is no node 7"),
-        (cluster.start, "runs already"),
+        (cluster.start, "already running"),
         (lambda: InProcessCluster(nodes=10), "from 1 to 9 nodes, not 10"),
-        (InProcessCluster().heal, "does not run"),
+        (InProcessCluster().heal, "is not running"),
     ):
-        with pytest.raises(ClusterError, match=complaint):
-            act()
+        with pytest.raises(ClusterError, match=message):
+            operation()
 
 
-def test_a_node_that_finds_itself_wrong_is_gone_and_the_test_fails() -> None:
-    """Its log refuses a record. As a process it would have exited; here nobody may overlook it."""
+def test_fatal_node_error_raises_node_failed() -> None:
     cluster = InProcessCluster()
     cluster.start()
     try:
@@ -367,7 +359,7 @@ def test_a_node_that_finds_itself_wrong_is_gone_and_the_test_fails() -> None:
         with client_of(cluster, *(i for i in cluster.node_ids if i != victim)) as client:
             eventually(lambda: client.put("key", "value"))
         until_blocking(lambda: not cluster.is_alive(victim))
-        with pytest.raises(NodeFailed, match=f"node {victim} found itself wrong and stopped: .*out of order"):
+        with pytest.raises(NodeFailed, match=f"node {victim} failed: .*out of order"):
             cluster.leader()
         until_blocking(lambda: is_free(cluster.endpoint(victim)))
         assert not cluster.is_alive(victim)

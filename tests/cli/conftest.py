@@ -1,0 +1,42 @@
+"""Runs `kv-server` and `kvstore-etcd` in this process, up to the point where they would start a node."""
+
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from kvstore.cli import etcd, server
+from kvstore.server.config import ServerConfig
+
+
+@pytest.fixture
+def run_main(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Callable[..., ServerConfig | int]]:
+    """Provide a function that runs an entry point. It returns the node's configuration, or else the exit status."""
+    configs: list[ServerConfig] = []
+
+    async def serve(config: ServerConfig) -> None:
+        configs.append(config)
+
+    def run(main: Callable[[], None], *arguments: str, **environment: str) -> ServerConfig | int:
+        monkeypatch.setattr(sys, "argv", ["program", *arguments])
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        files = set(tmp_path.iterdir())
+        with pytest.raises(SystemExit) as exit_info:
+            main()
+        assert set(tmp_path.iterdir()) == files
+        return exit_info.value.code or (configs.pop() if configs else 0)
+
+    for name in [name for name in os.environ if name.startswith(("KV_", "ETCD_"))]:
+        monkeypatch.delenv(name)
+    for module in (etcd, server):
+        monkeypatch.setattr(module, "serve", serve)
+    monkeypatch.chdir(tmp_path)
+    handlers, level = list(logging.root.handlers), logging.root.level
+    yield run
+    logging.root.handlers[:] = handlers
+    logging.root.setLevel(level)
+    assert not configs, "a node was started despite an error"

@@ -36,14 +36,8 @@ from kvstore.bootstrap import (
     recover_replica,
 )
 from kvstore.frontend import Frontend
-from kvstore.integrity import consume_shutdown_marker
-from kvstore.integrity import mark_clean_shutdown
-from kvstore.integrity import scrub
-from kvstore.integrity import verify_state
-from kvstore.membership.bootstrap import BootstrapFailure
-from kvstore.membership.bootstrap import ClusterBootstrap
-from kvstore.membership.bootstrap import ClusterIdentity
-from kvstore.membership.bootstrap import bootstrap_cluster
+from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
+from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity, bootstrap_cluster
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot

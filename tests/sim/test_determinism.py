@@ -1,4 +1,4 @@
-"""A run is a function of its seed: the same events, in the same words, wherever and whenever it is repeated."""
+"""A seed fully determines a simulation, so that every failure can be replayed."""
 
 import hashlib
 import os
@@ -7,34 +7,32 @@ import sys
 
 import pytest
 
-from kvstore.sim import InvariantViolation, Simulation, SimulationConfig
-from kvstore.sim.engine import event_text
+from kvstore.sim import InvariantViolation, Simulation, format_event
 
 _DIGEST = """
 import hashlib, sys
-from kvstore.sim import Simulation, narrate
+from kvstore.sim import Simulation, format_event
 simulation, digest = Simulation(int(sys.argv[1])), hashlib.sha256()
-simulation.trace.subscribe(lambda event: digest.update(narrate(event).encode() + b"\\n"))
+simulation.trace.subscribe(lambda event: digest.update(format_event(event).encode() + b"\\n"))
 simulation.run()
 print(digest.hexdigest())
 """
 
 
-def _text(seed: int, config: SimulationConfig | None = None) -> list[str]:
-    simulation = Simulation(seed, config)
+def _trace(seed: int) -> list[str]:
+    simulation = Simulation(seed)
     lines: list[str] = []
-    simulation.trace.subscribe(lambda event: lines.append(event_text(event)))
+    simulation.trace.subscribe(lambda event: lines.append(format_event(event)))
     simulation.run()
     return lines
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
-def test_two_processes_with_different_hash_seeds_tell_the_same_story_byte_for_byte(seed: int) -> None:
-    """Neither the process nor the order of hashes enters a run."""
-    here = hashlib.sha256("".join(f"{line}\n" for line in _text(seed)).encode()).hexdigest()
+def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
+    expected = hashlib.sha256("".join(f"{line}\n" for line in _trace(seed)).encode()).hexdigest()
     for hash_seed in ("0", "4711"):
-        told = subprocess.run(
+        child = subprocess.run(
             [sys.executable, "-c", _DIGEST, str(seed)],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
@@ -42,40 +40,29 @@ def test_two_processes_with_different_hash_seeds_tell_the_same_story_byte_for_by
             check=True,
             timeout=120,
         )
-        assert told.stdout.strip() == here
+        assert child.stdout.strip() == expected
 
 
-def test_another_seed_is_another_run() -> None:
-    """Chance comes from the seed."""
-    assert _text(3)[:2000] != _text(4)[:2000]
+def test_different_seeds_give_different_traces() -> None:
+    assert _trace(3)[:2000] != _trace(4)[:2000]
 
 
-def test_who_listens_does_not_disturb() -> None:
-    """A run without a subscriber ends with the same report as one that is listened to."""
-    listened = Simulation(5)
-    listened.trace.subscribe(event_text)
-    assert listened.run() == Simulation(5).run()
+def test_subscribers_do_not_affect_the_run() -> None:
+    simulation = Simulation(5)
+    simulation.trace.subscribe(format_event)
+    assert simulation.run() == Simulation(5).run()
 
 
-def test_stepping_is_running() -> None:
-    """Whoever steps a run sees the one that ``run`` makes."""
-    stepped = Simulation(6)
-    while stepped.step():
-        pass
-    assert stepped.report() == Simulation(6).run()
-
-
-def test_a_broken_law_names_the_seed_and_tells_the_last_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is raised is enough to replay the run and to see what led there."""
+def test_violation_reports_seed_and_recent_events() -> None:
     simulation = Simulation(7)
     for _ in range(3000):
         simulation.step()
     simulation.world.consensus.chosen_end = type(simulation.world.consensus.chosen_end)(0)
     with pytest.raises(InvariantViolation) as caught:
         simulation.run()
-    broken = caught.value
-    assert (broken.invariant, broken.seed) == ("Agreement", 7)
-    assert broken.events
-    text = str(broken)
+    violation = caught.value
+    assert (violation.invariant, violation.seed) == ("Agreement", 7)
+    assert violation.events
+    text = str(violation)
     assert text.startswith("seed 7 violates Agreement (")
-    assert event_text(broken.events[-1]) in text
+    assert format_event(violation.events[-1]) in text

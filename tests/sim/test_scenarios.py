@@ -1,46 +1,47 @@
-"""Bugs that seeds found in the production code, each told as a story: seeds drift, stories stay."""
+"""Scripted cluster scenarios: regressions, connection failures, high latency and snapshot recovery."""
 
 from itertools import combinations
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 
+from kvstore.paxos.types import NodeId, Slot
 from kvstore.sim import World
 from kvstore.sim.linearizability.model import Put, Range
-from tests.sim.stories import elect, send, start_world
+from tests.sim.helpers import any_follower, catch_up, elect, read, send, start_world, wait, write
+
+_ELECTION_TIMEOUT_S = 0.5
 
 
-def test_a_leader_with_a_small_cache_accepts_all_that_it_proposes() -> None:
-    """A window wider than the cache: the leader took its own proposal for one too far ahead to keep, nobody sends a
-    leader its own Accept again, and where its vote was needed nothing was ever decided any more."""
+def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
+    """Regression: the leader dropped its own Accept as too far ahead, and never retransmitted it to itself."""
     world = start_world(nodes=2, cached_slots_max=1, inflight_slots_max=8, batch_entries_max=1)
     leader = elect(world)
-    asked = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
-    assert world.run_until(lambda: all(one.replies for one in asked), within_s=1.0)
-    assert all(isinstance(one.reply, PutResponse) for one in asked)
+    requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
+    assert world.run_until(lambda: all(request.replies for request in requests), within_s=1.0)
+    assert all(isinstance(request.reply, PutResponse) for request in requests)
 
 
-def test_followers_with_a_small_cache_take_the_next_slot_at_once() -> None:
-    """As small as the window: a follower took the next slot for one too far ahead, as the news that the last one is
-    decided came with it, and every slot waited for its Accept to be sent again."""
+def test_follower_with_small_cache_needs_no_retransmission() -> None:
+    """Regression: a follower checked its cache limit before applying the decided end carried by the Accept."""
     world = start_world(nodes=3, cached_slots_max=1, inflight_slots_max=1, batch_entries_max=1)
     leader = elect(world)
-    asked = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
-    assert world.run_until(lambda: all(one.replies for one in asked), within_s=0.25)
-    assert all(isinstance(one.reply, PutResponse) for one in asked)
+    requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
+    assert world.run_until(lambda: all(request.replies for request in requests), within_s=0.25)
+    assert all(isinstance(request.reply, PutResponse) for request in requests)
 
 
 def _assert_every_node_serves(world: World, *, within_s: float) -> None:
-    asked = [send(world, node, action) for node in world.node_ids for action in (Put(b"k", b"v"), Range(b"k"))]
-    assert world.run_until(lambda: all(one.replies for one in asked), within_s=within_s)
-    assert all(isinstance(one.reply, PutResponse | RangeResponse) for one in asked)
+    requests = [send(world, node, action) for node in world.node_ids for action in (Put(b"k", b"v"), Range(b"k"))]
+    assert world.run_until(lambda: all(request.replies for request in requests), within_s=within_s)
+    assert all(isinstance(request.reply, PutResponse | RangeResponse) for request in requests)
 
 
 def test_follower_serves_after_only_the_leaders_protocol_stream_is_reset() -> None:
     """The loss of the inbound stream marked the leader unusable, and only an outbound redial cleared the mark."""
     world = start_world()
     leader = elect(world)
-    follower = next(node for node in world.node_ids if node != leader)
+    follower = any_follower(world)
     _assert_every_node_serves(world, within_s=2.0)
     world.network.reset([world.network.connection(leader, follower, bulk=False)], detected_after_s=0.0)
     _assert_every_node_serves(world, within_s=2.0)
@@ -53,7 +54,7 @@ def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: 
     network = world.network
     for subset in (subset for size in range(1, 5) for subset in combinations(range(4), size)):
         leader = elect(world)
-        follower = next(node for node in world.node_ids if node != leader)
+        follower = any_follower(world)
         for index in subset:
             connection = network.connections(leader, follower)[index]
             if fault in ("reset", "stalled handshake"):
@@ -67,4 +68,88 @@ def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: 
         _assert_every_node_serves(world, within_s=2.0)
         world.run_for(1.0)
         assert network.is_connected(leader, follower)
+    world.check_histories()
+
+
+def wait_for_leader(world: World, *, within_s: float) -> NodeId:
+    assert world.run_until(lambda: world.leader() is not None, within_s=within_s)
+    leader = world.leader()
+    assert leader is not None
+    return leader
+
+
+@pytest.mark.parametrize(("nodes", "round_trip_s"), [(3, 0.25), (5, 0.5), (3, 1.0), (5, 2.5)])
+def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> None:
+    world = start_world(
+        nodes=nodes,
+        latency_s=round_trip_s / 2,
+        heartbeat_s=_ELECTION_TIMEOUT_S / 10,
+        election_timeout_s=_ELECTION_TIMEOUT_S,
+    )
+    wait_for_leader(world, within_s=4 * _ELECTION_TIMEOUT_S + 4 * round_trip_s)
+    world.run_for(_ELECTION_TIMEOUT_S + 4 * round_trip_s)  # Let competing campaigns finish.
+    leader = wait_for_leader(world, within_s=0.0)
+    ballot = world.processes[leader].status().ballot
+    world.run_for(10 * _ELECTION_TIMEOUT_S + 5 * round_trip_s)
+    assert world.leaders() == [leader]
+    assert {process.status().promised for process in world.processes.values()} == {ballot}, "unexpected campaign"
+
+
+def test_requests_and_failover_complete_at_high_latency() -> None:
+    round_trip_s = 1.0
+    world = start_world(latency_s=round_trip_s / 2, heartbeat_s=0.05, election_timeout_s=_ELECTION_TIMEOUT_S)
+    leader = wait_for_leader(world, within_s=10 * round_trip_s)
+    world.run_for(4 * round_trip_s)
+    for node_id in world.node_ids:
+        for action, response_type in ((Put(b"k", b"%d" % node_id), PutResponse), (Range(b"k"), RangeResponse)):
+            request = send(world, node_id, action)
+            assert world.run_until(lambda: bool(request.replies), within_s=20 * round_trip_s)  # noqa: B023
+            assert isinstance(request.reply, response_type)
+    world.crash(leader)
+    assert wait_for_leader(world, within_s=20 * round_trip_s) != leader
+    world.check_histories()
+
+
+def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
+    """A leader with a slow disk applies slots chosen by its peers, and crashes before they learn the last decision."""
+    world = start_world(inline_commits=False)
+    old = elect(world)
+    write(world, old, b"k", b"before")
+    assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)
+    world.processes[old].disk.slowdowns[1] = 1e6
+    for number in range(10):
+        assert isinstance(write(world, old, b"k", b"%d" % number), PutResponse)
+    world.processes[old].commit_state()
+    world.crash(old)
+    world.processes[old].disk.slowdowns.clear()
+    other, late = (n for n in world.node_ids if n != old)
+    end = Slot(world.states.applied_end(old))
+    assert max(world.states.applied_end(n) for n in (other, late)) < end
+    world.partition((old, other), (late,))
+    world.restart(old)
+    world.run_for(world.config.liveness_bound_s)
+    world.heal()
+    assert world.processes[old].disk.first_slot == end
+    catch_up(world)
+    assert [read(world, node_id, b"k") for node_id in world.node_ids] == [b"9"] * 3
+
+
+def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
+    world = start_world(log_slots_max=32)
+    leader = elect(world)
+    late = any_follower(world)
+    world.isolate(late)
+    for number in range(200):
+        write(world, leader, b"k", b"%d" % number)
+    assert world.processes[leader].disk.first_slot > world.states.applied_end(late)
+    world.heal()
+    process = world.processes[late]
+    process.kill_at("truncate.before", 1, then=lambda: None)
+    wait(world, lambda: not process.is_up)
+    assert world.trace.counts["SnapshotInstalled"] == 1
+    end = world.states.applied_end(late)
+    assert process.disk.first_slot < end
+    world.restart(late)
+    assert process.disk.first_slot == end
+    catch_up(world)
     world.check_histories()

@@ -1,0 +1,104 @@
+"""Helpers for scripted scenarios in a simulated `World`."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from kvproto.etcd.rpc_pb2 import RangeResponse
+
+from kvstore.paxos.types import NodeId
+from kvstore.sim import World, WorldConfig
+from kvstore.sim.engine.events import Consistency, Event, LeaseOrLockRequest, Reply
+from kvstore.sim.linearizability.model import Action, Put, Range
+from kvstore.sim.workloads.clients import Attempt, Script, outcome_of
+
+
+@dataclass
+class PendingRequest:
+    """`replies` is empty until the request completes."""
+
+    replies: list[Reply] = field(default_factory=list)
+
+    @property
+    def reply(self) -> Reply:
+        (reply,) = self.replies
+        return reply
+
+
+def start_world(*, seed: int = 1, **settings: object) -> World:
+    world = World(seed, WorldConfig(**settings))  # type: ignore[arg-type]
+    world.start()
+    return world
+
+
+def wait(world: World, condition: Callable[[], bool]) -> None:
+    assert world.run_until(condition, within_s=world.config.liveness_bound_s)
+
+
+def catch_up(world: World) -> None:
+    wait(world, lambda: world.caught_up(world.node_ids))
+
+
+def any_follower(world: World) -> NodeId:
+    return next(n for n in world.node_ids if n != world.leader())
+
+
+def record(world: World, *kinds: type[Event]) -> list[Event]:
+    """Return a list that collects later events of the given kinds, or all events."""
+    events: list[Event] = []
+    world.trace.subscribe(lambda event: events.append(event) if isinstance(event, kinds or Event) else None)
+    return events
+
+
+def elect(world: World) -> NodeId:
+    """Wait for a leader that all live members follow."""
+
+    def has_leader() -> bool:
+        leader = world.leader()
+        members = [n for n in world.up if n in world.consensus.members()]
+        return leader is not None and all(world.processes[n].status().leader == leader for n in members)
+
+    wait(world, has_leader)
+    leader = world.leader()
+    assert leader is not None
+    return leader
+
+
+def send(
+    world: World,
+    node_id: NodeId,
+    action: Action | LeaseOrLockRequest,
+    *,
+    timeout_s: float = 1000.0,
+    serializable: bool = False,
+) -> PendingRequest:
+    """Send one request to one node without waiting for the reply."""
+    request = PendingRequest()
+    client = world.client(f"client{len(world.clients) + 1}")
+    consistency = Consistency.SERIALIZABLE if serializable else Consistency.LINEARIZABLE
+
+    def script() -> Script:
+        operation = client.begin(action) if isinstance(action, Action) and not serializable else None
+        reply = yield Attempt(node_id, action, timeout_s, consistency=consistency)
+        assert reply is not None
+        request.replies.append(reply)
+        if operation is not None:
+            client.end(operation, outcome_of(reply))
+
+    client.run(script())
+    return request
+
+
+def call(world: World, node_id: NodeId, action: Action | LeaseOrLockRequest, *, serializable: bool = False) -> Reply:
+    request = send(world, node_id, action, serializable=serializable)
+    wait(world, lambda: bool(request.replies))
+    return request.reply
+
+
+def write(world: World, node_id: NodeId, key: bytes, value: bytes) -> Reply:
+    return call(world, node_id, Put(key, value))
+
+
+def read(world: World, node_id: NodeId, key: bytes, *, serializable: bool = False) -> bytes | None:
+    reply = call(world, node_id, Range(key), serializable=serializable)
+    assert isinstance(reply, RangeResponse), reply
+    return reply.kvs[0].value if reply.kvs else None

@@ -1,0 +1,120 @@
+"""Detection of and recovery from acceptor log corruption on the simulated disk."""
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+import pytest
+
+from kvstore.paxos.types import NodeId
+from kvstore.sim import World
+from kvstore.sim.engine.disk import LogFiles
+from kvstore.sim.engine.events import CommitLost, CommitPersisted, LogReset
+from tests.sim.helpers import any_follower, catch_up, elect, read, record, start_world, wait, write
+
+Corruptor = Callable[[LogFiles, Random], bool]
+
+CORRUPTIONS: dict[str, tuple[Corruptor, str]] = {
+    "lost file": (LogFiles.lose_file, "failed verification"),
+    "bit flip": (LogFiles.flip_bit, "this node must not vote"),
+    "truncated log": (LogFiles.lose_tail, "records were lost"),
+    "lost write": (LogFiles.lose_synced, "this node must not vote"),
+    "log rollback": (LogFiles.roll_back_log, "failed verification"),
+}
+
+
+def follower_with_history(world: World) -> NodeId:
+    """Return a follower that has voted in three incarnations, so that older backups of its log exist."""
+    leader = elect(world)
+    follower = any_follower(world)
+    for incarnation in range(3):
+        if incarnation:
+            world.crash(follower)
+            world.restart(follower)
+        for number in range(80):
+            write(world, leader, b"k", b"%d" % number)
+        catch_up(world)
+    return follower
+
+
+def assert_recovers(world: World, node_id: NodeId) -> None:
+    """Wait for acceptor recovery, then crash another node so that this node's vote is needed."""
+    wait(world, lambda: not world.consensus.recovery.recovering)
+    world.crash(next(n for n in world.node_ids if n not in (node_id, world.leader())))
+    write(world, node_id, b"k", b"after")
+    assert read(world, node_id, b"k") == b"after"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("name", CORRUPTIONS)
+def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
+    corruptor, reason = CORRUPTIONS[name]
+    world = start_world(seed=seed)
+    follower = follower_with_history(world)
+    resets = record(world, LogReset)
+    world.crash(follower)
+    assert world.processes[follower].disk.corrupt(corruptor, Random(seed))
+    assert world.consensus.recovery.recovering == (follower,)
+    world.restart(follower)
+    (event,) = resets
+    assert isinstance(event, LogReset)
+    assert (event.node, reason in event.reason) == (follower, True), event.reason
+    assert_recovers(world, follower)
+
+
+def test_interrupted_write_is_not_corruption() -> None:
+    outcomes = {"persisted": 0, "lost": 0}
+    for seed in range(1, 13):
+        world = start_world(seed=seed, commit_s=0.01)
+        leader = elect(world)
+        events = record(world, CommitLost, CommitPersisted, LogReset)
+        commits = world.trace.counts["CommitStarted"]
+        world.reconfigure(leader, voters=world.node_ids)
+        assert world.run_until(lambda: world.trace.counts["CommitStarted"] > commits, within_s=1.0)  # noqa: B023
+        world.crash(leader, power_lost=True)
+        (event,) = events
+        outcomes["persisted" if isinstance(event, CommitPersisted) else "lost"] += 1
+        world.restart(leader)
+        assert events == [event]
+        catch_up(world)
+    assert min(outcomes.values()) > 0
+
+
+def test_writes_after_a_torn_write_are_lost() -> None:
+    lost_after_gap = 0
+    for seed in range(1, 13):
+        world = start_world(seed=seed, inline_commits=False)
+        leader = elect(world)
+        follower = any_follower(world)
+        world.processes[follower].disk.slowdowns[1] = 1e6
+        for number in range(8):
+            write(world, leader, b"k", b"%d" % number)
+        events = record(world, CommitLost, CommitPersisted)
+        world.crash(follower, power_lost=True)
+        world.processes[follower].disk.slowdowns.clear()
+        outcomes = [isinstance(event, CommitPersisted) for event in events]
+        assert len(outcomes) >= 8
+        assert outcomes == sorted(outcomes, reverse=True), "a write after a gap survived"
+        lost_after_gap += sum(isinstance(event, CommitLost) and event.reached_disk for event in events)
+        world.restart(follower)
+        catch_up(world)
+    assert lost_after_gap > 0
+
+
+def test_peers_detect_directory_rollback() -> None:
+    world = start_world()
+    follower = follower_with_history(world)
+    resets = record(world, LogReset)
+    sequence = min(world.processes[n].disk.peer_sequence(follower) for n in world.node_ids if n != follower)
+    world.crash(follower)
+    assert world.processes[follower].disk.corrupt(
+        partial(LogFiles.roll_back_directory, peer_sequence=sequence), Random(1)
+    )
+    world.restart(follower)
+    assert resets == []
+    assert world.run_until(lambda: bool(resets), within_s=1.0)
+    (event,) = resets
+    assert isinstance(event, LogReset)
+    assert event.reason.startswith("the acceptor log was rolled back to an old copy: node")
+    assert_recovers(world, follower)

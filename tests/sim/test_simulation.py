@@ -1,0 +1,153 @@
+"""Randomized runs: the invariants hold, and the runs exercise every fault and check."""
+
+import statistics
+from dataclasses import replace
+from itertools import cycle
+
+import pytest
+
+from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig
+from kvstore.state.store import Store
+from kvstore.state.work import finish
+
+_SEEDS = 40
+_TEN_SEEDS = pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.slow if seed <= 3 else pytest.mark.long) for seed in range(1, 11)]
+)
+
+
+@pytest.fixture(scope="module")
+def reports() -> list[Report]:
+    """Run the default seeds. A violation raises."""
+    return [Simulation(seed).run() for seed in range(1, _SEEDS + 1)]
+
+
+@pytest.mark.slow
+def test_every_invariant_is_checked(reports: list[Report]) -> None:
+    for invariant in reports[0].checks:
+        if invariant != "Assertions":  # These are not counted.
+            assert sum(report.checks[invariant] for report in reports) > 0, invariant
+
+
+@pytest.mark.slow
+def test_median_run_has_enough_activity(reports: list[Report]) -> None:
+    assert statistics.median(report.events for report in reports) >= 3000
+    assert statistics.median(report.completed for report in reports) >= 200
+    assert statistics.median(sum(report.faults.values()) for report in reports) >= 10
+    assert statistics.median(report.leader_changes for report in reports) >= 2
+
+
+@pytest.mark.slow
+def test_some_runs_use_read_leases(reports: list[Report]) -> None:
+    by_lease = [report for report in reports if report.lease_ms]
+    assert _SEEDS * 0.1 <= len(by_lease) <= _SEEDS * 0.5
+    assert all(report.lease_reads > 0 for report in by_lease)
+    assert statistics.median(report.lease_reads for report in by_lease) >= 20
+    assert sum(report.lease_reads for report in reports if not report.lease_ms) == 0
+
+
+def test_read_lease_runs_keep_clock_drift_bounded() -> None:
+    seed = next(seed for seed in range(1, 100) if SimulationConfig.draw(seed).world.lease_ms)
+    simulation = Simulation(seed)
+    world, drift_max = simulation.world, PaxosConfig(node_id=NodeId(1)).clock_drift_max
+    assert not any(fault.kind is FaultKind.CLOCK_JUMP for fault in simulation.config.plan)
+    observed: dict[NodeId, set[float]] = {node_id: set() for node_id in world.node_ids}
+    while simulation.step():
+        rates = {node_id: process.clock.rate for node_id, process in world.processes.items()}
+        assert min(rates.values()) > max(rates.values()) * (1 - drift_max)
+        for node_id, rate in rates.items():
+            observed[node_id].add(rate)
+    assert all(len(rates) > 5 for rates in observed.values())
+
+
+@pytest.mark.slow
+def test_every_fault_kind_and_healing_mode_occurs(reports: list[Report]) -> None:
+    for kind in FaultKind:
+        assert sum(report.faults[kind] for report in reports) > 0, kind
+    assert {len(report.healed_nodes) == report.nodes for report in reports} == {True, False}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", FaultKind)
+def test_single_fault_kind(kind: FaultKind) -> None:
+    report = Simulation(21, SimulationConfig.draw(21, nodes=(5,), kinds=(kind,))).run()
+    assert report.faults[kind] == sum(report.faults.values()) > 0
+
+
+def test_leader_is_stable_without_faults() -> None:
+    simulation = Simulation(22, SimulationConfig.draw(22, nodes=(3,), kinds=()))
+    report = simulation.run()
+    assert (report.leader_changes, sum(report.faults.values())) == (0, 0)
+
+
+def test_shortened_plan_gives_same_trace_prefix() -> None:
+    full = Simulation(23)
+    plan = full.config.plan
+    shortened = Simulation(23, replace(full.config, plan=plan[:5]))
+    observed: list[list[object]] = [[], []]
+    full.trace.subscribe(lambda event: observed[0].append(event) if event.at < plan[5].at else None)
+    shortened.trace.subscribe(lambda event: observed[1].append(event) if event.at < plan[5].at else None)
+    full.run()
+    shortened.run()
+    assert observed[0] == observed[1]
+    assert observed[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(_SEEDS + 1, 301, 10))
+def test_invariants_hold_for_many_seeds(first: int) -> None:
+    for seed in range(first, first + 10):
+        assert Simulation(seed).run().checks["Liveness"] == 1
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 4])
+@_TEN_SEEDS
+def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
+    Simulation(seed, SimulationConfig.draw(seed, nodes=(nodes,))).run()
+
+
+@_TEN_SEEDS
+def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
+    """Leaders are cut off while they hold a lease, grantors restart, and the members and lease duration change."""
+    kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
+    config = SimulationConfig.draw(seed, nodes=(3, 4, 5), kinds=kinds[:1])
+    plan = tuple(
+        replace(fault, kind=kind, targets_leader=kind is not FaultKind.RESTART_LOOP, detection_s=0.0)
+        for fault, kind in zip(config.plan, cycle(kinds))
+    )
+    world = replace(
+        config.world,
+        lease_ms=round(900 * config.world.election_timeout_s),
+        clock_drift=0.1,
+        alpha=2,
+        inflight_slots_max=2,
+    )
+    assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Clock independence"] > 0
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
+def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None:
+    config = SimulationConfig.draw(seed, nodes=(3,))
+    world = replace(config.world, apply_work_max=1 + seed % 3, backlog_bytes_max=4096)
+    assert Simulation(seed, replace(config, world=world)).run().completed > 0
+
+
+def hash_of(store: Store) -> int:
+    while store.collect_garbage(rows_max=1000):
+        pass
+    return finish(store.hash_in_steps(store.begin_hash(0)))
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
+    config = SimulationConfig.draw(seed, nodes=(3,))
+    timeout_s = config.world.election_timeout_s
+    simulation = Simulation(seed, replace(config, world=replace(config.world, history_s=2 * timeout_s)))
+    simulation.run()
+    stores = [simulation.world.processes[node_id].store for node_id in simulation.healed_nodes]
+    ends = {store.applied_end for store in stores}
+    same = [store for store in stores if store.applied_end == max(ends)]
+    assert len(same) >= 2
+    assert same[0].compacted_revision > 1
+    assert len({hash_of(store) for store in same}) == 1

@@ -22,7 +22,7 @@ from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.faults import CORRUPTIONS, Fault, FaultKind, draw_corruptions, draw_plan
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
-from kvstore.sim.workloads.clients import PREFIX, Client, probe, worker
+from kvstore.sim.workloads.clients import PREFIX, Client, Worker, probe
 from kvstore.sim.workloads.locks import TTL_S, LeaseHolder
 from kvstore.sim.world import World, WorldConfig
 from kvstore.state.validation import Limits
@@ -276,15 +276,14 @@ class Simulation:
         for number in range(1, self.config.clients - _LEASE_HOLDERS + 1):
             client = self.world.client(f"client{number}")
             self._workers.append(client)
-            client.run(
-                worker(
-                    client,
-                    sessions=self._rng.random() < 0.6,
-                    keys=self.config.keys,
-                    think_s=self.config.think_s,
-                    timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
-                )
+            worker = Worker(
+                client,
+                sessions=self._rng.random() < 0.6,
+                keys=self.config.keys,
+                think_s=self.config.think_s,
+                timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
+            client.run(worker.script())
         for number in range(1, _LEASE_HOLDERS + 1):
             holder = LeaseHolder(
                 number,

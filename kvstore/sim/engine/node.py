@@ -92,7 +92,6 @@ class Incarnation:
         network: Network,
         disk: SimulatedDisk,
         state_file: StateFile,
-        applied_end: Slot,
         consensus: ConsensusChecker,
         state_checker: StateChecker,
         trace: Trace,
@@ -114,7 +113,6 @@ class Incarnation:
         self._kill = kill
         self._fetch_snapshot = fetch_snapshot
         self._intercept = intercept
-        self._applied_from = applied_end
         self.log = disk.open()
         self.store = InstrumentedStore(
             state_file,
@@ -124,6 +122,7 @@ class Incarnation:
             on_iteration_end=self._on_applied,
             on_commit=lambda end, digest: state_checker.on_commit(node_id, applied_end=end, state_hash=digest),
         )
+        self._applied_from = Slot(self.store.applied_end)
         self.replica = recover_replica(
             self.log,
             self.store,

@@ -26,7 +26,6 @@ from kvstore.sim.engine.events import (
     ProcessStarted,
     Trace,
 )
-from kvstore.sim.engine.handshake import Handshaker
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
 from kvstore.sim.engine.node import Incarnation, ProcessSettings
@@ -111,7 +110,6 @@ class Process:
             network=self._network,
             disk=self.disk,
             state_file=self._state_file,
-            applied_end=Slot(applied_end),
             consensus=self._consensus,
             state_checker=self._states,
             trace=self._trace,
@@ -226,11 +224,6 @@ class Process:
         return self._current.paxos
 
     @property
-    def handshaker(self) -> Handshaker:
-        """The current incarnation's handshaker."""
-        return self._current.handshaker
-
-    @property
     def store(self) -> InstrumentedStore:
         """The current incarnation's state machine."""
         return self._current.store
@@ -262,7 +255,8 @@ class Process:
     def shake_hands(self, other: "Process") -> bool:
         """Return whether both nodes accept each other. A rejected node restarts and resets its stale log."""
         for dialer, listener in ((self, other), (other, self)):
-            rejection = listener.handshaker.verify(dialer.handshaker.create(listener.node_id))
+            handshake = dialer._current.handshaker.create(listener.node_id)  # noqa: SLF001
+            rejection = listener._current.handshaker.verify(handshake)  # noqa: SLF001
             if rejection is not None:
                 dialer.kill(f"handshake rejected by node {listener.node_id}")
                 dialer.disk.mark_stale(rejection)

@@ -185,11 +185,6 @@ class Client:
         self._on_reply(call, attempt, Unknown("timed out"))
 
 
-def worker(client: Client, *, sessions: bool, keys: int, think_s: float, timeout_s: float) -> Script:
-    """Return a script that reads and writes random keys until the client is stopping."""
-    return _Worker(client, sessions=sessions, keys=keys, think_s=think_s, timeout_s=timeout_s).script()
-
-
 def probe(client: Client, node: NodeId, *, timeout_s: float) -> Script:
     """Write through `node` until one write succeeds."""
     number = 0
@@ -207,7 +202,9 @@ def probe(client: Client, node: NodeId, *, timeout_s: float) -> Script:
         yield Pause(timeout_s / 10)
 
 
-class _Worker:
+class Worker:
+    """Reads and writes random keys through `client`, pausing `think_s` on average between operations."""
+
     def __init__(self, client: Client, *, sessions: bool, keys: int, think_s: float, timeout_s: float) -> None:
         self._client = client
         self._rng = client.rng
@@ -222,6 +219,7 @@ class _Worker:
         self._last_reads: dict[bytes, Response] = {}
 
     def script(self) -> Script:
+        """Issue operations until the client is stopping."""
         while True:
             yield Pause(self._rng.expovariate(1.0 / self._think_s))
             if self._client.stopping:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
@@ -258,9 +259,9 @@ def test_detects_read_index_below_decided_end(harness: CheckerHarness) -> None:
 def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
     original = StateHash.end_slot
 
-    def end_slot(self: StateHash, slot: int) -> None:
+    def end_slot(self: StateHash, *args: Any) -> Any:
         self.add_event("noise", id(self))
-        original(self, slot)
+        return original(self, *args)
 
     patch.setattr(StateHash, "end_slot", end_slot)
 
@@ -282,9 +283,10 @@ def _commit_without_progress(patch: pytest.MonkeyPatch) -> None:
 def _drop_prev_kv(patch: pytest.MonkeyPatch) -> None:
     original = commands.execute_put
 
-    def execute_put(revisions: Any, request: Any, response: Any) -> None:
-        original(revisions, request, response)
+    def execute_put(revisions: Any, request: Any, response: Any, budget: Any) -> int:
+        cost = original(revisions, request, response, budget)
         response.ClearField("prev_kv")
+        return cost
 
     patch.setattr(commands, "execute_put", execute_put)
 
@@ -294,36 +296,23 @@ def _never_campaign(patch: pytest.MonkeyPatch) -> None:
 
 
 def _raise_in_apply(patch: pytest.MonkeyPatch) -> None:
-    original = Store.apply_in_steps
-
-    def apply(self: Store, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None) -> Any:
-        if slot == 20:
-            raise ValueError("injected failure")
-        return original(self, slot, batch, configuration=configuration)
-
-    patch.setattr(Store, "apply_in_steps", apply)
+    patch.setattr(Store, "apply_in_steps", Mock(side_effect=ValueError("injected failure")))
 
 
 @pytest.mark.parametrize(
-    ("inject_bug", "invariants"),
+    ("inject_bug", "invariant"),
     [
-        (_nondeterministic_hash, {"Determinism"}),
-        (_commit_without_progress, {"Atomic apply"}),
-        (_drop_prev_kv, {"Linearizability"}),
-        (_never_campaign, {"Liveness"}),
-        (_raise_in_apply, {"Assertions"}),
+        (_nondeterministic_hash, "Determinism"),
+        (_commit_without_progress, "Atomic apply"),
+        (_drop_prev_kv, "Linearizability"),
+        (_never_campaign, "Liveness"),
+        (_raise_in_apply, "Assertions"),
     ],
 )
 def test_injected_bug_violates_expected_invariant(
-    inject_bug: Callable[[pytest.MonkeyPatch], None], invariants: set[str], monkeypatch: pytest.MonkeyPatch
+    inject_bug: Callable[[pytest.MonkeyPatch], None], invariant: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inject_bug(monkeypatch)
-    assert next(filter(None, map(_violated_invariant, range(1, 60)))) in invariants
-
-
-def _violated_invariant(seed: int) -> str | None:
-    try:
-        Simulation(seed).run()
-    except InvariantViolation as violation:
-        return violation.invariant
-    return None
+    with pytest.raises(InvariantViolation) as caught:
+        all(Simulation(seed).run() for seed in range(1, 60))
+    assert caught.value.invariant == invariant

@@ -122,10 +122,10 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world.processes[old].commit_state()
     world.crash(old)
     world.processes[old].disk.slowdowns.clear()
-    other, late = (n for n in world.node_ids if n != old)
+    other, lagging = (n for n in world.node_ids if n != old)
     end = Slot(world.states.applied_end(old))
-    assert max(world.states.applied_end(n) for n in (other, late)) < end
-    world.partition((old, other), (late,))
+    assert max(world.states.applied_end(n) for n in (other, lagging)) < end
+    world.partition((old, other), (lagging,))
     world.restart(old)
     world.run_for(world.config.liveness_bound_s)
     world.heal()
@@ -137,19 +137,19 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
 def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     world = start_world(log_slots_max=32)
     leader = elect(world)
-    late = any_follower(world)
-    world.isolate(late)
+    lagging = any_follower(world)
+    world.isolate(lagging)
     for number in range(200):
         write(world, leader, b"k", b"%d" % number)
-    assert world.processes[leader].disk.first_slot > world.states.applied_end(late)
+    assert world.processes[leader].disk.first_slot > world.states.applied_end(lagging)
     world.heal()
-    process = world.processes[late]
+    process = world.processes[lagging]
     process.kill_at("truncate.before", 1, then=lambda: None)
     wait(world, lambda: not process.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
-    end = world.states.applied_end(late)
+    end = world.states.applied_end(lagging)
     assert process.disk.first_slot < end
-    world.restart(late)
+    world.restart(lagging)
     assert process.disk.first_slot == end
     catch_up(world)
     world.check_histories()

@@ -74,17 +74,17 @@ MUTANTS: Final = (
             "[(id_, s.floor) for id_, s in changed if s.floor]",
             "[(id_, s.highest) for id_, s in changed]",
         ),
-        test="tests/state/test_sessions.py::test_large_answers_make_room_by_their_weight",
+        test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(
         "returns the newest cached response for any retry",
         Edit(Sessions.lookup, "_ANSWER, session_id, sequence)", "_ANSWER, session_id, session.highest)"),
-        test="tests/state/test_sessions.py::test_a_retry_of_an_older_request_gets_its_own_stored_answer",
+        test="tests/state/test_sessions.py::test_retry_of_older_request_gets_its_own_response",
     ),
     Mutant(
         "treats a request at the session floor as new",
         Edit(Sessions.lookup, "if sequence <= session.floor:", "if sequence < session.floor:"),
-        test="tests/state/test_sessions.py::test_only_the_newest_answers_are_kept",
+        test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
     ),
     Mutant(
         "caches only the newest response",
@@ -98,22 +98,22 @@ MUTANTS: Final = (
             "session.floor = max(session.floor, newest - self._limits.answers_per_session_max)",
             "pass",
         ),
-        test="tests/state/test_sessions.py::test_only_the_newest_answers_are_kept",
+        test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
     ),
     Mutant(
         "leaves evicted responses on disk",
         Edit(Sessions.flush, "executemany(_FORGET_ANSWERS,", "(_FORGET_ANSWERS,"),
-        test="tests/state/test_sessions.py::test_large_answers_make_room_by_their_weight",
+        test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(
         "does not persist the responses to plain puts",
         Edit(Sessions.flush, "s.puts.pack()", 'b""'),
-        test="tests/state/test_sessions.py::test_a_retry_gets_the_first_answer_and_is_not_applied_again",
+        test="tests/state/test_sessions.py::test_retry_gets_cached_response_without_reapplying",
     ),
     Mutant(
         "expires a session used exactly at the cutoff slot",
         Edit(Sessions.expire, "session.last_slot < unused_since_slot", "session.last_slot <= unused_since_slot"),
-        test="tests/state/test_sessions.py::test_sessions_that_were_unused_for_long_expire_together",
+        test="tests/state/test_sessions.py::test_idle_sessions_expire",
     ),
     Mutant(
         "silently reopens an expired session",
@@ -122,12 +122,12 @@ MUTANTS: Final = (
             "raise SessionExpired(session_id)",
             "session = self._sessions[session_id] = _Session(session_id, slot)",
         ),
-        test="tests/state/test_sessions.py::test_an_unknown_session_is_refused_its_fate_unknown",
+        test="tests/state/test_sessions.py::test_unknown_session_is_rejected",
     ),
     Mutant(
         "does not refresh a session's LRU position",
         Edit(Sessions._touch, "self._sessions[session.id] = self._sessions.pop(session.id)", "pass"),
-        test="tests/state/test_sessions.py::test_the_session_unused_for_longest_makes_room",
+        test="tests/state/test_sessions.py::test_least_recently_used_session_is_evicted",
     ),
     Mutant(
         "breaks session eviction ties by order of use",
@@ -253,7 +253,7 @@ MUTANTS: Final = (
     Mutant(
         "charges for tombstones that await garbage collection",
         Edit(Budget._select, "self._history[1]", "0"),
-        test="tests/state/test_budget.py::test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly",
+        test="tests/state/test_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
     ),
     Mutant(
         "gives a delete and the next write the same revision",

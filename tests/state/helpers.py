@@ -1,10 +1,9 @@
-"""Short ways to say what the stories need."""
+"""Request builders and helpers that drive a `Store` without a replica."""
 
 import sqlite3
 
-from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, ExpireSessions, OpenSession, PublishMember, PutBatch
+from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import (
-    AlarmRequest,
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
@@ -17,6 +16,10 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state import LeasesExpired, Limits, Rejection, Store
+from kvstore.state.verification import Verification
+
+_ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
+_OPERATION_FIELDS = {field.message_type: field.name for field in RequestOp.DESCRIPTOR.fields}
 
 
 def new_store(limits: Limits = Limits()) -> Store:  # noqa: B008 - frozen
@@ -24,49 +27,38 @@ def new_store(limits: Limits = Limits()) -> Store:  # noqa: B008 - frozen
 
 
 def crash_and_reopen(store: Store) -> Store:
-    """The store of the next process, where this one's was killed: all since the last commit is gone."""
+    """Discard all uncommitted changes and load a new store from the same database."""
     connection = store._connection
     if connection.in_transaction:
         connection.execute("ROLLBACK")
     return Store(connection, store.limits)
 
 
-def entry(command, *, session: int = 0, sequence: int = 0) -> Entry:
-    name = {
-        PutRequest: "put",
-        DeleteRangeRequest: "delete_range",
-        TxnRequest: "txn",
-        CompactionRequest: "compaction",
-        AlarmRequest: "alarm",
-        PutBatch: "put_batch",
-        LeaseGrantRequest: "lease_grant",
-        LeaseRevokeRequest: "lease_revoke",
-        ExpireLeases: "expire_leases",
-        PublishMember: "publish_member",
-        OpenSession: "open_session",
-        ExpireSessions: "expire_sessions",
-    }[type(command)]
-    return Entry(session=session, sequence=sequence, **{name: command})
+def entry(command, **session_fields: int) -> Entry:
+    return Entry(**{_ENTRY_FIELDS[command.DESCRIPTOR]: command}, **session_fields)
 
 
 def batch(*entries: Entry) -> CommandBatch:
-    made = CommandBatch()
-    made.entries.extend(entries)
-    return made
+    return CommandBatch(entries=entries)
 
 
 def apply_batches(store: Store, *batches: CommandBatch):
-    """Applies the batches in one turn; returns the results of all entries, flat."""
+    """Apply each batch in its own slot, commit once, and return the results of all entries."""
     store.begin()
-    results = [result for one in batches for result in store.apply(store.applied_end, one)]
+    results = [result for value in batches for result in store.apply(store.applied_end, value)]
     store.commit()
     return results
 
 
-def run(store: Store, command, *, session: int = 0, sequence: int = 0):
-    """One command in a turn of its own."""
-    (result,) = apply_batches(store, batch(entry(command, session=session, sequence=sequence)))
+def run(store: Store, command, **session_fields: int):
+    """Apply one command, commit, and return its result."""
+    (result,) = apply_batches(store, batch(entry(command, **session_fields)))
     return result
+
+
+def run_all(store: Store, *commands):
+    """Apply the commands in one slot, commit, and return their results."""
+    return apply_batches(store, batch(*map(entry, commands)))
 
 
 def interleave(store: Store, work, commands):
@@ -82,7 +74,7 @@ def interleave(store: Store, work, commands):
 
 
 def normalize(result):
-    """A result as the model returns it: a refusal as a pair, what is no message as its number."""
+    """Convert a result to the form that the reference model returns."""
     match result:
         case Rejection(code, text):
             return code.name, text
@@ -93,13 +85,18 @@ def normalize(result):
 
 
 def dump(store: Store) -> list[str]:
-    """Every table's rows in a total order; the schema too."""
+    """Return the schema and all rows as SQL statements."""
     return list(store._connection.iterdump())
 
 
 def collect_garbage(store: Store) -> None:
-    """To the end, in small steps."""
     while store.collect_garbage(rows_max=2):
+        pass
+
+
+def verify(store: Store, rows_max: int = 3) -> None:
+    verification = Verification()
+    while not verification.step(store._connection, rows_max=rows_max):
         pass
 
 
@@ -128,13 +125,7 @@ def get(key: bytes, range_end: bytes = b"", **options) -> RangeRequest:
 
 
 def op(request) -> RequestOp:
-    name = {
-        PutRequest: "request_put",
-        DeleteRangeRequest: "request_delete_range",
-        RangeRequest: "request_range",
-        TxnRequest: "request_txn",
-    }[type(request)]
-    return RequestOp(**{name: request})
+    return RequestOp(**{_OPERATION_FIELDS[request.DESCRIPTOR]: request})
 
 
 def txn(*, compare: list[Compare] | None = None, success=(), failure=()) -> TxnRequest:

@@ -1,9 +1,10 @@
-"""What the store should answer, by the simplest means: a list of all changes, replayed in full for every read.
+"""A naive reference model of the store: a list of all changes, replayed in full for every read.
 
-Nothing here is shared with the store but the messages: no heads, no chains, no cache, no SQL.
+It shares nothing with the real implementation except the protobuf messages.
 """
 
 from dataclasses import dataclass, field
+from itertools import combinations, product
 from typing import NamedTuple
 
 from kvproto.command_pb2 import ExpireLeases
@@ -39,7 +40,7 @@ COMPACTED = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision has been compa
 FUTURE = ("OUT_OF_RANGE", "etcdserver: mvcc: required revision is a future revision")
 
 
-class Refuse(Exception):
+class Rejected(Exception):
     pass
 
 
@@ -52,12 +53,12 @@ class Change(NamedTuple):
 
 @dataclass
 class Model:
-    """``apply`` and ``read`` return a response message or a pair of code name and text."""
+    """`apply` and `read` return a response, or (status name, message) for a rejection."""
 
     changes: list[Change]
     revision: int = 1
     compacted: int = 0
-    leases: dict[int, int] = field(default_factory=dict)  # their TTLs
+    leases: dict[int, int] = field(default_factory=dict)  # id -> TTL
 
     def apply(self, request):
         before = list(self.changes)
@@ -72,41 +73,40 @@ class Model:
                     self._check_key(request)
                     response = self._delete(request)
                 case TxnRequest():
-                    response = self._whole_txn(request)
+                    response = self._txn(request)
                 case LeaseGrantRequest():
                     response = self._grant(request)
                 case LeaseRevokeRequest():
                     if request.ID not in self.leases:
-                        raise Refuse(LEASE_NOT_FOUND)
-                    self._end_lease(request.ID)
-                    response = LeaseRevokeResponse()
-                    response.header.revision = self._now()
+                        raise Rejected(LEASE_NOT_FOUND)
+                    self._revoke(request.ID)
+                    response = LeaseRevokeResponse(header={"revision": self._latest_revision()})
                 case CompactionRequest():
                     response = self._compact(request)
                 case ExpireLeases():
-                    gone = [lease for lease in dict.fromkeys(request.ids) if lease in self.leases]
-                    for lease in gone:
-                        self._end_lease(lease)
-                        self.revision = self._now()
-                    return len(gone)
-        except Refuse as refuse:
-            assert self.changes == before, "the model refuses before it writes"
-            return refuse.args[0]
-        self.revision = self._now()
+                    deleted = [lease for lease in dict.fromkeys(request.ids) if lease in self.leases]
+                    for lease in deleted:
+                        self._revoke(lease)
+                        self.revision = self._latest_revision()
+                    return len(deleted)
+        except Rejected as error:
+            assert self.changes == before, "a rejected request must not write"
+            return error.args[0]
+        self.revision = self._latest_revision()
         return response
 
     def read(self, request):
         try:
             if isinstance(request, TxnRequest):
-                return self._whole_txn(request)
+                return self._txn(request)
             self._check_key(request)
             return self._range(request)
-        except Refuse as refuse:
-            return refuse.args[0]
+        except Rejected as error:
+            return error.args[0]
 
-    # The data
+    # MVCC state
 
-    def _now(self):
+    def _latest_revision(self):
         return self.changes[-1].revision if self.changes else 1
 
     def _state(self, revision):
@@ -131,93 +131,88 @@ class Model:
     def _select(self, key, range_end, revision):
         return [kv for _, kv in sorted(self._state(revision).items()) if covers(key, range_end, kv.key)]
 
-    # One request each
+    # Single requests
 
     def _check_key(self, request):
         if not request.key:
-            raise Refuse(EMPTY_KEY)
+            raise Rejected(EMPTY_KEY)
 
     def _check_put_shape(self, request):
         self._check_key(request)
         if request.ignore_value and request.value:
-            raise Refuse(VALUE_PROVIDED)
+            raise Rejected(VALUE_PROVIDED)
         if request.ignore_lease and request.lease:
-            raise Refuse(LEASE_PROVIDED)
+            raise Rejected(LEASE_PROVIDED)
 
     def _check_put(self, request):
         if (request.ignore_value or request.ignore_lease) and request.key not in self._state(self.revision):
-            raise Refuse(KEY_NOT_FOUND)
+            raise Rejected(KEY_NOT_FOUND)
         self._check_lease(request)
 
     def _check_lease(self, request):
         if request.lease and request.lease not in self.leases:
-            raise Refuse(LEASE_NOT_FOUND)
+            raise Rejected(LEASE_NOT_FOUND)
 
     def _put(self, request):
-        old = self._state(self._now()).get(request.key)
-        response = PutResponse(prev_kv=old if request.prev_kv else None)
+        old = self._state(self._latest_revision()).get(request.key)
         value = old.value if request.ignore_value else request.value
         lease = old.lease if request.ignore_lease else request.lease
         self.changes.append(Change(self.revision + 1, request.key, value, lease))
-        response.header.revision = self._now()
-        return response
+        return PutResponse(header={"revision": self._latest_revision()}, prev_kv=old if request.prev_kv else None)
 
     def _delete(self, request):
-        gone = self._select(request.key, request.range_end, self._now())
-        self.changes += [Change(self.revision + 1, kv.key, None) for kv in gone]
-        response = DeleteRangeResponse(deleted=len(gone), prev_kvs=gone if request.prev_kv else [])
-        response.header.revision = self._now()
+        deleted = self._select(request.key, request.range_end, self._latest_revision())
+        self.changes += [Change(self.revision + 1, kv.key, None) for kv in deleted]
+        response = DeleteRangeResponse(deleted=len(deleted), prev_kvs=deleted if request.prev_kv else [])
+        response.header.revision = self._latest_revision()
         return response
 
     def _compact(self, request):
         if request.revision <= self.compacted:
-            raise Refuse(COMPACTED)
+            raise Rejected(COMPACTED)
         if request.revision > self.revision:
-            raise Refuse(FUTURE)
+            raise Rejected(FUTURE)
         self.compacted = request.revision
-        response = CompactionResponse()
-        response.header.revision = self.revision
-        return response
+        return CompactionResponse(header={"revision": self.revision})
 
-    def left(self):
-        """The changes that anyone could still ask for: from the compacted revision on, and what existed then."""
-        exist = {(kv.mod_revision, kv.key) for kv in self._state(self.compacted).values()}
-        return [c for c in self.changes if c.revision >= self.compacted or (c.revision, c.key) in exist]
+    def surviving_changes(self):
+        """Return the changes that must survive garbage collection."""
+        live = {(kv.mod_revision, kv.key) for kv in self._state(self.compacted).values()}
+        return [c for c in self.changes if c.revision >= self.compacted or (c.revision, c.key) in live]
 
     def _grant(self, request):
         if not request.ID:
-            raise Refuse(LEASE_NOT_FOUND)
+            raise Rejected(LEASE_NOT_FOUND)
         if request.TTL > 9_000_000_000:
-            raise Refuse(LEASE_TTL_TOO_LARGE)
+            raise Rejected(LEASE_TTL_TOO_LARGE)
         if request.ID in self.leases:
-            raise Refuse(LEASE_EXISTS)
+            raise Rejected(LEASE_EXISTS)
         self.leases[request.ID] = max(request.TTL, 2)
-        response = LeaseGrantResponse(ID=request.ID, TTL=self.leases[request.ID])
-        response.header.revision = self._now()
-        return response
+        return LeaseGrantResponse(
+            header={"revision": self._latest_revision()}, ID=request.ID, TTL=self.leases[request.ID]
+        )
 
     def lease_keys(self, lease):
-        return [key for key, kv in sorted(self._state(self._now()).items()) if kv.lease == lease]
+        return [key for key, kv in sorted(self._state(self._latest_revision()).items()) if kv.lease == lease]
 
-    def _end_lease(self, lease):
+    def _revoke(self, lease):
         self.changes += [Change(self.revision + 1, key, None) for key in self.lease_keys(lease)]
         del self.leases[lease]
 
     def _check_range(self, request, current):
         if request.revision > current:
-            raise Refuse(FUTURE)
+            raise Rejected(FUTURE)
         if 0 < request.revision < self.compacted:
-            raise Refuse(COMPACTED)
+            raise Rejected(COMPACTED)
 
     def _range(self, request):
-        now = self._now()
+        now = self._latest_revision()
         self._check_range(request, now)
         found = self._select(request.key, request.range_end, request.revision if request.revision > 0 else now)
-        response = RangeResponse(count=len(found))
-        response.header.revision = now
+        response = RangeResponse(header={"revision": now}, count=len(found))
         if request.count_only:
             return response
-        found = [kv for kv in found if passes(kv, request)]
+        found = [kv for kv in found if passes_filters(kv, request)]
         attribute = {
             RangeRequest.KEY: "key",
             RangeRequest.VERSION: "version",
@@ -237,64 +232,64 @@ class Model:
 
     # Transactions
 
-    def _whole_txn(self, request):
+    def _txn(self, request):
         self._check_txn_shape(request)
         for branch in (request.success, request.failure):
-            if clashes(branch):
-                raise Refuse(DUPLICATE_KEY)
+            if has_conflict(branch):
+                raise Rejected(DUPLICATE_KEY)
         choices, puts, ranges = [], [], []
-        self._choose(request, choices, puts, ranges)
+        self._plan(request, choices, puts, ranges)
         for put in puts:
             self._check_put(put)
         for range_ in ranges:
             if range_.revision < (0 if self.compacted else -1):
-                raise Refuse(COMPACTED)
+                raise Rejected(COMPACTED)
             self._check_range(range_, self.revision)
         response = self._run(request, iter(choices))
-        response.header.revision = self._now()
+        response.header.revision = self._latest_revision()
         return response
 
     def _check_txn_shape(self, request):
         for compare in request.compare:
             self._check_key(compare)
         for operation in [*request.success, *request.failure]:
-            match which(operation):
+            match unwrap(operation):
                 case PutRequest() as put:
                     self._check_put_shape(put)
                 case TxnRequest() as txn:
                     self._check_txn_shape(txn)
                 case None:
-                    raise Refuse(KEY_NOT_FOUND)
+                    raise Rejected(KEY_NOT_FOUND)
                 case other:
                     self._check_key(other)
 
-    def _choose(self, request, choices, puts, ranges):
-        """Evaluates all compares against the state before the transaction, and finds what will run."""
-        taken = all(self._compare(compare) for compare in request.compare)
-        choices.append(taken)
-        for operation in request.success if taken else request.failure:
-            match which(operation):
+    def _plan(self, request, choices, puts, ranges):
+        """Evaluate the compares against the state before the transaction, and collect the operations that will run."""
+        succeeded = all(self._compare(compare) for compare in request.compare)
+        choices.append(succeeded)
+        for operation in request.success if succeeded else request.failure:
+            match unwrap(operation):
                 case RangeRequest() as range_:
                     ranges.append(range_)
                 case PutRequest() as put:
                     puts.append(put)
                 case TxnRequest() as txn:
-                    self._choose(txn, choices, puts, ranges)
+                    self._plan(txn, choices, puts, ranges)
 
     def _run(self, request, choices):
         response = TxnResponse(succeeded=next(choices))
         response.header.SetInParent()
         for operation in request.success if response.succeeded else request.failure:
-            answer = response.responses.add()
-            match which(operation):
+            response = response.responses.add()
+            match unwrap(operation):
                 case RangeRequest() as range_:
-                    answer.response_range.CopyFrom(self._range(range_))
+                    response.response_range.CopyFrom(self._range(range_))
                 case PutRequest() as put:
-                    answer.response_put.CopyFrom(self._put(put))
+                    response.response_put.CopyFrom(self._put(put))
                 case DeleteRangeRequest() as delete:
-                    answer.response_delete_range.CopyFrom(self._delete(delete))
+                    response.response_delete_range.CopyFrom(self._delete(delete))
                 case TxnRequest() as txn:
-                    answer.response_txn.CopyFrom(self._run(txn, choices))
+                    response.response_txn.CopyFrom(self._run(txn, choices))
         return response
 
     def _compare(self, compare):
@@ -326,7 +321,7 @@ def covers(key, range_end, candidate):
     return candidate >= key and (range_end == b"\0" or candidate < range_end)
 
 
-def passes(kv, request):
+def passes_filters(kv, request):
     return not (
         (request.min_mod_revision and kv.mod_revision < request.min_mod_revision)
         or (request.max_mod_revision and kv.mod_revision > request.max_mod_revision)
@@ -335,30 +330,24 @@ def passes(kv, request):
     )
 
 
-def which(operation: RequestOp):
+def unwrap(operation: RequestOp):
     name = operation.WhichOneof("request")
     return getattr(operation, name) if name else None
 
 
-def clashes(branch):
-    """Whether any two steps of the branch, or of a branch below it, could write one key."""
+def has_conflict(branch):
+    """Return whether two operations of the branch, or of a nested branch, could write the same key."""
     writes = []
     for operation in branch:
-        inner = which(operation)
-        if isinstance(inner, TxnRequest) and (clashes(inner.success) or clashes(inner.failure)):
+        inner = unwrap(operation)
+        if isinstance(inner, TxnRequest) and (has_conflict(inner.success) or has_conflict(inner.failure)):
             return True
         writes.append(all_writes(operation))
-    return any(
-        write_clash(one, other)
-        for i, ones in enumerate(writes)
-        for others in writes[i + 1 :]
-        for one in ones
-        for other in others
-    )
+    return any(writes_conflict(*pair) for first, second in combinations(writes, 2) for pair in product(first, second))
 
 
 def all_writes(operation):
-    match which(operation):
+    match unwrap(operation):
         case PutRequest() | DeleteRangeRequest() as write:
             return [write]
         case TxnRequest() as txn:
@@ -367,7 +356,7 @@ def all_writes(operation):
             return []
 
 
-def write_clash(one, other):
+def writes_conflict(one, other):
     match one, other:
         case PutRequest(), PutRequest():
             return one.key == other.key

@@ -1,4 +1,4 @@
-"""Whatever is asked in whatever order, the store answers what the model answers; and it does so deterministically."""
+"""Property tests: for random request sequences, the store is deterministic and agrees with the reference model."""
 
 import sqlite3
 
@@ -20,7 +20,17 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state import Store, revisions, txn_is_readonly
 from kvstore.state.errors import RequestRejected
-from tests.state.helpers import apply_batches, batch, collect_garbage, dump, entry, grant, new_store, normalize, op
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    collect_garbage,
+    dump,
+    entry,
+    grant,
+    new_store,
+    normalize,
+    op,
+)
 from tests.state.model import Model
 
 KEYS = (b"a", b"a\0", b"ab", b"b", b"\0", b"\xff", b"\xff\xff")
@@ -109,80 +119,80 @@ steps = st.lists(
 )
 
 
-def answer_of_read(store: Store, request):
+def read_result(store: Store, request):
     try:
         return store.read_txn(request) if isinstance(request, TxnRequest) else store.range(request)
-    except RequestRejected as refused:
-        return (refused.code.name, refused.message)
+    except RequestRejected as error:
+        return (error.code.name, error.message)
 
 
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(steps=steps, cuts=st.lists(st.booleans(), min_size=21, max_size=21))
-def test_every_answer_is_the_models(steps, cuts):
-    """The store, driven a step at a time with reads in the middle of turns, answers as the model does. A second store
-    that applies the same slots in one single turn, and a third that reopens after each slot, end up the same."""
-    store, model, slots = drive(steps, cuts)
-    at_once = new_store()
-    apply_batches(at_once, *slots)
+@given(steps=steps, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21))
+def test_results_match_model(steps, commit_flags):
+    """The final state must also be the same with a single commit, and with a restart after every slot."""
+    store, model, slots = drive(steps, commit_flags)
+    single_commit = new_store()
+    apply_batches(single_commit, *slots)
     connection = sqlite3.connect(":memory:")
     reopened = Store(connection)
     for slot in slots:
         apply_batches(reopened, slot)
         reopened = Store(connection)
-    assert store.state_hash == at_once.state_hash == reopened.state_hash
-    assert dump(store) == dump(at_once) == dump(reopened)
+    assert store.state_hash == single_commit.state_hash == reopened.state_hash
+    assert dump(store) == dump(single_commit) == dump(reopened)
     for one in (store, reopened):
         check_history(one, model)
         collect_garbage(one)
         check_history(one, model)
-        check_what_is_left(one, model)
+        check_surviving_rows(one, model)
 
 
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(steps=steps, cuts=st.lists(st.booleans(), min_size=21, max_size=21), swept_rows=st.integers(1, 5))
-def test_buffers_caches_pages_and_sweeps_change_no_answer(steps, cuts, swept_rows):
-    """The same with everything that exists for speed made as small as it can be, and with sweeps under way."""
+@given(steps=steps, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21), gc_rows=st.integers(1, 5))
+def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_flags, gc_rows):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(revisions, "_PENDING_MAX", 2)
         patch.setattr(revisions, "_PAGE", 1)
         patch.setattr(revisions, "_CACHE_BYTES_MAX", 0)
         patch.setattr(revisions, "MILESTONE_EVERY", 2)
-        store, model, slots = drive(steps, cuts, between_turns=lambda store: store.collect_garbage(rows_max=swept_rows))
+        store, model, slots = drive(
+            steps, commit_flags, after_commit=lambda store: store.collect_garbage(rows_max=gc_rows)
+        )
         check_history(store, model)
         collect_garbage(store)
-        check_what_is_left(store, model)
-        again = new_store()
-        apply_batches(again, *slots)
-    assert store.state_hash == again.state_hash
+        check_surviving_rows(store, model)
+        replayed = new_store()
+        apply_batches(replayed, *slots)
+    assert store.state_hash == replayed.state_hash
 
 
-def drive(steps, cuts, *, between_turns=lambda _store: None):
-    """Applies the steps to a store and the model and compares the answers; a turn ends at a cut."""
+def drive(steps, commit_flags, *, after_commit=lambda _store: None):
+    """Run the steps on a store and the model, comparing results. Commit after each step whose flag is set."""
     store, model = new_store(), Model([])
     slots = []
     store.begin()
-    for step, cut in zip([grant(7), *steps], cuts, strict=False):
+    for step, commit in zip([grant(7), *steps], commit_flags, strict=False):
         if isinstance(step, RangeRequest) or (isinstance(step, TxnRequest) and txn_is_readonly(step)):
-            assert answer_of_read(store, step) == model.read(step)
+            assert read_result(store, step) == model.read(step)
         else:
             slots.append(batch(entry(step)))
             (result,) = store.apply(store.applied_end, slots[-1])
             assert normalize(result) == model.apply(step)
             assert store.revision == model.revision
-        if cut:
+        if commit:
             store.commit()
-            between_turns(store)
+            after_commit(store)
             store.begin()
     store.commit()
     return store, model, slots
 
 
 def check_history(store, model):
-    """What can be read of the past: by ranges, watches and leases."""
+    """Compare historical ranges, the change feed and leases with the model."""
     for revision in range(1, model.revision + 1):
         everything = RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
-        assert answer_of_read(store, everything) == model.read(everything)
+        assert read_result(store, everything) == model.read(everything)
     for revision in range(max(model.compacted, 1), model.revision + 2):
         changes = store.changes(from_revision=revision, rows_max=1000, bytes_max=1 << 20)
         assert [(c.revision, c.key, c.value if c.version else None, c.lease) for c in changes] == [
@@ -198,11 +208,11 @@ def check_history(store, model):
         assert store.lease_keys(lease) == model.lease_keys(lease)
 
 
-def check_what_is_left(store, model):
-    """After a sweep the tables hold what can still be read, and nothing else."""
+def check_surviving_rows(store, model):
+    """Check that the tables hold exactly the rows that are still readable."""
     rows = store._connection.execute(
         "SELECT revision, key, iif(version, value, NULL), lease FROM revisions ORDER BY id"
     )
-    assert rows.fetchall() == model.left()
+    assert rows.fetchall() == model.surviving_changes()
     heads = store._connection.execute("SELECT key FROM head ORDER BY key").fetchall()
-    assert heads == sorted({(change.key,) for change in model.left()})
+    assert heads == sorted({(change.key,) for change in model.surviving_changes()})

@@ -1,4 +1,4 @@
-"""Alarms: who raises them, what they forbid, and how they end."""
+"""Activation, listing and effects of the NOSPACE and CORRUPT alarms."""
 
 import sqlite3
 
@@ -20,6 +20,7 @@ from tests.state.helpers import (
     put,
     revoke,
     run,
+    run_all,
     txn,
 )
 
@@ -27,16 +28,16 @@ NO_SPACE = ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
 CORRUPTED = ("DATA_LOSS", "etcdserver: corrupt cluster")
 
 
-def asked(action, member_id, alarm) -> AlarmRequest:
+def alarm_request(action, member_id, alarm) -> AlarmRequest:
     return AlarmRequest(action=action, memberID=member_id, alarm=alarm)
 
 
-def raised(member_id, alarm) -> AlarmRequest:
-    return asked("ACTIVATE", member_id, alarm)
+def activate(member_id, alarm) -> AlarmRequest:
+    return alarm_request("ACTIVATE", member_id, alarm)
 
 
-def ended(member_id, alarm) -> AlarmRequest:
-    return asked("DEACTIVATE", member_id, alarm)
+def deactivate(member_id, alarm) -> AlarmRequest:
+    return alarm_request("DEACTIVATE", member_id, alarm)
 
 
 def with_members(store: Store) -> Store:
@@ -44,82 +45,80 @@ def with_members(store: Store) -> Store:
     return store
 
 
-def answer(*alarms) -> AlarmResponse:
+def alarm_response(*alarms) -> AlarmResponse:
     return AlarmResponse(
-        header=ResponseHeader(revision=1), alarms=[AlarmMember(memberID=who, alarm=what) for who, what in alarms]
+        header=ResponseHeader(revision=1),
+        alarms=[AlarmMember(memberID=member_id, alarm=alarm) for member_id, alarm in alarms],
     )
 
 
-def test_a_full_cluster_refuses_what_grows_and_lets_the_rest_pass():
+def test_nospace_blocks_only_commands_that_add_data():
     store = with_members(new_store())
-    apply_batches(store, batch(entry(grant(7)), entry(grant(8)), entry(put(b"a"))))
-    run(store, raised(2, NOSPACE))
+    run_all(store, grant(7), grant(8), put(b"a"))
+    run(store, activate(2, NOSPACE))
     nested = txn(failure=[txn(success=[get(b"a"), put(b"a")])])
-    for growing in (put(b"a"), grant(9), txn(success=[put(b"b")]), nested):
-        assert normalize(run(store, growing)) == NO_SPACE
+    for command in (put(b"a"), grant(9), txn(success=[put(b"b")]), nested):
+        assert normalize(run(store, command)) == NO_SPACE
     assert run(store, txn(success=[delete(b"b"), get(b"a")])).succeeded
     assert run(store, delete(b"a")).deleted == 1
-    for shrinking in (compact(3), revoke(7), ExpireLeases(ids=[8])):
-        assert not isinstance(normalize(run(store, shrinking)), tuple)
+    for command in (compact(3), revoke(7), ExpireLeases(ids=[8])):
+        assert not isinstance(normalize(run(store, command)), tuple)
     assert store.range(get(b"a")).count == 0
 
-    run(store, ended(2, NOSPACE))
+    run(store, deactivate(2, NOSPACE))
     assert run(store, put(b"a")).header.revision == 4
 
 
-def test_a_run_of_puts_is_refused_put_by_put():
+def test_nospace_rejects_each_put_of_a_batch():
     store = with_members(new_store())
     session = run(store, OpenSession()).session
-    run(store, raised(1, NOSPACE))
+    run(store, activate(1, NOSPACE))
     puts = run(store, PutBatch(keys=[b"a", b"b"], values=[b"", b""]), session=session, sequence=1)
     assert isinstance(puts, PutBatchResult)
     assert [normalize(one) for one in puts.results()] == [NO_SPACE, NO_SPACE]
 
 
-def test_a_corrupt_cluster_refuses_every_change():
-    """Once no majority of the members is left whose states are right. Until then the others go on."""
+def test_corrupt_majority_blocks_all_writes():
     store = with_members(new_store())
-    apply_batches(store, batch(entry(grant(7)), entry(put(b"a"))))
-    apply_batches(store, batch(entry(raised(1, NOSPACE)), entry(raised(1, CORRUPT))))
+    run_all(store, grant(7), put(b"a"))
+    run_all(store, activate(1, NOSPACE), activate(1, CORRUPT))
     assert run(store, delete(b"b")).deleted == 0
-    run(store, raised(3, CORRUPT))
+    run(store, activate(3, CORRUPT))
     for change in (put(b"a"), delete(b"a"), txn(success=[get(b"a")]), grant(8), revoke(7), compact(2)):
         assert normalize(run(store, change)) == CORRUPTED
     assert store.range(get(b"a")).count == 1
-    run(store, ended(1, CORRUPT))
+    run(store, deactivate(1, CORRUPT))
     assert normalize(run(store, put(b"a"))) == NO_SPACE
 
 
-def test_alarms_are_listed_by_member_and_kind():
-    """Zero means all of either; a second alarm of a kind by one member is the first."""
+def test_alarms_are_deduplicated_and_filtered_by_member_and_type():
     store = with_members(new_store())
-    for who, what in ((3, NOSPACE), (1, CORRUPT), (1, NOSPACE), (1, NOSPACE)):
-        assert run(store, raised(who, what)) == answer((who, what))
-    assert run(store, asked("GET", 0, NONE)) == answer((1, NOSPACE), (1, CORRUPT), (3, NOSPACE))
-    assert run(store, asked("GET", 0, NOSPACE)) == answer((1, NOSPACE), (3, NOSPACE))
-    assert run(store, asked("GET", 1, NONE)) == answer((1, NOSPACE), (1, CORRUPT))
-    assert run(store, ended(2, NOSPACE)) == answer()
-    assert run(store, ended(0, NOSPACE)) == answer((1, NOSPACE), (3, NOSPACE))
-    assert store.alarms() == list(answer((1, CORRUPT)).alarms)
+    for member_id, alarm in ((3, NOSPACE), (1, CORRUPT), (1, NOSPACE), (1, NOSPACE)):
+        assert run(store, activate(member_id, alarm)) == alarm_response((member_id, alarm))
+    assert run(store, alarm_request("GET", 0, NONE)) == alarm_response((1, NOSPACE), (1, CORRUPT), (3, NOSPACE))
+    assert run(store, alarm_request("GET", 0, NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))
+    assert run(store, alarm_request("GET", 1, NONE)) == alarm_response((1, NOSPACE), (1, CORRUPT))
+    assert run(store, deactivate(2, NOSPACE)) == alarm_response()
+    assert run(store, deactivate(0, NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))
+    assert store.alarms() == list(alarm_response((1, CORRUPT)).alarms)
 
 
-@pytest.mark.parametrize("who", [0, 9, 2**64 - 1])
-def test_only_members_raise_alarms(who):
+@pytest.mark.parametrize("member_id", [0, 9, 2**64 - 1])
+def test_activation_requires_known_member_and_type(member_id):
     store = with_members(new_store())
-    assert normalize(run(store, raised(who, NOSPACE))) == ("NOT_FOUND", "etcdserver: member not found")
-    assert run(store, raised(1, NONE)) == answer()
+    assert normalize(run(store, activate(member_id, NOSPACE))) == ("NOT_FOUND", "etcdserver: member not found")
+    assert run(store, activate(1, NONE)) == alarm_response()
     assert store.alarms() == []
 
 
-def test_alarms_are_part_of_the_state():
-    """They survive a restart, a retry gets the first answer, and the hash covers them."""
+def test_alarms_are_persistent_hashed_and_retryable():
     connection = sqlite3.connect(":memory:")
     store, other = with_members(Store(connection)), with_members(new_store())
     sessions = [run(one, OpenSession()).session for one in (store, other)]
-    first = run(store, raised(1, NOSPACE), session=sessions[0], sequence=1)
-    assert run(store, raised(1, NOSPACE), session=sessions[0], sequence=1) == first
-    run(other, raised(1, CORRUPT), session=sessions[1], sequence=1)
-    run(other, raised(1, CORRUPT), session=sessions[1], sequence=1)
+    first = run(store, activate(1, NOSPACE), session=sessions[0], sequence=1)
+    assert run(store, activate(1, NOSPACE), session=sessions[0], sequence=1) == first
+    run(other, activate(1, CORRUPT), session=sessions[1], sequence=1)
+    run(other, activate(1, CORRUPT), session=sessions[1], sequence=1)
     assert store.state_hash != other.state_hash
-    again = Store(connection)
-    assert normalize(run(again, put(b"a"))) == NO_SPACE
+    reopened = Store(connection)
+    assert normalize(run(reopened, put(b"a"))) == NO_SPACE

@@ -1,4 +1,4 @@
-"""Work and response limits: expensive commands are rejected, on every replica alike, and change nothing."""
+"""Work and response limits: every replica rejects the same expensive commands, without side effects."""
 
 import sqlite3
 from functools import cache
@@ -28,11 +28,12 @@ from tests.state.helpers import (
     put,
     revoke,
     run,
+    run_all,
     txn,
 )
 
 MB = 1_000_000
-BIG, SMALL, GONE, ALL = (b"big/", b"big0"), (b"small/", b"small0"), (b"gone/", b"gone0"), (b"\0", b"\0")
+BIG, SMALL, DELETED, ALL = (b"big/", b"big0"), (b"small/", b"small0"), (b"gone/", b"gone0"), (b"\0", b"\0")
 OLD_REVISION = 10_020
 """All keys exist at this revision; those under gone/ are deleted in the next one."""
 
@@ -47,7 +48,7 @@ def template() -> sqlite3.Connection:
     for n in range(18):
         run(store, put(b"big/%02d" % n, bytes(MB)))
     assert run(store, put(b"hot")).header.revision == OLD_REVISION
-    run(store, delete(*GONE))
+    run(store, delete(*DELETED))
     run(store, PutBatch(keys=[b"hot"] * 500, values=[b""] * 500), session=session, sequence=20_000)
     return connection
 
@@ -75,10 +76,8 @@ def is_rejected(result) -> bool:
     return isinstance(result, Rejection) and result.code is Code.RESOURCE_EXHAUSTED
 
 
-def proposed(*entries, limits_version: int) -> CommandBatch:
-    made = batch(*entries)
-    made.origin.node_id, made.origin.limits_version = 1, limits_version
-    return made
+def versioned_batch(*entries, limits_version: int) -> CommandBatch:
+    return CommandBatch(entries=entries, origin={"node_id": 1, "limits_version": limits_version})
 
 
 EXPENSIVE = {
@@ -89,9 +88,9 @@ EXPENSIVE = {
     "count only": ([fan_out(get(*SMALL, count_only=True))], "100000 keys"),
     "filtered": ([get(*SMALL, max_mod_revision=1)] * 127, "100000 keys"),
     "sorted": ([get(*BIG, sort_target=RangeRequest.VALUE, limit=1, keys_only=True)] * 127, "64 MiB"),
-    "old revision": ([get(*GONE, revision=OLD_REVISION)] * 127, "100000 keys"),
+    "old revision": ([get(*DELETED, revision=OLD_REVISION)] * 127, "100000 keys"),
     "long history": ([fan_out(get(b"hot", revision=OLD_REVISION))], "100000 keys"),
-    "tombstones": ([fan_out(get(*GONE))], "100000 keys"),
+    "tombstones": ([fan_out(get(*DELETED))], "100000 keys"),
     "repeated deletes": ([fan_out(delete(*SMALL))], "100000 keys"),
     "range compares": ([txn(compare=[compare_range(SMALL, Compare.MOD)] * 100)], "100000 keys"),
     "value compares": ([txn(compare=[compare_range((b"big/00", b""), Compare.VALUE)] * 100)], "64 MiB"),
@@ -178,33 +177,29 @@ def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
         run(store, request, session=session, sequence=1)
     store, revision = crash_and_reopen(store), store.revision
     retried = [run(store, request, session=session, sequence=1) for session in ids]
-    assert [isinstance(result, Rejection) and result.outcome_unknown for result in retried] == [
-        True,
-        True,
-        False,
-        False,
-    ]
+    evicted = [isinstance(result, Rejection) and result.outcome_unknown for result in retried]
+    assert evicted == [True, True, False, False]
     assert store.revision == revision
 
 
-def test_unswept_tombstones_are_neither_charged_nor_scanned_repeatedly():
+def test_compacted_tombstones_are_neither_charged_nor_rescanned():
     """The same request is rejected while the tombstones are still history."""
     connection = copy_of_template()
     store = Store(connection)
     run(store, compact(store.revision))
-    result, instructions = run_counting(connection, store, fan_out(get(*GONE)))
+    result, instructions = run_counting(connection, store, fan_out(get(*DELETED)))
     assert result.succeeded
     assert instructions < 30_000_000
 
 
 def test_compaction_lowers_costs_only_from_the_next_slot(store):
-    assert is_rejected(apply_batches(store, batch(entry(compact(store.revision)), entry(fan_out(get(*GONE)))))[1])
+    assert is_rejected(run_all(store, compact(store.revision), fan_out(get(*DELETED)))[1])
 
 
 def test_batch_from_before_the_limits_keeps_its_writes(store):
     session = run(store, OpenSession()).session
     request = txn(success=[put(b"first"), *[get(*BIG)] * 125, delete(*BIG, prev_kv=True), put(b"last")])
-    (result,) = apply_batches(store, proposed(entry(request, session=session, sequence=1), limits_version=0))
+    (result,) = apply_batches(store, versioned_batch(entry(request, session=session, sequence=1), limits_version=0))
     assert result.outcome_unknown
     assert [store.range(get(key)).count for key in (b"first", b"big/17", b"last")] == [1, 0, 1]
     assert run(crash_and_reopen(store), request, session=session, sequence=1) == result
@@ -212,26 +207,26 @@ def test_batch_from_before_the_limits_keeps_its_writes(store):
 
 def test_batch_from_before_the_limits_keeps_a_small_response(store):
     request = txn(compare=[compare_range(BIG, Compare.VALUE)] * 4, success=[put(b"marker")])
-    assert is_rejected(apply_batches(store, proposed(entry(request), limits_version=LIMITS_VERSION))[0])
-    assert apply_batches(store, proposed(entry(request), limits_version=0))[0].succeeded
+    assert is_rejected(apply_batches(store, versioned_batch(entry(request), limits_version=LIMITS_VERSION))[0])
+    assert apply_batches(store, versioned_batch(entry(request), limits_version=0))[0].succeeded
 
 
 def test_logged_entry_with_deeply_nested_unknown_fields_is_decoded():
     nested = Entry()
     nested.put.MergeFromString(put(b"a").SerializeToString() + b"\x7b" * 99 + b"\x7c" * 99)  # groups of field 15
-    logged = proposed(nested, limits_version=0).SerializeToString()
+    logged = versioned_batch(nested, limits_version=0).SerializeToString()
     with pytest.raises(DecodeError):
         CommandBatch.FromString(logged)
-    assert decode_batch(logged) == proposed(entry(put(b"a")), limits_version=0)
+    assert decode_batch(logged) == versioned_batch(entry(put(b"a")), limits_version=0)
 
 
 def test_batch_with_unknown_limits_stops_the_replica(store):
     with pytest.raises(UnknownCommand, match="upgrade"):
-        apply_batches(store, proposed(entry(put(b"a")), limits_version=LIMITS_VERSION + 1))
+        apply_batches(store, versioned_batch(entry(put(b"a")), limits_version=LIMITS_VERSION + 1))
 
 
 INTEGERS = st.sampled_from([0, 1, 3, OLD_REVISION, -1, 2**63 - 1, -(2**63)])
-SPANS = st.sampled_from([BIG, SMALL, GONE, ALL, (b"big/00", b""), (b"hot", b""), (b"big/10", b"i"), (b"z", b"a")])
+SPANS = st.sampled_from([BIG, SMALL, DELETED, ALL, (b"big/00", b""), (b"hot", b""), (b"big/10", b"i"), (b"z", b"a")])
 RANGES = st.builds(
     lambda keys, options: get(*keys, **options),
     SPANS,
@@ -278,15 +273,15 @@ def run_counting(connection: sqlite3.Connection, store: Store, request):
 @given(TXNS, st.sampled_from([2, OLD_REVISION, OLD_REVISION + 2]))
 def test_search_for_expensive_requests(request_, compacted):
     connections = copy_of_template(), copy_of_template()
-    swept, unswept = map(Store, connections)
-    for replica in (swept, unswept):
+    collected, uncollected = map(Store, connections)
+    for replica in (collected, uncollected):
         run(replica, compact(compacted))
-    while swept.collect_garbage(rows_max=10_000):
+    while collected.collect_garbage(rows_max=10_000):
         pass
-    rows_end = swept.rows_end
+    rows_end = collected.rows_end
 
-    result, instructions = run_counting(connections[0], swept, request_)
-    other, _ = run_counting(connections[1], unswept, request_)
+    result, instructions = run_counting(connections[0], collected, request_)
+    other, _ = run_counting(connections[1], uncollected, request_)
     for connection in connections:
         connection.close()
 
@@ -296,10 +291,10 @@ def test_search_for_expensive_requests(request_, compacted):
     assert logical_size(result) <= RESPONSE_BYTES_MAX
     agree = result == other  # not in the assertion, whose report would print megabytes
     assert agree
-    assert swept.state_hash == unswept.state_hash
+    assert collected.state_hash == uncollected.state_hash
     if isinstance(result, Rejection):
         assert not result.outcome_unknown, "the response was larger than measured"
-        assert swept.rows_end == rows_end
+        assert collected.rows_end == rows_end
 
 
 UNSIGNED = st.sampled_from([0, 1, 2, 2**63 - 1, 2**63, 2**64 - 1])
@@ -311,7 +306,9 @@ EXTREME_COMMANDS = st.one_of(
     st.builds(put, st.just(b"a"), lease=INTEGERS),
     st.builds(AlarmRequest, action=ENUMS, memberID=UNSIGNED, alarm=ENUMS),
     st.just(PutBatch(keys=[b"a", b"b"], values=[b"", b""])),
-    (RANGES | st.builds(get, st.just(b"a"), revision=INTEGERS, sort_target=ENUMS)).map(lambda one: txn(success=[one])),
+    (RANGES | st.builds(get, st.just(b"a"), revision=INTEGERS, sort_target=ENUMS)).map(
+        lambda request: txn(success=[request])
+    ),
 )
 
 

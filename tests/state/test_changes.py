@@ -1,17 +1,22 @@
-"""The history as watchers read it; that it is complete, ``test_against_model`` shows."""
-
 from kvproto.etcd.rpc_pb2 import KeyValue
 
-from tests.state.helpers import apply_batches, batch, delete, entry, new_store, put, run, txn
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    delete,
+    entry,
+    put,
+    run,
+    run_all,
+    txn,
+)
 
 
 def revisions(changes):
     return [change.revision for change in changes]
 
 
-def test_a_revision_is_split_only_if_it_exceeds_a_limit_by_itself():
-    """A limit ends the answer with the revision in which it is reached."""
-    store = new_store()
+def test_revision_is_split_only_if_it_alone_exceeds_a_limit(store):
     run(store, put(b"a", b"1234"))
     run(store, txn(success=[put(b"b"), put(b"c"), put(b"d")]))
     run(store, put(b"e"))
@@ -28,8 +33,7 @@ def test_a_revision_is_split_only_if_it_exceeds_a_limit_by_itself():
     assert store.position_after(rest[0]) == (4, 0)
 
 
-def test_readers_at_different_places_do_not_confuse_each_other():
-    store = new_store()
+def test_change_readers_are_independent(store):
     apply_batches(store, *(batch(entry(put(b"a", b"%d" % n))) for n in range(2, 50)))
     positions = [1, 20, 40]
     for _ in range(5):
@@ -42,10 +46,8 @@ def test_readers_at_different_places_do_not_confuse_each_other():
     assert revisions(store.changes(from_revision=50, rows_max=1, bytes_max=1)) == [50]
 
 
-def test_a_change_leads_to_what_was_there_before():
-    store = new_store()
-    for command in (put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3")):
-        run(store, command)
+def test_change_links_to_previous_value(store):
+    run_all(store, put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3"))
     before = [store.key_value(c.previous) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)]
     assert before == [
         None,

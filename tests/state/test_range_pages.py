@@ -1,4 +1,4 @@
-"""A range that is read a page at a time answers as if it had been read at once, whatever is written in between."""
+"""A range that is read in steps sees one revision, despite concurrent writes."""
 
 import pytest
 from hypothesis import given, settings
@@ -38,19 +38,18 @@ def small_pages():
 
 
 @pytest.mark.slow
-@settings(deadline=None)  # a busy machine is no fault
-@given(before=writes, during=writes, request=requests, past=st.integers(0, 3))
-def test_pages_are_one_revision(before, during, request, past):
+@settings(deadline=None)
+@given(before=writes, during=writes, request=requests, age=st.integers(0, 3))
+def test_concurrent_writes_do_not_affect_result(before, during, request, age):
     store = new_store()
     for command in before:
         run(store, command)
-    request.revision = max(0, store.revision - past) if past else 0
-    at_once = store.range(request)
-    assert interleave(store, store.range_in_steps(request), during) == at_once
+    request.revision = max(0, store.revision - age) if age else 0
+    expected = store.range(request)
+    assert interleave(store, store.range_in_steps(request), during) == expected
 
 
-def test_a_page_ends_with_its_bytes_too():
-    """So that large values do not make long pages."""
+def test_large_values_shorten_pages():
     store = new_store()
     for key in KEYS:
         run(store, put(key, bytes(100)))

@@ -1,29 +1,32 @@
-"""Each option of a range, one row a fact."""
+"""Range options, historical reads and the value cache."""
 
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.state import revisions
 from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
-from kvstore.state.schema import read_progress, write_progress
-from tests.state.helpers import apply_batches, batch, crash_and_reopen, delete, entry, get, new_store, put, run, txn
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    compact,
+    delete,
+    entry,
+    get,
+    new_store,
+    put,
+    run,
+    run_all,
+    txn,
+)
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 
 @pytest.fixture
 def store():
-    """Revisions 2 to 7. At the end: a (created 2, mod 6, version 2, "3"), b (3, 3, 1, "2"), c (7, 7, 1, "1")."""
+    """A store at revision 7. As (create, mod, version, value): a = (2, 6, 2, 3), b = (3, 3, 1, 2), c = (7, 7, 1, 1)."""
     store = new_store()
-    for command in (
-        put(b"a", b"0"),
-        put(b"b", b"2"),
-        put(b"c", b"9"),
-        delete(b"c"),
-        put(b"a", b"3"),
-        put(b"c", b"1"),
-    ):
-        run(store, command)
+    run_all(store, put(b"a", b"0"), put(b"b", b"2"), put(b"c", b"9"), delete(b"c"), put(b"a", b"3"), put(b"c", b"1"))
     assert store.revision == 7
     return store
 
@@ -72,7 +75,7 @@ def keys(response) -> str:
         (ALL | {"revision": -1}, ("abc", 3, False)),
         ({"key": b"c", "revision": 6}, ("", 0, False)),
         ({"key": b"c", "revision": 4}, ("c", 1, False)),
-        # revision filters leave count alone; only limit makes more
+        # revision filters affect neither `count` nor `more`
         (ALL | {"min_mod_revision": 6}, ("ac", 3, False)),
         (ALL | {"max_mod_revision": 6}, ("ab", 3, False)),
         (ALL | {"min_create_revision": 3}, ("bc", 3, False)),
@@ -85,19 +88,17 @@ def keys(response) -> str:
         (ALL | {"count_only": True, "limit": 1}, ("", 3, False)),
         (ALL | {"count_only": True, "revision": 5}, ("", 2, False)),
         ({"key": b"a", "count_only": True}, ("", 1, False)),
-        # serializable is the caller's business
+        # the store ignores `serializable`
         (ALL | {"serializable": True}, ("abc", 3, False)),
     ],
 )
 def test_range_options(store, options, expected):
-    """Keys, count and more; the header always has the current revision."""
     response = store.range(RangeRequest(**options))
     assert (keys(response), response.count, response.more) == expected
     assert response.header.revision == 7
 
 
-def test_a_key_value_is_complete(store):
-    """All fields at the head, at an old revision, and without values."""
+def test_key_value_fields(store):
     (kv,) = store.range(get(b"a")).kvs
     assert (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) == (b"a", b"3", 2, 6, 2, 0)
     (kv,) = store.range(get(b"a", revision=5)).kvs
@@ -107,23 +108,19 @@ def test_a_key_value_is_complete(store):
         assert (kv.key, kv.value, kv.create_revision) == (b"a", b"", 2)
 
 
-def test_a_deleted_key_begins_anew(store):
-    """A put after a delete creates: its version is 1 again."""
+def test_recreated_key_restarts_at_version_1(store):
     (kv,) = store.range(get(b"c")).kvs
     assert (kv.create_revision, kv.mod_revision, kv.version) == (7, 7, 1)
 
 
-def test_a_future_revision_is_refused_with_both_values(store):
+def test_future_revision_is_rejected(store):
     with pytest.raises(FutureRevision) as caught:
         store.range(get(b"a", revision=8))
     assert (caught.value.required, caught.value.current) == (8, 7)
 
 
-def test_a_compacted_revision_is_refused_and_the_compacted_one_itself_is_not(store):
-    """The compacted revision is the first that can still be read."""
-    connection = store._connection
-    write_progress(connection, read_progress(connection)._replace(compacted_revision=5))
-    store = crash_and_reopen(store)
+def test_compacted_revision_is_the_oldest_readable(store):
+    run(store, compact(5))
     assert store.compacted_revision == 5
     assert keys(store.range(get(b"\0", b"\0", revision=5))) == "ab"
     with pytest.raises(Compacted) as caught:
@@ -143,15 +140,15 @@ def test_a_compacted_revision_is_refused_and_the_compacted_one_itself_is_not(sto
         (RangeRequest(key=b"a", sort_target=-1), InvalidSortOption),
     ],
 )
-def test_a_malformed_range_is_refused(store, request_, error):
+def test_malformed_range_is_rejected(store, request_, error):
     with pytest.raises(error) as caught:
         store.range(request_)
     assert isinstance(caught.value, RequestRejected)
 
 
 @pytest.mark.parametrize("every", [2, 3, revisions.MILESTONE_EVERY])
-def test_a_long_history_can_be_read_at_every_revision(monkeypatch, every):
-    """Milestones shorten the walk to an old revision and never skip the row that is looked for."""
+def test_long_history_is_readable_at_every_revision(monkeypatch, every):
+    """Following the milestone links must never skip the requested row."""
     monkeypatch.setattr(revisions, "MILESTONE_EVERY", every)
     store = new_store()
     expected = {1: None}
@@ -165,8 +162,7 @@ def test_a_long_history_can_be_read_at_every_revision(monkeypatch, every):
         assert found == ([] if value is None else [value])
 
 
-def test_the_walk_to_an_old_revision_is_short():
-    """2,000 changes: a handful of milestones and at most 64 rows between two of them, not 2,000 rows."""
+def test_milestones_shorten_historical_lookup():
     store = new_store()
     apply_batches(store, batch(*(entry(put(b"k", b"%d" % number)) for number in range(2000))))
     (walked,) = store._connection.execute(

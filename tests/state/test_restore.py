@@ -8,31 +8,23 @@ from kvproto.command_pb2 import OpenSession, PutBatch
 from kvstore.state import Store
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.restore import finish_restore, prepare_for_restore
-from kvstore.state.verification import Verification
-from tests.state.helpers import collect_garbage, compact, delete, get, put, run
+from tests.state.helpers import collect_garbage, compact, delete, get, put, run, run_all, verify
 
 NOW_MS = 1_800_000_000_000
 
 
-def restored(formed_at_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]:
+def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]:
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
-    for command in (OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b")):
-        run(store, command)
+    run_all(store, OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
     prepare_for_restore(connection, origin="backup", bump_at_start=True)
     store = Store(connection)
-    finish_restore(connection, store, bootstrap_time_ms=formed_at_ms)
+    finish_restore(connection, store, bootstrap_time_ms=bootstrap_time_ms)
     return connection, store
 
 
-def verify(connection: sqlite3.Connection) -> None:
-    verification = Verification()
-    while not verification.step(connection, rows_max=100):
-        pass
-
-
 def test_restore_keeps_keys_and_drops_history_and_tokens():
-    _, store = restored()
+    _, store = restore()
     assert [(kv.key, kv.mod_revision) for kv in store.range(get(b"\0", b"\0")).kvs] == [(b"a", 2)]
     assert not store.session_token_hash(1)
     with pytest.raises(Compacted):
@@ -40,15 +32,15 @@ def test_restore_keeps_keys_and_drops_history_and_tokens():
 
 
 def test_later_restore_of_the_same_backup_starts_higher():
-    assert restored(NOW_MS + 1000)[1].revision == restored()[1].revision + 1_000_000
+    assert restore(NOW_MS + 1000)[1].revision == restore()[1].revision + 1_000_000
 
 
 def test_revision_is_bumped_even_if_the_clock_is_behind():
-    assert restored(0)[1].revision > 10**9
+    assert restore(0)[1].revision > 10**9
 
 
 def test_restart_changes_neither_revision_nor_state_hash():
-    (_, running), (connection, _) = restored(), restored()
+    (_, running), (connection, _) = restore(), restore()
     restarted = Store(connection)
     finish_restore(connection, restarted, bootstrap_time_ms=NOW_MS)
     assert run(restarted, put(b"c")) == run(running, put(b"c"))
@@ -56,21 +48,21 @@ def test_restart_changes_neither_revision_nor_state_hash():
 
 
 def test_bumped_state_verifies_through_writes_compactions_and_another_bump():
-    connection, store = restored()
-    verify(connection)
+    _, store = restore()
+    verify(store)
     for _ in range(2):
         collect_garbage(store)
-        verify(connection)
+        verify(store)
         store.bump_revision(store.revision + 10)
         session = run(store, OpenSession()).session
         run(store, PutBatch(keys=[b"a", b"c"], values=[b"2", b"3"]), session=session, sequence=1)
-        verify(connection)
+        verify(store)
         run(store, compact(store.revision))
 
 
 @pytest.mark.parametrize("column", ["revision", "create_revision"])
 def test_checksum_covers_the_high_bits_of_revisions(column):
-    connection, store = restored()
+    connection, store = restore()
     run(store, put(b"c"))
     connection.execute(f"UPDATE revisions SET {column} = ? WHERE key = ?", (store.revision ^ 1 << 40, b"c"))
     with pytest.raises(StateCorrupt):

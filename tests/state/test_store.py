@@ -1,4 +1,4 @@
-"""Turns, what survives a restart, the state hash, the file."""
+"""Commits, crash recovery, the state hash and the database file."""
 
 import hashlib
 import sqlite3
@@ -23,15 +23,14 @@ from tests.state.helpers import (
     new_store,
     put,
     run,
+    run_all,
     txn,
 )
 
 CONFIGURATION = b'{"epoch":1,"voters":[1,2,3]}'
 
 
-def test_an_exception_in_the_middle_of_a_turn_leaves_the_state_untouched(monkeypatch):
-    """Data, sessions, members, configurations, hash and slot: all as they were, in memory and in the database (L9)."""
-    store = new_store()
+def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     session = run(store, OpenSession()).session
     run(store, put(b"a", b"1"), session=session, sequence=1)
     before = (dump(store), store.state_hash, store.revision, store.applied_end, store.range(get(b"a")))
@@ -40,7 +39,7 @@ def test_an_exception_in_the_middle_of_a_turn_leaves_the_state_untouched(monkeyp
     store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenSession())))
     store.apply(3, batch(entry(PublishMember(node_id=1, name="one")), entry(put(b"b"))))
     store.set_configurations([(4, CONFIGURATION)])
-    assert store.range(get(b"\0", b"\0")).count == 2  # so some of it reached SQLite
+    assert store.range(get(b"\0", b"\0")).count == 2  # flushes the buffered rows to SQLite
     with monkeypatch.context() as patch:
         patch.setattr(store._members, "publish", lambda _member: 1 / 0)
         with pytest.raises(ZeroDivisionError):
@@ -53,12 +52,10 @@ def test_an_exception_in_the_middle_of_a_turn_leaves_the_state_untouched(monkeyp
     assert (store.applied_end, store.revision, store.range(get(b"a")).kvs[0].value) == (3, 3, b"2")
 
 
-def test_slots_are_applied_in_order_and_only_in_turns():
-    """L6, and the order of calls."""
-    store = new_store()
-    with pytest.raises(AssertionError, match="outside of a turn"):
+def test_apply_enforces_slot_and_call_order(store):
+    with pytest.raises(AssertionError, match="outside an iteration"):
         store.apply(0, None)
-    with pytest.raises(AssertionError, match="never began"):
+    with pytest.raises(AssertionError, match="without begin"):
         store.end_iteration()
     store.begin()
     with pytest.raises(AssertionError, match="iteration"):
@@ -74,8 +71,7 @@ def test_slots_are_applied_in_order_and_only_in_turns():
     assert (store.applied_end, store.revision) == (2, 1)
 
 
-def test_everything_survives_reopening(tmp_path):
-    """Slot, revision, hash, data, members, configurations."""
+def test_committed_state_survives_reopening(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     one = PublishMember(node_id=2, name="two", client_urls=["http://a:1", "http://a:2"], peer_urls=["http://a:3"])
@@ -87,25 +83,30 @@ def test_everything_survives_reopening(tmp_path):
     store.begin()
     store.set_configurations([(40, b"later"), (8, b"now")])
     store.commit()
-    known = (store.applied_end, store.revision, store.state_hash, store.range(get(b"\0", b"\0")), dump(store))
+    before = (store.applied_end, store.revision, store.state_hash, store.range(get(b"\0", b"\0")), dump(store))
     connection.close()
 
     connection = open_state(tmp_path / "state.db")
-    again = Store(connection)
-    assert (again.applied_end, again.revision, again.state_hash, again.range(get(b"\0", b"\0")), dump(again)) == known
-    assert again.members() == [other, one]
-    assert again.configurations() == [(8, b"now"), (40, b"later")]
-    again.begin()
-    again.set_configurations([(40, b"later")])
-    again.commit()
-    assert again.configurations() == [(40, b"later")]
-    run(again, PublishMember(node_id=2, name="renamed"))
-    assert [member.name for member in again.members()] == ["one", "renamed"]
+    reopened = Store(connection)
+    assert (
+        reopened.applied_end,
+        reopened.revision,
+        reopened.state_hash,
+        reopened.range(get(b"\0", b"\0")),
+        dump(reopened),
+    ) == before
+    assert reopened.members() == [other, one]
+    assert reopened.configurations() == [(8, b"now"), (40, b"later")]
+    reopened.begin()
+    reopened.set_configurations([(40, b"later")])
+    reopened.commit()
+    assert reopened.configurations() == [(40, b"later")]
+    run(reopened, PublishMember(node_id=2, name="renamed"))
+    assert [member.name for member in reopened.members()] == ["one", "renamed"]
     connection.close()
 
 
-def test_a_crash_loses_the_turn_and_nothing_else(tmp_path):
-    """A connection that goes away without a commit."""
+def test_close_without_commit_discards_changes(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     run(store, put(b"a"))
@@ -115,14 +116,13 @@ def test_a_crash_loses_the_turn_and_nothing_else(tmp_path):
     store.range(get(b"b"))
     connection.close()
     connection = open_state(tmp_path / "state.db")
-    again = Store(connection)
-    assert (again.applied_end, again.revision, again.state_hash) == (1, 2, digest)
-    assert again.range(get(b"\0", b"\0")).count == 1
+    reopened = Store(connection)
+    assert (reopened.applied_end, reopened.revision, reopened.state_hash) == (1, 2, digest)
+    assert reopened.range(get(b"\0", b"\0")).count == 1
     connection.close()
 
 
-def test_the_state_hash_covers_every_slot_and_its_effects():
-    """Each of these histories has a hash of its own; how they are grouped into turns is no part of it."""
+def test_different_histories_have_different_state_hashes():
     histories = [
         [],
         [None],
@@ -142,10 +142,7 @@ def test_the_state_hash_covers_every_slot_and_its_effects():
     digests = []
     for history in histories:
         store = new_store()
-        for slot, value in enumerate(history):
-            store.begin()
-            store.apply(slot, value)
-            store.commit()
+        apply_batches(store, *history)
         digests.append(store.state_hash)
     configured = new_store()
     configured.begin()
@@ -156,9 +153,8 @@ def test_the_state_hash_covers_every_slot_and_its_effects():
     assert {len(digest) for digest in digests} == {32}
 
 
-def test_the_state_hash_is_the_same_in_every_version():
-    """Replicas of different versions compare it: this value may never change."""
-    store = new_store()
+def test_state_hash_encoding_is_stable(store):
+    """Replicas that run different releases compare their hashes."""
     apply_batches(store, batch(entry(put(b"a", b"1")), entry(delete(b"a"))), batch(entry(OpenSession())))
     row = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (1, 2, 2, 1, 0, 1, 1)) + b"a1"
     tombstone = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (2, 3, 0, 0, 0, 1, 0)) + b"a"
@@ -170,8 +166,8 @@ def test_the_state_hash_is_the_same_in_every_version():
     assert store.state_hash == digest
 
 
-def test_replicas_that_were_upgraded_one_by_one_can_be_compared_again():
-    """A hash of another version begins anew where its replica is, and every million slots all of them do."""
+def test_state_hashes_realign_after_rolling_upgrade():
+    """Each replica restarts its hash when it is upgraded, and all do so at the next restart interval."""
     ends = []
     for applied_end in (10, 20):
         store = new_store()
@@ -181,15 +177,15 @@ def test_replicas_that_were_upgraded_one_by_one_can_be_compared_again():
         assert (store.state_hash, store.hash_start_slot) == (EMPTY_DIGEST, applied_end)
         write_progress(store._connection, store._progress()._replace(applied_end=RESTART_INTERVAL_SLOTS - 1))
         store = crash_and_reopen(store)
-        apply_batches(store, batch(entry(put(b"a"))))
+        run_all(store, put(b"a"))
         assert store.hash_start_slot == applied_end
-        apply_batches(store, batch(entry(put(b"a"))))
+        run_all(store, put(b"a"))
         ends.append((store.state_hash, store.hash_start_slot))
     assert ends[0] == ends[1]
     assert ends[0][1] == RESTART_INTERVAL_SLOTS
 
 
-def test_the_file_is_opened_as_the_design_says(tmp_path):
+def test_open_state_uses_wal_and_normal_sync(tmp_path):
     connection = open_state(tmp_path / "state.db")
     assert connection.execute("PRAGMA journal_mode").fetchone() == ("wal",)
     assert connection.execute("PRAGMA synchronous").fetchone() == (1,)
@@ -199,26 +195,24 @@ def test_the_file_is_opened_as_the_design_says(tmp_path):
     connection.close()
 
 
-def test_a_state_that_cannot_be_wal_is_refused():
-    """A setting that did not take is an error, not a hope."""
+def test_open_state_fails_without_wal_support():
     with pytest.raises(StateFormatError, match="memory"):
         open_state(":memory:")
 
 
-def test_a_state_of_another_format_is_refused_in_one_line():
-    """Whether its version kept checksums or not. It says what to do."""
+def test_unsupported_format_is_rejected_with_or_without_checksums():
     connection = sqlite3.connect(":memory:")
     Store(connection)
     META.write(connection, [("format_version", "99")])
-    refusal = f"format 99.*format {FORMAT_VERSION}.*kv-admin rebuild"
-    with pytest.raises(StateFormatError, match=refusal):
+    pattern = f"format 99.*format {FORMAT_VERSION}.*kv-admin rebuild"
+    with pytest.raises(StateFormatError, match=pattern):
         Store(connection)
     connection.execute("ALTER TABLE meta DROP COLUMN checksum")
-    with pytest.raises(StateFormatError, match=refusal):
+    with pytest.raises(StateFormatError, match=pattern):
         Store(connection)
 
 
-def test_a_foreign_database_is_refused_and_left_alone():
+def test_foreign_database_is_rejected_unmodified():
     connection = sqlite3.connect(":memory:", isolation_level=None)
     connection.execute("CREATE TABLE groceries (name TEXT)")
     with pytest.raises(StateFormatError, match="groceries"):
@@ -226,16 +220,15 @@ def test_a_foreign_database_is_refused_and_left_alone():
     assert connection.execute("SELECT name FROM sqlite_master").fetchall() == [("groceries",)]
 
 
-def test_a_state_is_not_opened_under_other_limits():
-    """They decide what commands do: replicas with different ones would diverge."""
+def test_changed_limits_are_rejected():
+    """Replicas with different limits would diverge."""
     connection = sqlite3.connect(":memory:")
     Store(connection, Limits(sessions_max=7))
     with pytest.raises(StateFormatError, match=r"'sessions_max': '7'.*'sessions_max': '10000'"):
         Store(connection)
 
 
-def test_a_full_disk_is_told_from_other_failures(tmp_path):
-    """After a full disk the turn is rolled back and may be tried again."""
+def test_full_disk_is_a_distinct_recoverable_error(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     connection.execute(f"PRAGMA max_page_count = {store.size_bytes() // 4096 + 2}")
@@ -253,8 +246,7 @@ def test_a_full_disk_is_told_from_other_failures(tmp_path):
     connection.close()
 
 
-def test_turns_share_a_transaction_until_it_is_committed(tmp_path):
-    """All see what was applied, but for other connections; a crash takes back whole turns, up to the last commit."""
+def test_iterations_share_one_transaction_until_commit(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     run(store, put(b"a", b"1"))
@@ -280,38 +272,16 @@ def test_turns_share_a_transaction_until_it_is_committed(tmp_path):
     connection.close()
 
 
-def test_people_can_read_the_state(tmp_path):
-    """The views show text where there is text, and bytes where there are bytes."""
+def test_views_show_printable_bytes_as_text(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
-    for command in (
-        put(b"name", b"Ada"),
-        put(b"name", b"Ada\nLovelace"),
-        put(b"\xff\0", b"\x80"),
-        put(b"x"),
-        delete(b"x"),
-    ):
-        run(store, command)
+    run_all(store, put(b"k", b"a"), put(b"k", b"a\nb"), put(b"\xff\0", b"\x80"), put(b"x"), delete(b"x"))
     connection.close()
-    with sqlite3.connect(tmp_path / "state.db") as reader:
-        db = sqlite_utils.Database(reader)
-        assert list(db["current_keys"].rows) == [
-            {
-                "key": "name",
-                "value": "Ada\nLovelace",
-                "create_revision": 2,
-                "mod_revision": 3,
-                "version": 2,
-                "lease": 0,
-            },
-            {"key": b"\xff\0", "value": b"\x80", "create_revision": 4, "mod_revision": 4, "version": 1, "lease": 0},
-        ]
-        history = [(row["revision"], row["operation"], row["key"]) for row in db["history"].rows]
-    reader.close()
-    assert history == [
-        (2, "put", "name"),
-        (3, "put", "name"),
-        (4, "put", b"\xff\0"),
-        (5, "put", "x"),
-        (6, "delete", "x"),
+    db = sqlite_utils.Database(tmp_path / "state.db")
+    assert list(db["current_keys"].rows) == [
+        {"key": "k", "value": "a\nb", "create_revision": 2, "mod_revision": 3, "version": 2, "lease": 0},
+        {"key": b"\xff\0", "value": b"\x80", "create_revision": 4, "mod_revision": 4, "version": 1, "lease": 0},
     ]
+    history = [(row["revision"], row["operation"], row["key"]) for row in db["history"].rows]
+    assert history == [(2, "put", "k"), (3, "put", "k"), (4, "put", b"\xff\0"), (5, "put", "x"), (6, "delete", "x")]
+    db.close()

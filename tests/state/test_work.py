@@ -43,14 +43,14 @@ READ_TXN = txn(
 )
 
 
-def filled(count: int = 10, *, key_suffix: bytes = b"", value: bytes = b"v") -> Store:
+def filled_store(count: int = 10, *, key_suffix: bytes = b"", value: bytes = b"v") -> Store:
     store = new_store()
     run(store, grant(LEASE))
     apply_batches(store, *(batch(entry(put(b"k%02d" % n + key_suffix, value, lease=LEASE))) for n in range(count)))
     return store
 
 
-def visible(store: Store) -> tuple:
+def visible_state(store: Store) -> tuple:
     return (
         store.revision,
         store.get(b"k00"),
@@ -72,42 +72,42 @@ def start(store: Store, command):
 
 @DELETIONS
 def test_readers_never_see_a_half_applied_command(command):
-    store, reference = filled(), filled()
-    before = visible(store)
+    store, reference = filled_store(), filled_store()
+    before = visible_state(store)
     run(reference, command)
-    after = visible(reference)
-    seen = [visible(store) for _ in start(store, command)]
-    assert seen.count(before) >= 10
-    assert all(state in (before, after) for state in seen)
-    assert (visible(store), store.state_hash) == (after, reference.state_hash)
+    after = visible_state(reference)
+    states = [visible_state(store) for _ in start(store, command)]
+    assert states.count(before) >= 10
+    assert all(state in (before, after) for state in states)
+    assert (visible_state(store), store.state_hash) == (after, reference.state_hash)
 
 
 def test_a_half_applied_command_is_never_committed():
-    store = filled()
+    store = filled_store()
     run(store, compact(1))
-    before, rows_end = visible(store), store.rows_end
+    before, rows_end = visible_state(store), store.rows_end
     work = start(store, delete(*ALL))
     while store.rows_end < rows_end + 5:
         next(work)
     store.collect_garbage(rows_max=100)
     store.commit()
-    assert visible(crash_and_reopen(store)) == before
+    assert visible_state(crash_and_reopen(store)) == before
 
 
 @pytest.mark.parametrize("idle_steps", range(0, 24, 3))
 def test_a_paused_read_stays_at_its_revision(idle_steps, monkeypatch):
     monkeypatch.setattr("kvstore.state.revisions._PAGE", 2)
     writes = [None] * idle_steps + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
-    store = filled()
-    assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == filled().read_txn(READ_TXN)
-    store = filled()
-    assert interleave(store, store.lease_keys_in_steps(LEASE), writes) == filled().lease_keys(LEASE)
+    store = filled_store()
+    assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == filled_store().read_txn(READ_TXN)
+    store = filled_store()
+    assert interleave(store, store.lease_keys_in_steps(LEASE), writes) == filled_store().lease_keys(LEASE)
 
 
 @DELETIONS
 def test_state_hash_does_not_depend_on_its_buffer_size(command, monkeypatch):
     slot = batch(entry(put(b"x")), entry(command), entry(grant(8)), entry(put(b"y", b"1")), entry(grant(9)))
-    buffered, reread = filled(), filled()
+    buffered, reread = filled_store(), filled_store()
     apply_batches(buffered, slot)
     monkeypatch.setattr(state_hash, "_BUFFER_BYTES_MAX", 100)
     apply_batches(reread, slot)
@@ -117,7 +117,7 @@ def test_state_hash_does_not_depend_on_its_buffer_size(command, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [delete(*ALL), revoke(LEASE)], ids=["delete", "revoke"])
 def test_deleting_does_not_hold_all_keys_in_memory(command):
-    store = filled(2500, key_suffix=bytes(32 << 10))  # 78 MiB
+    store = filled_store(2500, key_suffix=bytes(32 << 10))  # 78 MiB
     tracemalloc.start()
     try:
         run(store, command)
@@ -128,8 +128,8 @@ def test_deleting_does_not_hold_all_keys_in_memory(command):
     assert peak < 60 << 20
 
 
-def test_sweep_of_large_values_takes_several_steps():
-    store = filled(20, value=bytes(1 << 20))
+def test_gc_of_large_values_takes_several_steps():
+    store = filled_store(20, value=bytes(1 << 20))
     run(store, delete(*ALL))
     run(store, compact(store.revision))
     assert store.collect_garbage(rows_max=1000)

@@ -1,7 +1,4 @@
-"""``python -m tests.net.http2 CORPUS -runs=1000000``: atheris looks for bytes that break the connection.
-
-It is led by the branches that they reach. The options are libFuzzer's; what is worth keeping goes into the directory.
-"""
+"""Coverage-guided fuzzing with atheris: `python -m tests.net.http2 CORPUS_DIR -runs=1000000` (libFuzzer options)."""
 
 import sys
 from pathlib import Path
@@ -9,7 +6,7 @@ from pathlib import Path
 import atheris
 
 with atheris.instrument_imports(include=["kvstore.net.http2", "hpack"]):
-    from tests.net.http2.fuzz import SEEDS, abuse
+    from tests.net.http2.fuzz import SEEDS, fuzz_connection
 
 
 def main() -> None:
@@ -18,7 +15,7 @@ def main() -> None:
             Path(corpus).mkdir(exist_ok=True)
             for number, seed in enumerate(SEEDS):
                 Path(corpus, f"seed-{number}").write_bytes(b"\xff" + seed)
-    atheris.Setup(sys.argv, abuse)
+    atheris.Setup(sys.argv, fuzz_connection)
     atheris.Fuzz()
 
 

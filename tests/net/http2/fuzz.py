@@ -1,4 +1,4 @@
-"""Any bytes at all, from a client that means no good: the connection never fails, and what it says stays HTTP/2."""
+"""The fuzz target: for any input, the connection raises nothing, leaks no quota and emits well-formed frames."""
 
 from kvproto.status import Code
 
@@ -19,8 +19,6 @@ from kvstore.net.http2.frames import (
 )
 from tests.net.http2.peer import MESSAGE_BYTES_MAX, block, message
 
-__all__ = ["SEEDS", "abuse"]
-
 SEEDS = (
     frame(HEADERS, END_HEADERS, 1, block()) + frame(DATA, END_STREAM, 1, message(b"a")),
     frame(HEADERS, 0, 1, block()[:9]) + frame(CONTINUATION, END_HEADERS, 1, block()[9:]) + frame(DATA, 0, 1, b"\0\0"),
@@ -30,41 +28,41 @@ SEEDS = (
 )
 
 
-def abuse(data: bytes) -> None:
-    """The first byte says how the others are cut; calls are answered in ways that the data decide too."""
-    held = BufferQuota()
-    connection = Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=held)
-    piece = (data[0] if data else 0) + 1
+def fuzz_connection(data: bytes) -> None:
+    """Feed `data` to a connection. Its first byte selects the chunk size and how calls are responded to."""
+    quota = BufferQuota()
+    connection = Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=quota)
+    chunk_size = (data[0] if data else 0) + 1
     sent = PREFACE + frame(SETTINGS, 0, 0) + data[1:]
     output = b""
-    begun: set[int] = set()
-    for start in range(0, len(sent), piece):
-        for event in connection.receive(sent[start : start + piece], start / 1000):
+    started: set[int] = set()
+    for start in range(0, len(sent), chunk_size):
+        for event in connection.receive(sent[start : start + chunk_size], start / 1000):
             match event:
                 case CallReceived(stream_id, _, text):
-                    connection.calls.respond(stream_id, text * (piece % 5))
+                    connection.calls.respond(stream_id, text * (chunk_size % 5))
                 case CallStarted(stream_id):
-                    assert stream_id not in begun
-                    begun.add(stream_id)
+                    assert stream_id not in started
+                    started.add(stream_id)
                 case MessageReceived(stream_id, text):
                     connection.calls.consume(stream_id, len(text))
-                    connection.calls.send(stream_id, text * (piece % 7))
-                    if piece % 3 == 0:
+                    connection.calls.send(stream_id, text * (chunk_size % 7))
+                    if chunk_size % 3 == 0:
                         connection.calls.end(stream_id, Code.INTERNAL, "enough")
         output += connection.take_output()
     connection.close()
     output += connection.take_output()
-    assert held.bytes == 0, f"{held.bytes} bytes are held for nobody"
+    assert quota.bytes == 0, f"leaked {quota.bytes} bytes of quota"
     assert connection.queued_bytes == 0
     _check(output)
 
 
 def _check(output: bytes) -> None:
-    """Whole frames, and nothing after the GOAWAY."""
+    """Check that the output consists of complete frames and ends with GOAWAY."""
     kind = None
     while output:
-        assert kind != GOAWAY, "it went on after GOAWAY"
+        assert kind != GOAWAY, "frame after GOAWAY"
         kind, end = output[3], 9 + int.from_bytes(output[:3], "big")
-        assert len(output) >= end, "a frame is cut off"
+        assert len(output) >= end, "truncated frame"
         output = output[end:]
     assert kind == GOAWAY

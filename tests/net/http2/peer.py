@@ -1,4 +1,4 @@
-"""A client by the ``h2`` library at the other end of a connection, and the frames that no decent client would send."""
+"""An in-memory client based on the `h2` library, and helpers for tests that send raw frames."""
 
 from collections.abc import Iterable
 
@@ -9,8 +9,6 @@ from hpack import Encoder
 
 from kvstore.net.http2 import BufferQuota, CallReceived, CallStarted, Connection, HalfClosed, MessageReceived
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-
-__all__ = ["HEADERS", "MESSAGE_BYTES_MAX", "Peer", "block", "greeted", "made", "message", "plain"]
 
 MESSAGE_BYTES_MAX = 100_000
 
@@ -24,20 +22,20 @@ HEADERS = (
 )
 
 
-def made() -> Connection:
+def new_connection() -> Connection:
     return Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=BufferQuota())
 
 
-def greeted() -> Connection:
-    """A connection whose client has said hello; what it answered to that is taken."""
-    connection = made()
+def established_connection() -> Connection:
+    """Return a connection that has completed the preface and SETTINGS exchange."""
+    connection = new_connection()
     assert connection.receive(PREFACE + frame(SETTINGS, 0, 0), 0.0) == []
     connection.take_output()
     return connection
 
 
 def block(*fields: tuple[str, str]) -> bytes:
-    """A header block that needs no table, whatever came before."""
+    """Encode a header block without the dynamic table. The default is a valid Put request."""
     return Encoder().encode([(name, value, True) for name, value in fields or HEADERS], huffman=False)
 
 
@@ -45,8 +43,8 @@ def message(data: bytes) -> bytes:
     return b"\0" + len(data).to_bytes(4, "big") + data
 
 
-def plain(events: Iterable[object]) -> list[object]:
-    """The same whether a call came at once or in pieces."""
+def expand_events(events: Iterable[object]) -> list[object]:
+    """Replace each `CallReceived` with the three events that it stands for."""
     pieces: list[object] = []
     for event in events:
         if isinstance(event, CallReceived):
@@ -58,10 +56,10 @@ def plain(events: Iterable[object]) -> list[object]:
 
 
 class Peer:
-    """``events``: what the server saw. ``messages``, ``trailers``, ``reset``: what the client got, by call."""
+    """A connected client and server. `events` are the server's; the dicts hold what the client received, by stream."""
 
     def __init__(self) -> None:
-        self.server = made()
+        self.server = new_connection()
         self.client = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
         self.client.initiate_connection()
         self.events: list[object] = []
@@ -79,18 +77,20 @@ class Peer:
             self.client.send_data(stream_id, message(data), end_stream=end and number == len(messages))
         return stream_id
 
-    def exchange(self, *, reads: bool = True, piece: int = 1 << 20) -> None:
-        """Carries bytes both ways until there are none, to the server so many at once.
+    def exchange(self, *, reads: bool = True, chunk_size: int = 1 << 20) -> None:
+        """Transfer bytes both ways until neither side has output.
 
-        A client that does not ``read`` gives no window back.
+        Args:
+            reads: Whether the client acknowledges data, which replenishes the server's send windows.
+            chunk_size: Maximum number of bytes per call of the server's `receive`.
         """
         while True:
             to_server = self.client.data_to_send()
-            for start in range(0, len(to_server), piece):
-                self.events += self.server.receive(to_server[start : start + piece], self.now)
+            for start in range(0, len(to_server), chunk_size):
+                self.events += self.server.receive(to_server[start : start + chunk_size], self.now)
             to_client = self.server.take_output()
             for event in self.client.receive_data(to_client) if to_client else []:
-                self._note(event, reads=reads)
+                self._record(event, reads=reads)
             if not to_server and not to_client:
                 return
 
@@ -104,7 +104,7 @@ class Peer:
             data = data[5 + size :]
         return found
 
-    def _note(self, event: Event, *, reads: bool) -> None:
+    def _record(self, event: Event, *, reads: bool) -> None:
         match event:
             case ResponseReceived():
                 self.headers[event.stream_id] = dict(event.headers)

@@ -1,4 +1,4 @@
-"""Calls between the connection and a client that somebody else wrote: what is said at one end is heard at the other."""
+"""gRPC calls, flow control and message framing, mostly tested against the independent `h2` client."""
 
 import gzip
 import math
@@ -7,12 +7,12 @@ import pytest
 from kvproto.status import Code
 
 from kvstore.net.http2 import CallReceived, CallStarted, Cancelled, Drained, HalfClosed, MessageReceived, RequestHead
-from tests.net.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, message, plain
+from tests.net.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, expand_events, message
 
 HEAD = RequestHead("/etcdserverpb.KV/Put")
 
 
-def test_a_unary_call_is_one_event_and_its_answer_is_complete():
+def test_unary_round_trip():
     peer = Peer()
     first, second = peer.call(b"a"), peer.call(b"b")
     peer.exchange()
@@ -29,8 +29,7 @@ def test_a_unary_call_is_one_event_and_its_answer_is_complete():
     assert peer.server.calls.open == {}
 
 
-def test_headers_that_come_again_are_read_once():
-    """What is remembered means the same until the table changes, and is forgotten then."""
+def test_header_cache_follows_dynamic_table_changes():
     peer = Peer()
     path = (":path", "/etcdserverpb.KV/Range")
     other = (*HEADERS[:2], path, *HEADERS[3:])
@@ -41,7 +40,7 @@ def test_headers_that_come_again_are_read_once():
     assert paths == ["Put", "Put", "Range", "Put", "Range", "Put", "Put", "Range", "Range"]
 
 
-def test_what_the_headers_say_of_a_call():
+def test_timeout_and_metadata_are_parsed():
     peer = Peer()
     more = (("grpc-timeout", "259m"), ("hasleader", "true"), ("some-bin", "AAH/"), ("some-bin", "AA,Ag"), ("x", "y"))
     peer.call(b"", headers=(*HEADERS, *more))
@@ -59,11 +58,10 @@ def test_what_the_headers_say_of_a_call():
     assert heads[1].timeout_s == math.inf
 
 
-def test_calls_of_one_breath_share_their_head():
-    """Though each says to the microsecond how long its client will still wait, in a header block of its own."""
+def test_similar_timeouts_share_one_request_head():
     peer = Peer()
-    for left in (4_999_923, 4_999_871, 4_100_000):
-        peer.call(b"", headers=(*HEADERS, ("grpc-timeout", f"{left}u")))
+    for timeout_us in (4_999_923, 4_999_871, 4_100_000):
+        peer.call(b"", headers=(*HEADERS, ("grpc-timeout", f"{timeout_us}u")))
     peer.exchange()
     first, second, later = (event.head for event in peer.events)
     assert first is second
@@ -71,7 +69,7 @@ def test_calls_of_one_breath_share_their_head():
     assert later.timeout_s == pytest.approx(4.1)
 
 
-def test_streams_go_both_ways():
+def test_bidirectional_streaming():
     peer = Peer()
     call = peer.call(b"1", b"2", end=False)
     peer.exchange()
@@ -91,35 +89,34 @@ def test_streams_go_both_ways():
     assert peer.trailers[call] == {"grpc-status": "0"}
 
 
-def test_a_refusal_says_why():
+def test_error_status_with_and_without_messages():
     peer = Peer()
-    at_once, later = peer.call(b"a"), peer.call(b"b")
+    immediate, later = peer.call(b"a"), peer.call(b"b")
     peer.exchange()
-    peer.server.calls.end(at_once, Code.NOT_FOUND, "50 % of ü")
+    peer.server.calls.end(immediate, Code.NOT_FOUND, "50 % of ü")
     peer.server.calls.send(later, b"something")
     peer.server.calls.end(later, Code.UNAVAILABLE, "gone")
     peer.exchange()
-    refusal = {"grpc-status": "5", "grpc-message": "50 %25 of %C3%BC"}
-    assert peer.headers[at_once] == {":status": "200", "content-type": "application/grpc", **refusal}
+    status = {"grpc-status": "5", "grpc-message": "50 %25 of %C3%BC"}
+    assert peer.headers[immediate] == {":status": "200", "content-type": "application/grpc", **status}
     assert peer.trailers == {later: {"grpc-status": "14", "grpc-message": "gone"}}
 
 
-def test_a_call_that_ends_before_its_client_has_finished_tells_it_to_stop():
-    """What the client had sent by then is no mistake."""
+def test_data_in_flight_after_early_end_is_ignored():
     peer = Peer()
     call = peer.call(b"a", end=False)
     peer.exchange()
     peer.server.calls.end(call, Code.OK)
-    answer = peer.server.take_output()
+    response = peer.server.take_output()
     peer.client.send_data(call, message(b"b"), end_stream=True)
     assert peer.server.receive(peer.client.data_to_send(), 0.0) == []
-    peer.client.receive_data(answer)
+    peer.client.receive_data(response)
     again = peer.call(b"c")
     peer.exchange()
     assert peer.events[-1] == CallReceived(again, HEAD, b"c")
 
 
-def test_a_cancelled_call_is_over():
+def test_response_to_cancelled_call_is_discarded():
     peer = Peer()
     call = peer.call(b"a")
     peer.exchange()
@@ -131,7 +128,7 @@ def test_a_cancelled_call_is_over():
 
 
 @pytest.mark.parametrize("encoding", ["gzip", "identity"])
-def test_large_messages_fit_whatever_the_frames(encoding):
+def test_large_message_spans_frames(encoding):
     peer = Peer()
     data = bytes(range(256)) * (MESSAGE_BYTES_MAX // 256)
     wire = message(data)
@@ -141,11 +138,11 @@ def test_large_messages_fit_whatever_the_frames(encoding):
     call = peer.call(headers=(*HEADERS, ("grpc-encoding", encoding)), end=False)
     while wire:
         peer.exchange()
-        room = min(peer.client.local_flow_control_window(call), peer.client.max_outbound_frame_size)
-        peer.client.send_data(call, wire[:room], end_stream=len(wire) <= room)
-        wire = wire[room:]
+        window = min(peer.client.local_flow_control_window(call), peer.client.max_outbound_frame_size)
+        peer.client.send_data(call, wire[:window], end_stream=len(wire) <= window)
+        wire = wire[window:]
     peer.exchange()
-    assert plain(peer.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
+    assert expand_events(peer.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
 
 
 @pytest.mark.parametrize(
@@ -156,39 +153,38 @@ def test_large_messages_fit_whatever_the_frames(encoding):
         (1, b"no gzip", Code.INTERNAL),
         (1, gzip.compress(b"cut off")[:-9], Code.INTERNAL),
     ],
-    ids=["too large", "too large when unpacked", "not packed at all", "cut off"],
+    ids=["too large", "compression bomb", "not gzip", "truncated gzip"],
 )
-def test_a_message_that_cannot_be_taken_is_refused_and_the_others_go_on(prefix, data, status):
-    """However small it was made on the way."""
+def test_invalid_message_fails_only_its_call(prefix, data, status):
     peer = Peer()
     bad = peer.call(headers=(*HEADERS, ("grpc-encoding", "gzip")), end=False)
     peer.client.send_data(bad, (bytes([prefix]) + len(data).to_bytes(4, "big") + data)[:10_000], end_stream=False)
     good = peer.call(b"good")
     peer.exchange()
     assert peer.headers[bad]["grpc-status"] == str(status.value)
-    assert peer.events == [CallReceived(good, HEAD, b"good")], "nobody hears of the other"
+    assert peer.events == [CallReceived(good, HEAD, b"good")]
 
 
-def test_an_answer_waits_for_the_clients_window_and_others_pass_it():
+def test_small_response_overtakes_blocked_large_one():
     peer = Peer()
     long, short = peer.call(b"long"), peer.call(b"short")
     peer.exchange()
-    answer = bytes(range(250)) * 1000
-    peer.server.calls.respond(long, answer)
+    response = bytes(range(250)) * 1000
+    peer.server.calls.respond(long, response)
     peer.exchange(reads=False)
     assert len(peer.data[long]) == 65535
-    assert peer.server.queued_bytes == len(answer) + 5 - 65535
+    assert peer.server.queued_bytes == len(response) + 5 - 65535
 
     peer.server.calls.respond(short, b"waits for the connection's window")
     peer.client.acknowledge_received_data(65535, long)
     peer.exchange()
-    assert peer.ended == [short, long], "they took turns"
-    assert peer.messages(long) == [answer]
+    assert peer.ended == [short, long], "streams are served round-robin"
+    assert peer.messages(long) == [response]
     assert peer.server.queued_bytes == 0
     assert peer.server.calls.open == {}
 
 
-def test_a_stream_learns_when_there_is_room_again():
+def test_drained_is_emitted_after_window_update():
     peer = Peer()
     call = peer.call(b"watch", end=False)
     peer.exchange()
@@ -198,7 +194,7 @@ def test_a_stream_learns_when_there_is_room_again():
     assert peer.server.calls.send(call, b"more")
 
 
-def test_a_window_of_nothing_at_first():
+def test_zero_initial_window():
     peer = Peer()
     peer.client.update_settings({4: 0})
     call = peer.call(b"a")
@@ -212,20 +208,19 @@ def test_a_window_of_nothing_at_first():
     assert peer.messages(call) == [b"A"]
 
 
-def test_a_client_may_send_on_as_its_messages_are_worked_off():
-    """Far more than one window in all; and with nothing worked off, no more than that."""
+def test_receive_window_is_replenished_only_by_consume():
     peer = Peer()
     call = peer.call(end=False)
     peer.exchange()
-    taken = sent = 0
+    consumed = sent = 0
     for _ in range(100):
         peer.client.send_data(call, message(bytes(10_000)))
         sent += 1
         peer.exchange()
-        for event in peer.events[1 + taken :]:
-            taken += 1
+        for event in peer.events[1 + consumed :]:
+            consumed += 1
             peer.server.calls.consume(call, len(event.message))
-    assert taken == sent == 100
+    assert consumed == sent == 100
 
     while peer.client.local_flow_control_window(call) > 10_005:
         peer.client.send_data(call, message(bytes(10_000)))

@@ -1,4 +1,4 @@
-"""Random conversations with a client that somebody else wrote: all that either says arrives, once and in order."""
+"""Stateful property test against the `h2` client: messages arrive exactly once and in order, in both directions."""
 
 from dataclasses import dataclass, field
 
@@ -12,84 +12,84 @@ from kvstore.net.http2 import CallReceived, CallStarted, Cancelled, Drained, Hal
 from tests.net.http2.peer import HEADERS, Peer, message
 
 MESSAGES = st.binary(max_size=40) | st.integers(1, 60_000).map(bytes)
-PIECES = st.integers(1, 100) | st.just(1 << 20)
+CHUNK_SIZES = st.integers(1, 100) | st.just(1 << 20)
 
 
 @dataclass
 class Call:
-    """What was said in it, and what was heard."""
+    """The model of one call: the requests that the client sent and the server received, and the responses."""
 
-    said: list[bytes] = field(default_factory=list)
-    heard: list[bytes] = field(default_factory=list)
-    answers: list[bytes] = field(default_factory=list)
+    sent: list[bytes] = field(default_factory=list)
+    received: list[bytes] = field(default_factory=list)
+    responses: list[bytes] = field(default_factory=list)
     client_ended: bool = False
     server_ended: bool = False
-    heard_end: bool = False
+    saw_half_close: bool = False
     reset: bool = False
 
 
-class Conversation(RuleBasedStateMachine):
+class ConnectionMachine(RuleBasedStateMachine):
     open_calls = Bundle("open_calls")
-    answerable = Bundle("answerable")
+    half_closed_calls = Bundle("half_closed_calls")
 
     def __init__(self) -> None:
         super().__init__()
         self.peer = Peer()
         self.calls: dict[int, Call] = {}
 
-    @rule(target=open_calls, data=MESSAGES, extra=st.sampled_from(["", "a", "b"]), piece=PIECES)
-    def begin(self, data: bytes, extra: str, piece: int) -> int:
+    @rule(target=open_calls, data=MESSAGES, extra=st.sampled_from(["", "a", "b"]), chunk_size=CHUNK_SIZES)
+    def open_stream(self, data: bytes, extra: str, chunk_size: int) -> int:
         call = self.peer.call(headers=(*HEADERS, ("extra", extra)), end=False)
         self.calls[call] = Call()
-        self._say(call, data)
-        self._carry(piece)
+        self._send(call, data)
+        self._exchange(chunk_size)
         return call
 
-    @rule(target=answerable, data=MESSAGES, piece=PIECES)
-    def call_at_once(self, data: bytes, piece: int) -> int:
+    @rule(target=half_closed_calls, data=MESSAGES, chunk_size=CHUNK_SIZES)
+    def call_unary(self, data: bytes, chunk_size: int) -> int:
         call = self.peer.call(end=False)
         self.calls[call] = Call()
-        self._say(call, data)
+        self._send(call, data)
         self.peer.client.end_stream(call)
         self.calls[call].client_ended = True
-        self._carry(piece)
+        self._exchange(chunk_size)
         return call
 
-    @rule(call=open_calls, data=MESSAGES, piece=PIECES)
-    def say_more(self, call: int, data: bytes, piece: int) -> None:
-        if not self._is_over(call) and not self.calls[call].client_ended:
-            self._say(call, data)
-            self._carry(piece)
+    @rule(call=open_calls, data=MESSAGES, chunk_size=CHUNK_SIZES)
+    def send_request(self, call: int, data: bytes, chunk_size: int) -> None:
+        if not self._is_closed(call) and not self.calls[call].client_ended:
+            self._send(call, data)
+            self._exchange(chunk_size)
 
-    @rule(target=answerable, call=consumes(open_calls))
-    def end_client_side(self, call: int) -> int:
-        if not self._is_over(call):
+    @rule(target=half_closed_calls, call=consumes(open_calls))
+    def half_close(self, call: int) -> int:
+        if not self._is_closed(call):
             self.peer.client.end_stream(call)
             self.calls[call].client_ended = True
-            self._carry()
+            self._exchange()
         return call
 
-    @rule(call=open_calls | answerable)
+    @rule(call=open_calls | half_closed_calls)
     def cancel(self, call: int) -> None:
-        if not self._is_over(call):
+        if not self._is_closed(call):
             self.peer.client.reset_stream(call)
             self.calls[call].reset = True
-            self._carry()
+            self._exchange()
 
-    @rule(call=open_calls | answerable, data=MESSAGES)
-    def answer(self, call: int, data: bytes) -> None:
+    @rule(call=open_calls | half_closed_calls, data=MESSAGES)
+    def send_response(self, call: int, data: bytes) -> None:
         if not self.calls[call].server_ended:
             self.peer.server.calls.send(call, data)
-            self.calls[call].answers.append(data)
+            self.calls[call].responses.append(data)
 
-    @rule(call=answerable, data=MESSAGES)
-    def answer_at_once(self, call: int, data: bytes) -> None:
-        if not self.calls[call].server_ended and not self.calls[call].answers:
+    @rule(call=half_closed_calls, data=MESSAGES)
+    def respond_unary(self, call: int, data: bytes) -> None:
+        if not self.calls[call].server_ended and not self.calls[call].responses:
             self.peer.server.calls.respond(call, data)
-            self.calls[call].answers.append(data)
+            self.calls[call].responses.append(data)
             self.calls[call].server_ended = True
 
-    @rule(call=open_calls | answerable, status=st.sampled_from([Code.OK, Code.NOT_FOUND]))
+    @rule(call=open_calls | half_closed_calls, status=st.sampled_from([Code.OK, Code.NOT_FOUND]))
     def end(self, call: int, status: Code) -> None:
         self.peer.server.calls.end(call, status, "" if status is Code.OK else "why")
         self.calls[call].server_ended = True
@@ -97,73 +97,73 @@ class Conversation(RuleBasedStateMachine):
     @rule(window=st.sampled_from([0, 1, 5, 70_000]))
     def change_windows(self, window: int) -> None:
         self.peer.client.update_settings({4: window})
-        self._carry()
+        self._exchange()
 
-    @rule(piece=PIECES)
-    def carry(self, piece: int) -> None:
-        self._carry(piece)
+    @rule(chunk_size=CHUNK_SIZES)
+    def exchange(self, chunk_size: int) -> None:
+        self._exchange(chunk_size)
 
     @invariant()
-    def nothing_is_broken(self) -> None:
+    def connection_stays_open(self) -> None:
         assert not self.peer.server.closed
 
     def teardown(self) -> None:
         self.peer.client.update_settings({4: 1 << 24})
-        self._carry()
-        for number, call in self.calls.items():
-            self.peer.server.calls.end(number)
-            self._carry()
+        self._exchange()
+        for stream_id, call in self.calls.items():
+            self.peer.server.calls.end(stream_id)
+            self._exchange()
             if call.reset:
-                assert call.heard == call.said[: len(call.heard)]
+                assert call.received == call.sent[: len(call.received)]
                 continue
-            assert call.heard == call.said[: len(call.heard)] if call.server_ended else call.heard == call.said
-            assert call.heard_end or call.server_ended or not call.client_ended
-            assert self.peer.messages(number) == call.answers
-            assert number in self.peer.ended
+            assert call.received == call.sent[: len(call.received)] if call.server_ended else call.received == call.sent
+            assert call.saw_half_close or call.server_ended or not call.client_ended
+            assert self.peer.messages(stream_id) == call.responses
+            assert stream_id in self.peer.ended
         assert self.peer.server.calls.open == {}
         assert self.peer.server.queued_bytes == 0
 
-    def _say(self, call: int, data: bytes) -> None:
-        """As the windows allow: who works messages off opens them again."""
+    def _send(self, call: int, data: bytes) -> None:
+        """Send a request message, waiting for flow control as needed."""
         wire = message(data)
         client = self.peer.client
         while wire:
-            room = min(client.local_flow_control_window(call), client.max_outbound_frame_size)
-            client.send_data(call, wire[:room])
-            wire = wire[room:]
+            window = min(client.local_flow_control_window(call), client.max_outbound_frame_size)
+            client.send_data(call, wire[:window])
+            wire = wire[window:]
             if wire:
-                self._carry()
-                if self._is_over(call):
+                self._exchange()
+                if self._is_closed(call):
                     return
-        self.calls[call].said.append(data)
+        self.calls[call].sent.append(data)
 
-    def _is_over(self, call: int) -> bool:
+    def _is_closed(self, call: int) -> bool:
         return self.calls[call].reset or call in self.peer.ended or call in self.peer.reset
 
-    def _carry(self, piece: int = 1 << 20) -> None:
-        self.peer.exchange(piece=piece)
+    def _exchange(self, chunk_size: int = 1 << 20) -> None:
+        self.peer.exchange(chunk_size=chunk_size)
         events, self.peer.events = self.peer.events, []
         for event in events:
             call = self.calls[event.stream_id]
             match event:
                 case CallReceived(_, _, data):
-                    assert not call.heard
-                    call.heard.append(data)
-                    call.heard_end = True
+                    assert not call.received
+                    call.received.append(data)
+                    call.saw_half_close = True
                 case CallStarted():
-                    assert not call.heard
-                case MessageReceived(number, data):
-                    call.heard.append(data)
-                    self.peer.server.calls.consume(number, len(data))
+                    assert not call.received
+                case MessageReceived(stream_id, data):
+                    call.received.append(data)
+                    self.peer.server.calls.consume(stream_id, len(data))
                 case HalfClosed():
-                    call.heard_end = True
+                    call.saw_half_close = True
                 case Cancelled():
                     assert call.reset
-                case Drained(number):
-                    assert number in self.peer.server.calls.open
+                case Drained(stream_id):
+                    assert stream_id in self.peer.server.calls.open
         if any(isinstance(event, MessageReceived) for event in events):
-            self._carry()
+            self._exchange()
 
 
-TestConversations = pytest.mark.slow(Conversation.TestCase)
-TestConversations.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+TestConnection = pytest.mark.slow(ConnectionMachine.TestCase)
+TestConnection.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

@@ -1,4 +1,4 @@
-"""A short look for bytes that break the connection; ``python -m tests.net.http2`` looks longer, and cleverer."""
+"""Short fuzzing runs. Use `python -m tests.net.http2` for longer ones."""
 
 import subprocess
 import sys
@@ -10,29 +10,29 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests.net.http2.fuzz import SEEDS, abuse
+from tests.net.http2.fuzz import SEEDS, fuzz_connection
 
 
 @given(st.binary(max_size=300))
 @example(b"")
 @settings(max_examples=200, deadline=None)
-def test_garbage_breaks_nothing(data):
-    abuse(data)
+def test_random_bytes(data):
+    fuzz_connection(data)
 
 
-def test_a_few_wrong_bytes_in_decent_frames_break_nothing():
+def test_mutated_valid_frames():
     rng = Random(0)
     for _ in range(2000):
         data = bytearray(b"".join(rng.choices(SEEDS, k=rng.randint(1, 3))))
         for _ in range(rng.randint(0, 4)):
             data[rng.randrange(len(data))] = rng.randrange(256)
-        abuse(bytes([rng.randrange(256)]) + data)
+        fuzz_connection(bytes([rng.randrange(256)]) + data)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
-def test_bytes_led_by_the_branches_that_they_reach_break_nothing(tmp_path):
-    """In a process of its own: atheris rewrites the modules, and ends with the process."""
+def test_coverage_guided(tmp_path):
+    """Runs in a subprocess, because atheris instruments the modules and exits when it is done."""
     options = ("-runs=20000", "-seed=1", "-max_len=300", f"-artifact_prefix={tmp_path}/")
     done = subprocess.run(
         [sys.executable, "-m", "tests.net.http2", str(tmp_path / "corpus"), *options],

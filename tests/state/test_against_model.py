@@ -20,17 +20,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state import Store, revisions, txn_is_readonly
 from kvstore.state.errors import RequestRejected
-from tests.state.helpers import (
-    apply_batches,
-    batch,
-    collect_garbage,
-    dump,
-    entry,
-    grant,
-    new_store,
-    normalize,
-    op,
-)
+from tests.state.helpers import apply_batches, batch, collect_garbage, dump, entry, grant, new_store, normalize, op
 from tests.state.model import Model
 
 KEYS = (b"a", b"a\0", b"ab", b"b", b"\0", b"\xff", b"\xff\xff")

@@ -5,19 +5,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.state import revisions
 from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
-from tests.state.helpers import (
-    apply_batches,
-    batch,
-    compact,
-    delete,
-    entry,
-    get,
-    new_store,
-    put,
-    run,
-    run_all,
-    txn,
-)
+from tests.state.helpers import apply_batches, batch, compact, delete, entry, get, new_store, put, run, run_all, txn
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -172,3 +160,17 @@ def test_milestones_shorten_historical_lookup():
     ).fetchone()
     assert walked < 2000 / 64 + 64 + 2
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
+
+
+def test_value_cache_is_bounded_and_never_stale(monkeypatch):
+    monkeypatch.setattr(revisions, "_VALUES_BYTES_MAX", 5000)
+    store = new_store()
+    keys = [b"k%d" % number for number in range(20)]
+    apply_batches(store, batch(*(entry(put(key, key * 200)) for key in keys)))
+    for key in keys * 2:
+        assert store.get(key)[0] == key * 200
+        assert store._revisions._values_bytes <= 5000
+
+    run_all(store, put(keys[-1], b"new"), delete(keys[-2]))
+    assert store.get(keys[-1])[0] == b"new"
+    assert store.get(keys[-2])[0] == b""

@@ -10,19 +10,7 @@ from kvproto.etcd.rpc_pb2 import AlarmRequest
 
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateCorrupt
-from tests.state.helpers import (
-    compact,
-    delete,
-    dump,
-    get,
-    grant,
-    new_store,
-    put,
-    revoke,
-    run,
-    txn,
-    verify,
-)
+from tests.state.helpers import compact, delete, dump, get, grant, new_store, put, revoke, run, txn, verify
 
 
 def fill(store: Store) -> Store:

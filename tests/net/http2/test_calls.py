@@ -1,12 +1,25 @@
 """gRPC calls, flow control and message framing, mostly tested against the independent `h2` client."""
 
 import gzip
+import itertools
 import math
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from kvproto.status import Code
 
-from kvstore.net.http2 import CallReceived, CallStarted, Cancelled, Drained, HalfClosed, MessageReceived, RequestHead
+from kvstore.net.http2 import (
+    CallReceived,
+    CallStarted,
+    Cancelled,
+    Drained,
+    HalfClosed,
+    MessageReceived,
+    RequestHead,
+    stream,
+)
+from kvstore.net.http2.stream import PREFIX_BYTES, MessageReader
 from tests.net.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, expand_events, message
 
 HEAD = RequestHead("/etcdserverpb.KV/Put")
@@ -226,3 +239,22 @@ def test_receive_window_is_replenished_only_by_consume():
         peer.client.send_data(call, message(bytes(10_000)))
         peer.exchange()
     assert len(peer.events) < 120
+
+
+@given(st.lists(st.binary(max_size=40), max_size=6), st.lists(st.integers(1, 60), min_size=1), st.data())
+def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list[int], data: st.DataObject) -> None:
+    raw = b"".join(map(message, sent))
+    raw = raw[: data.draw(st.integers(0, len(raw)))]
+    reader = MessageReader("identity", bytes_max=100)
+    received: list[bytes] = []
+    offset = 0
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(stream, "_PIECES_MAX", 3)
+        while offset < len(raw):
+            size = sizes[offset % len(sizes)]
+            received += reader.feed(raw[offset : offset + size])
+            offset = min(len(raw), offset + size)
+            assert reader.incomplete_bytes == offset - sum(PREFIX_BYTES + len(body) for body in received)
+            assert len(reader._pieces) <= 3
+    ends = itertools.accumulate(PREFIX_BYTES + len(body) for body in sent)
+    assert received == [body for body, end in zip(sent, ends, strict=True) if end <= len(raw)]

@@ -22,7 +22,7 @@ from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX
 from kvstore.net.http2.limits import TOKENS_MAX
 from tests.net.http2.peer import HEADERS as HEADER_FIELDS
 from tests.net.http2.peer import Peer, block, established_connection, message
-from tests.net.http2.test_mistakes import last_frame
+from tests.net.http2.test_protocol_errors import last_frame
 
 OPEN = frame(HEADERS, END_HEADERS, 1, block())
 PRIORITY = 2

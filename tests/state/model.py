@@ -280,16 +280,16 @@ class Model:
         response = TxnResponse(succeeded=next(choices))
         response.header.SetInParent()
         for operation in request.success if response.succeeded else request.failure:
-            response = response.responses.add()
+            result = response.responses.add()
             match unwrap(operation):
                 case RangeRequest() as range_:
-                    response.response_range.CopyFrom(self._range(range_))
+                    result.response_range.CopyFrom(self._range(range_))
                 case PutRequest() as put:
-                    response.response_put.CopyFrom(self._put(put))
+                    result.response_put.CopyFrom(self._put(put))
                 case DeleteRangeRequest() as delete:
-                    response.response_delete_range.CopyFrom(self._delete(delete))
+                    result.response_delete_range.CopyFrom(self._delete(delete))
                 case TxnRequest() as txn:
-                    response.response_txn.CopyFrom(self._run(txn, choices))
+                    result.response_txn.CopyFrom(self._run(txn, choices))
         return response
 
     def _compare(self, compare):

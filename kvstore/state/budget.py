@@ -212,8 +212,8 @@ class Budget:
         With a positive `matches_max`, keys beyond that many matches are only charged as counted.
         """
         revisions = self._revisions
-        is_past = 0 < request.revision < revisions.revision
-        bound = revisions.rows_end_at(request.revision) - 1 if is_past else None
+        is_historical = 0 < request.revision < revisions.revision
+        bound = revisions.rows_end_at(request.revision) - 1 if is_historical else None
         keys = interval(request.key, request.range_end)
         entries, changed = yield from self._charge_index(keys, bound)
         if request.revision > 0:

@@ -66,7 +66,7 @@ MUTANTS: Final = (
         test="tests/replica/test_backlog.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
     # Sessions
-    Mutant("applies a duplicate request again", Edit(Executor._apply, "if answer is None:", "if True:")),
+    Mutant("applies a duplicate request again", Edit(Executor._apply, "if result is None:", "if True:")),
     Mutant(
         "deletes all cached responses on flush",
         Edit(
@@ -78,7 +78,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "returns the newest cached response for any retry",
-        Edit(Sessions.lookup, "_ANSWER, session_id, sequence)", "_ANSWER, session_id, session.highest)"),
+        Edit(
+            Sessions.lookup,
+            "_BY_SEQUENCE, session_id, sequence)",
+            "_BY_SEQUENCE, session_id, session.highest_sequence)",
+        ),
         test="tests/state/test_sessions.py::test_retry_of_older_request_gets_its_own_response",
     ),
     Mutant(
@@ -88,21 +92,21 @@ MUTANTS: Final = (
     ),
     Mutant(
         "caches only the newest response",
-        Edit(Sessions._advance, "newest - self._limits.answers_per_session_max", "newest - 1"),
+        Edit(Sessions._advance, "newest - self._limits.responses_per_session_max", "newest - 1"),
         test="tests/state/test_sessions.py::test_sequences_may_come_out_of_order",
     ),
     Mutant(
         "never evicts cached responses",
         Edit(
             Sessions._advance,
-            "session.floor = max(session.floor, newest - self._limits.answers_per_session_max)",
+            "session.floor = max(session.floor, newest - self._limits.responses_per_session_max)",
             "pass",
         ),
         test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
     ),
     Mutant(
         "leaves evicted responses on disk",
-        Edit(Sessions.flush, "executemany(_FORGET_ANSWERS,", "(_FORGET_ANSWERS,"),
+        Edit(Sessions.flush, "executemany(_EVICT_RESPONSES,", "(_EVICT_RESPONSES,"),
         test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(

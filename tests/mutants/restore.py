@@ -28,7 +28,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "bumps the revision by the same amount in every restore",
-        Edit(finish_restore, "formed_at_us > store.revision", "False"),
+        Edit(finish_restore, "bootstrap_time_us > store.revision", "False"),
         test="tests/state/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
     ),
     Mutant(

@@ -145,7 +145,10 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
 @click.argument("endpoint", metavar="ENDPOINT")
 @_backup
 def backup(*, endpoint: str, backup: Path) -> None:
-    """Save a snapshot of the running node at ENDPOINT (HOST:PORT) to FILE."""
+    """Save a snapshot of a running node to FILE.
+
+    ENDPOINT is the node's client address, as HOST:PORT.
+    """
     with Client(endpoint) as client, _progress() as progress:
         task = progress.add_task(f"downloading from {endpoint}", total=None)
         size_bytes = client.maintenance.snapshot(
@@ -194,9 +197,9 @@ def restore_command(*, backup: Path, data_dir: Path, bump_revision: int | None, 
 @_directory
 @click.option("--log", is_flag=True, help="Also reset the acceptor log.")
 def rebuild(*, directory: Path, log: bool) -> None:
-    """Delete the state database in DIR, so that the stopped node rebuilds it at its next start.
+    """Delete a stopped node's state database in DIR.
 
-    The node replays its acceptor log or fetches a snapshot from a peer.
+    At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot.
 
     Use --log if DIR was restored from an old copy and the peers reject the node. The node then does not vote until
     every other node has responded to it. Never reset the logs of two nodes at once.
@@ -212,10 +215,10 @@ def rebuild(*, directory: Path, log: bool) -> None:
 @_backup
 @click.option("--accept-data-loss", is_flag=True, help="Confirm that acknowledged writes may be lost. Required.")
 def recover(*, directory: Path, backup: Path, accept_data_loss: bool) -> None:
-    """Create the backup FILE from DIR after quorum is permanently lost.
+    """Create the backup FILE from DIR after losing quorum.
 
     The backup contains the state database plus the unapplied part of the acceptor log. Acknowledged writes that never
-    reached this node are lost, and unacknowledged writes may appear. Choose the most up-to-date node according to
+    reached this node are lost, and unacknowledged writes may appear. Use the most up-to-date node according to
     `kv-admin check`, then run `kv-admin restore` for every node of a new cluster.
     """
     if not accept_data_loss:

@@ -194,4 +194,4 @@ def _decode(data: dict[str, Any]) -> ClusterState:
 
 def _decode_node(data: dict[str, Any]) -> NodeState:
     process = None if data["process"] is None else Process(**data["process"])
-    return NodeState(**(data | {"command": tuple(data["command"]), "process": process}))
+    return NodeState(**{**data, "command": tuple(data["command"]), "process": process})

@@ -163,7 +163,7 @@ class SnapshotCache:
             if self._create_task is None or self._create_task.done():
                 self.clear()
                 self._create_task = asyncio.create_task(self._create(), name="snapshot")
-            # Verifying a large copy can outlast the peer's timeout. The work goes on, for the peer's next attempt.
+            # Verifying a large copy can outlast the peer's timeout. The task continues for the peer's next attempt.
             snapshot = await asyncio.shield(self._create_task)
         if self._node.corruption is not None:
             raise Quarantined

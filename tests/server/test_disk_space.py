@@ -13,23 +13,20 @@ from tests.api.fake_replica import FakeReplica
 from tests.waiting import until
 
 
-def test_only_disk_alarm_is_cleared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_disk_alarm_is_cleared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_space, "_POLL_INTERVAL_S", 0)
 
-    async def scenario() -> None:
-        replica = FakeReplica()
-        replica.apply(Entry(publish_member=PublishMember(node_id=1)))
-        monitor = DiskSpaceMonitor(tmp_path, free_min_bytes=1 << 60)
-        task = asyncio.create_task(monitor.run(replica, node_id=1, is_within_quota=True))
-        await until(replica.store.alarms)
-        monitor._free_min_bytes = 0
-        await until(lambda: not replica.store.alarms())
+    replica = FakeReplica()
+    replica.apply(Entry(publish_member=PublishMember(node_id=1)))
+    monitor = DiskSpaceMonitor(tmp_path, free_min_bytes=1 << 60)
+    task = asyncio.create_task(monitor.run(replica, node_id=1, is_within_quota=True))
+    await until(replica.store.alarms)
+    monitor._free_min_bytes = 0
+    await until(lambda: not replica.store.alarms())
 
-        replica.apply(Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)))
-        for _ in range(100):
-            await asyncio.sleep(0)  # lets the monitor poll
-        assert replica.store.alarms()
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)
-
-    asyncio.run(scenario())
+    replica.apply(Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)))
+    for _ in range(100):
+        await asyncio.sleep(0)  # lets the monitor poll
+    assert replica.store.alarms()
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)

@@ -36,26 +36,23 @@ def config(tmp_path: Path) -> Iterator[ServerConfig]:
     del base
 
 
-def test_node_publishes_itself_and_stop_is_idempotent(config: ServerConfig) -> None:
-    async def scenario() -> None:
-        server = Server(config)
-        try:
-            await server.start()
-            async with AsyncClient(str(config.listen_client), timeout=30) as client:
-                assert (await client.put("key", "value")).revision == 2
-                async with asyncio.timeout(30):
-                    while not (await client.members())[0].name:
-                        pass
-                (member,) = await client.members()
-        finally:
-            await server.stop()
-        assert (member.name, member.client_urls) == ("node1", (f"http://{config.listen_client}",))
+async def test_node_publishes_itself_and_stop_is_idempotent(config: ServerConfig) -> None:
+    server = Server(config)
+    try:
+        await server.start()
+        async with AsyncClient(str(config.listen_client), timeout=30) as client:
+            assert (await client.put("key", "value")).revision == 2
+            async with asyncio.timeout(30):
+                while not (await client.members())[0].name:
+                    pass
+            (member,) = await client.members()
+    finally:
         await server.stop()
-        assert not server.failure.done()
-        assert is_free(str(config.listen_client))
-        assert is_free(str(config.listen_peer))
-
-    asyncio.run(scenario())
+    assert (member.name, member.client_urls) == ("node1", (f"http://{config.listen_client}",))
+    await server.stop()
+    assert not server.failure.done()
+    assert is_free(str(config.listen_client))
+    assert is_free(str(config.listen_peer))
 
 
 @pytest.mark.parametrize("flag", ["--listen-client", "--listen-peer"])
@@ -73,18 +70,15 @@ def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.M
         asyncio.run(scenario())
 
 
-def test_serve_returns_on_sigterm(config: ServerConfig) -> None:
-    async def scenario() -> None:
-        task = asyncio.ensure_future(serve(config))
-        async with AsyncClient(str(config.listen_client), timeout=30) as client:
-            async with asyncio.timeout(30):
-                while not (await client.status())[0].leader:
-                    pass
-        os.kill(os.getpid(), signal.SIGTERM)
+async def test_serve_returns_on_sigterm(config: ServerConfig) -> None:
+    task = asyncio.ensure_future(serve(config))
+    async with AsyncClient(str(config.listen_client), timeout=30) as client:
         async with asyncio.timeout(30):
-            await task
-
-    asyncio.run(scenario())
+            while not (await client.status())[0].leader:
+                pass
+    os.kill(os.getpid(), signal.SIGTERM)
+    async with asyncio.timeout(30):
+        await task
 
 
 @pytest.mark.slow

@@ -34,55 +34,46 @@ async def save_snapshot(snapshotter: Snapshotter, path: Path) -> Path:
     return path
 
 
-def test_snapshot_is_consistent_under_writes(tmp_path: Path) -> None:
+async def test_snapshot_is_consistent_under_writes(tmp_path: Path) -> None:
 
-    async def scenario() -> None:
-        connection = open_state(tmp_path / "state.db")
-        store = Store(connection)
-        put_all(store, 0)
-        snapshotter = Snapshotter(tmp_path / "state.db")
-        hashes = {store.applied_end: store.state_hash}
-        for number in range(1, 6):
-            task = asyncio.ensure_future(save_snapshot(snapshotter, tmp_path / f"{number}.db"))
-            while not task.done():
-                put_all(store, number)
-                hashes[store.applied_end] = store.state_hash
-                await asyncio.wait((task,), timeout=0.005)
-            copy = open_state(await task)
-            snapshot = Store(copy)
-            assert snapshot.state_hash == hashes[snapshot.applied_end]
-            response = snapshot.range(RangeRequest(key=b"0", range_end=b"\0"))
-            assert len(response.kvs) == KEYS
-            assert len({kv.value for kv in response.kvs}) == 1
-            assert copy.execute("PRAGMA integrity_check").fetchone() == ("ok",)
-            assert copy.execute("SELECT count(*) FROM current_keys").fetchone() == (KEYS,)
-            copy.close()
-        connection.close()
-        assert not [name for name in os.listdir(tmp_path) if ".copy" in name]
-
-    asyncio.run(scenario())
+    connection = open_state(tmp_path / "state.db")
+    store = Store(connection)
+    put_all(store, 0)
+    snapshotter = Snapshotter(tmp_path / "state.db")
+    hashes = {store.applied_end: store.state_hash}
+    for number in range(1, 6):
+        task = asyncio.ensure_future(save_snapshot(snapshotter, tmp_path / f"{number}.db"))
+        while not task.done():
+            put_all(store, number)
+            hashes[store.applied_end] = store.state_hash
+            await asyncio.wait((task,), timeout=0.005)
+        copy = open_state(await task)
+        snapshot = Store(copy)
+        assert snapshot.state_hash == hashes[snapshot.applied_end]
+        response = snapshot.range(RangeRequest(key=b"0", range_end=b"\0"))
+        assert len(response.kvs) == KEYS
+        assert len({kv.value for kv in response.kvs}) == 1
+        assert copy.execute("PRAGMA integrity_check").fetchone() == ("ok",)
+        assert copy.execute("SELECT count(*) FROM current_keys").fetchone() == (KEYS,)
+        copy.close()
+    connection.close()
+    assert not [name for name in os.listdir(tmp_path) if ".copy" in name]
 
 
-def test_cancellation_removes_temporary_file(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        connection = open_state(tmp_path / "state.db")
-        put_all(Store(connection), 0)
-        snapshotter = Snapshotter(tmp_path / "state.db")
-        task = await start_task(save_snapshot(snapshotter, tmp_path / "never.db"))
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-        assert sorted(os.listdir(tmp_path)) == ["state.db", "state.db-shm", "state.db-wal"]
-        await save_snapshot(snapshotter, tmp_path / "next.db")
-        connection.close()
-
-    asyncio.run(scenario())
+async def test_cancellation_removes_temporary_file(tmp_path: Path) -> None:
+    connection = open_state(tmp_path / "state.db")
+    put_all(Store(connection), 0)
+    snapshotter = Snapshotter(tmp_path / "state.db")
+    task = await start_task(save_snapshot(snapshotter, tmp_path / "never.db"))
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert sorted(os.listdir(tmp_path)) == ["state.db", "state.db-shm", "state.db-wal"]
+    await save_snapshot(snapshotter, tmp_path / "next.db")
+    connection.close()
 
 
-def test_corrupt_database_yields_no_snapshot(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        (tmp_path / "state.db").write_bytes(b"no database" * 100)
-        with pytest.raises(StateCorrupt, match="not a database"):
-            await save_snapshot(Snapshotter(tmp_path / "state.db"), tmp_path / "never.db")
-
-    asyncio.run(scenario())
+async def test_corrupt_database_yields_no_snapshot(tmp_path: Path) -> None:
+    (tmp_path / "state.db").write_bytes(b"no database" * 100)
+    with pytest.raises(StateCorrupt, match="not a database"):
+        await save_snapshot(Snapshotter(tmp_path / "state.db"), tmp_path / "never.db")

@@ -7,7 +7,7 @@ same identity, marked as recovering; `kvstore.paxos.acceptor_recovery` then make
 import secrets
 import sqlite3
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
@@ -167,18 +167,17 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
     return index
 
 
-def read_rows(connection: sqlite3.Connection, *, anchor: Anchor, path: Path) -> Iterator[Row]:
-    """Return the unverified rows after `anchor`. Raise `UnreadableLog` if SQLite's own integrity check fails."""
+def read_rows(connection: sqlite3.Connection, *, anchor: Anchor, path: Path) -> Generator[Row, None, None]:
+    """Yield the unverified rows after `anchor`. Raise `UnreadableLog` if SQLite's own integrity check fails."""
     # A corrupt freelist goes unnoticed by reads but destroys records on the next write.
     result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
     if result != "ok":
         raise UnreadableLog(path, reason=" ".join(str(result).split()), is_corruption=True)
-    cursor = connection.execute(
+    query = (
         "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records "
-        "WHERE sequence > ? ORDER BY sequence",
-        (anchor.sequence,),
+        "WHERE sequence > ? ORDER BY sequence"
     )
-    return map(Row._make, cursor)
+    yield from map(Row._make, connection.execute(query, (anchor.sequence,)))
 
 
 # Reset

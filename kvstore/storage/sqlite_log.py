@@ -91,6 +91,7 @@ class SqliteAcceptorLog:
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity(meta.identity, mark)
                 rows = read_rows(connection, anchor=meta.anchor, path=data.database)
+                undo.callback(rows.close)  # An unfinished cursor keeps the database locked after the connection closes.
                 index = verify_log(rows, anchor=meta.anchor, mark=mark)
                 high_water = HighWaterFile(data.high_water)
                 undo.callback(high_water.close)

@@ -148,6 +148,17 @@ def test_recovery_state_survives_restart_and_truncation(directory: Path) -> None
     log.close()
 
 
+def test_reset_keeps_readable_metadata(directory: Path) -> None:
+    """Startup resets the log while the error is still referenced, which must not keep the database locked."""
+    corrupt_record(directory)
+    with pytest.raises(StorageError) as caught:
+        open_sqlite(directory)
+    assert reset_log(directory, node_id=NODE_ID), caught.value
+    log = open_sqlite(directory)
+    assert log.cluster_info is not None
+    log.close()
+
+
 def test_reset_keeps_old_database(directory: Path) -> None:
     content = (directory / "acceptor.db").read_bytes()
     assert reset_log(directory, node_id=NODE_ID)

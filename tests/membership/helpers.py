@@ -1,4 +1,4 @@
-"""Formations and those who were told of each other, for the stories of forming."""
+"""Builders for the cluster bootstrap tests."""
 
 import hashlib
 
@@ -14,14 +14,14 @@ def peers(*node_ids: int) -> dict[NodeId, str]:
     return {NodeId(node_id): address(node_id) for node_id in node_ids}
 
 
-def birth(name: object) -> bytes:
+def make_storage_id(name: object) -> bytes:
     return hashlib.sha256(str(name).encode()).digest()[:16]
 
 
-def fresh(node_id: int, told: dict[NodeId, str], born: object = None) -> ClusterBootstrap:
-    return ClusterBootstrap(node_id=NodeId(node_id), storage_id=birth(born or node_id), peers=told)
+def new_node(node_id: int, addresses: dict[NodeId, str], disk: object = None) -> ClusterBootstrap:
+    return ClusterBootstrap(node_id=NodeId(node_id), storage_id=make_storage_id(disk or node_id), peers=addresses)
 
 
-def reason(formation: ClusterBootstrap) -> str:
-    assert isinstance(formation.outcome, BootstrapFailure), formation.outcome
-    return formation.outcome.reason
+def failure_reason(bootstrap: ClusterBootstrap) -> str:
+    assert isinstance(bootstrap.outcome, BootstrapFailure), bootstrap.outcome
+    return bootstrap.outcome.reason

@@ -1,4 +1,4 @@
-"""A world in which hellos are lost or late, nodes restart and disks are wiped: one cluster forms, at most."""
+"""Randomized cluster bootstrap with message loss, reordering, restarts and wiped disks."""
 
 from dataclasses import dataclass, field
 from random import Random
@@ -9,106 +9,105 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity, HelloQuery, derive_cluster_id
 from kvstore.paxos.types import NodeId
-from tests.membership.helpers import birth, peers, reason
+from tests.membership.helpers import failure_reason, make_storage_id, peers
 from tests.transport.messages import EXAMPLES
 
 
 @dataclass
 class Disk:
     storage_id: bytes
-    formed: ClusterIdentity | None = None
+    identity: ClusterIdentity | None = None
 
 
 @dataclass
 class World:
-    """``questions`` and ``answers`` are under way: (asker's process, answerer's id, ...), delivered in any order."""
+    """Nodes and the messages in flight between them. Each message starts with (calling process, callee id)."""
 
     rng: Random
     size: int
     disks: dict[NodeId, Disk] = field(default_factory=dict)
     running: dict[NodeId, ClusterBootstrap] = field(default_factory=dict)
-    questions: list[tuple[ClusterBootstrap, NodeId, HelloQuery]] = field(default_factory=list)
-    answers: list[tuple[ClusterBootstrap, NodeId, HelloQuery, pb.HelloReply]] = field(default_factory=list)
-    births: int = 0
+    requests: list[tuple[ClusterBootstrap, NodeId, HelloQuery]] = field(default_factory=list)
+    replies: list[tuple[ClusterBootstrap, NodeId, HelloQuery, pb.HelloReply]] = field(default_factory=list)
+    disks_created: int = 0
 
     def __post_init__(self) -> None:
         for node_id in peers(*range(1, self.size + 1)):
             self.wipe(node_id)
 
     def wipe(self, node_id: NodeId) -> None:
-        self.births += 1
-        self.disks[node_id] = Disk(birth(self.births))
+        self.disks_created += 1
+        self.disks[node_id] = Disk(make_storage_id(self.disks_created))
         self.restart(node_id)
 
     def restart(self, node_id: NodeId) -> None:
         disk = self.disks[node_id]
-        told = peers(*range(1, self.size + 1))
+        addresses = peers(*range(1, self.size + 1))
         self.running[node_id] = ClusterBootstrap(
-            node_id=node_id, storage_id=disk.storage_id, peers=told, identity=disk.formed
+            node_id=node_id, storage_id=disk.storage_id, peers=addresses, identity=disk.identity
         )
 
-    def ask(self, node_id: NodeId, chance: float = 1.0) -> None:
-        asker = self.running[node_id]
-        self.questions += [(asker, other, asker.make_query()) for other in asker.others if self.rng.random() < chance]
+    def send_queries(self, node_id: NodeId, chance: float = 1.0) -> None:
+        caller = self.running[node_id]
+        self.requests += [(caller, other, caller.make_query()) for other in caller.others if self.rng.random() < chance]
 
-    def answer(self) -> None:
-        asker, node_id, question = self.questions.pop(self.rng.randrange(len(self.questions)))
-        self.answers.append((asker, node_id, question, self.running[node_id].handle_hello(question.request)))
+    def deliver_request(self) -> None:
+        caller, node_id, query = self.requests.pop(self.rng.randrange(len(self.requests)))
+        self.replies.append((caller, node_id, query, self.running[node_id].handle_hello(query.request)))
 
-    def hear(self) -> None:
-        asker, node_id, question, reply = self.answers.pop(self.rng.randrange(len(self.answers)))
-        if self.running[asker.node_id] is asker:  # else its process is gone
-            asker.on_reply(node_id, question, reply)
+    def deliver_reply(self) -> None:
+        caller, node_id, query, reply = self.replies.pop(self.rng.randrange(len(self.replies)))
+        if self.running[caller.node_id] is caller:  # otherwise the process has restarted
+            caller.on_reply(node_id, query, reply)
 
     def store(self, node_id: NodeId) -> None:
         running, disk = self.running[node_id], self.disks[node_id]
-        if isinstance(running.outcome, ClusterIdentity) and disk.formed is None:
-            disk.formed = running.outcome
+        if isinstance(running.outcome, ClusterIdentity) and disk.identity is None:
+            disk.identity = running.outcome
             running.on_persisted(running.outcome)
 
     def step(self, *, wipes: bool) -> None:
         node_id = NodeId(self.rng.randint(1, self.size))
-        weights = {"ask": 8, "answer": 18, "hear": 18, "store": 2, "lose": 2, "restart": 1, "wipe": 1}
+        weights = {"query": 8, "request": 18, "reply": 18, "store": 2, "lose": 2, "restart": 1, "wipe": 1}
         match self.rng.choices(list(weights), list(weights.values()))[0]:
-            case "ask":
-                self.ask(node_id, chance=0.7)
-            case "answer" if self.questions:
-                self.answer()
-            case "hear" if self.answers:
-                self.hear()
+            case "query":
+                self.send_queries(node_id, chance=0.7)
+            case "request" if self.requests:
+                self.deliver_request()
+            case "reply" if self.replies:
+                self.deliver_reply()
             case "store":
                 self.store(node_id)
             case "lose":
-                under_way = self.rng.choice((self.questions, self.answers))
-                if under_way:
-                    under_way.pop(self.rng.randrange(len(under_way)))
+                in_flight = self.rng.choice((self.requests, self.replies))
+                if in_flight:
+                    in_flight.pop(self.rng.randrange(len(in_flight)))
             case "restart":
                 self.restart(node_id)
             case "wipe" if wipes:
                 self.wipe(node_id)
 
     def settle(self) -> None:
-        """From here on nothing is lost and everybody goes on asking."""
+        """Let all nodes poll each other without faults."""
         for _ in range(6):
             for node_id in self.running:
-                self.ask(node_id)
-            while self.questions:
-                self.answer()
-            while self.answers:
-                self.hear()
+                self.send_queries(node_id)
+            while self.requests:
+                self.deliver_request()
+            while self.replies:
+                self.deliver_reply()
             for node_id in self.running:
                 self.store(node_id)
 
     def clusters(self) -> set[bytes]:
-        stored = [disk.formed for disk in self.disks.values() if disk.formed]
+        stored = [disk.identity for disk in self.disks.values() if disk.identity]
         decided = [node.outcome for node in self.running.values() if isinstance(node.outcome, ClusterIdentity)]
-        return {formed.cluster_id for formed in stored + decided}
+        return {identity.cluster_id for identity in stored + decided}
 
 
 @EXAMPLES
 @given(seed=st.integers(0, 2**32), size=st.integers(1, 5))
-def test_whatever_is_lost_or_restarted_one_cluster_forms(seed: int, size: int) -> None:
-    """No two nodes ever form differently, and once the network is calm all have formed with what is on the disks."""
+def test_bootstrap_completes_despite_loss_and_restarts(seed: int, size: int) -> None:
     world = World(Random(seed), size)
 
     for _ in range(150):
@@ -116,21 +115,17 @@ def test_whatever_is_lost_or_restarted_one_cluster_forms(seed: int, size: int) -
         assert len(world.clusters()) <= 1
     world.settle()
 
-    births = {node_id: disk.storage_id for node_id, disk in world.disks.items()}
-    formed = ClusterIdentity(derive_cluster_id(births), births)
-    assert [disk.formed for disk in world.disks.values()] == [formed] * size
-    assert [node.outcome for node in world.running.values()] == [formed] * size
+    storage_ids = {node_id: disk.storage_id for node_id, disk in world.disks.items()}
+    identity = ClusterIdentity(derive_cluster_id(storage_ids), storage_ids)
+    assert [disk.identity for disk in world.disks.values()] == [identity] * size
+    assert [node.outcome for node in world.running.values()] == [identity] * size
 
 
 @EXAMPLES
 @given(seed=st.integers(0, 2**32), size=st.integers(2, 4))
-def test_even_when_disks_are_wiped_no_second_cluster_forms(seed: int, size: int) -> None:
-    """Of all that is on the disks and decided in processes at any moment, there is one cluster at most.
-
-    A wiped node that the others formed with is told so; it never gets in under its new birth id.
-    """
+def test_wiped_disks_never_cause_a_second_cluster(seed: int, size: int) -> None:
     rng = Random(seed)
-    for _ in range(4):  # most of what happens happens while a cluster forms
+    for _ in range(4):  # several short runs, because the races occur before the first node finishes
         world = World(rng, size)
         for _ in range(80):
             world.step(wipes=True)
@@ -140,6 +135,6 @@ def test_even_when_disks_are_wiped_no_second_cluster_forms(seed: int, size: int)
         assert len(world.clusters()) <= 1
         for node_id, disk in world.disks.items():
             for other in world.disks.values():
-                if other.formed is not None and other.formed.storage_ids[node_id] != disk.storage_id:
-                    assert disk.formed is None
-                    assert "was wiped or replaced" in reason(world.running[node_id])
+                if other.identity is not None and other.identity.storage_ids[node_id] != disk.storage_id:
+                    assert disk.identity is None
+                    assert "was wiped or replaced" in failure_reason(world.running[node_id])

@@ -1,4 +1,4 @@
-"""A scripted facade over the simulator's nodes: the test decides when turns run, messages arrive and time passes.
+"""A scripted facade over the simulator's nodes: the test controls iterations, message delivery and time.
 
 Start-up, the step loop, the disks and the invariant checkers are the simulator's. Its scheduler is used only as a clock
 and never run, so nothing happens unless the test asks for it.
@@ -11,14 +11,14 @@ from random import Random
 from typing import assert_never, cast
 from unittest.mock import Mock
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
 from kvstore.paxos.effects import LeadershipChanged, Role
-from kvstore.paxos.messages import Message
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
+from kvstore.paxos.messages import Accept, Message
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Payload
 from kvstore.replica.config import ReplicaConfig
-from kvstore.replica.messages import ReplicaMessage
+from kvstore.replica.messages import Forward, ReplicaMessage
 from kvstore.replica.steps import (
     ClientResponse,
     LeadershipStep,
@@ -43,11 +43,10 @@ from kvstore.sim.engine.node import ProcessSettings
 from kvstore.sim.engine.process import Process
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import Result
 from kvstore.state.validation import Limits
 from kvstore.storage.memory_log import MemoryAcceptorLog
-
-__all__ = ["Cluster", "Member", "Wire", "of_session", "put"]
 
 RETRY_S = 0.3
 
@@ -56,15 +55,14 @@ def put(key: str, value: str = "") -> Entry:
     return Entry(put=PutRequest(key=key.encode(), value=value.encode()))
 
 
-def of_session(session: int, sequence: int, key: str, value: str = "") -> Entry:
-    """A put that a client with a session sends."""
+def session_put(session: int, sequence: int, key: str, value: str = "") -> Entry:
     entry = put(key, value)
     entry.session, entry.sequence = session, sequence
     return entry
 
 
 @dataclass(frozen=True, slots=True)
-class Wire:
+class Packet:
     sender: NodeId
     to: NodeId
     message: Message | ReplicaMessage
@@ -76,7 +74,7 @@ class _SharedClock(Clock):
 
 
 class Member(Process):
-    """A simulated node that records its steps, and the answers given since its last start."""
+    """A simulated node that records its steps, and the responses since its last start."""
 
     def __init__(self, node_id: NodeId, cluster: "Cluster") -> None:
         rng, trace = Random(cluster.rng.random()), Trace()
@@ -85,13 +83,13 @@ class Member(Process):
         super().__init__(
             node_id,
             settings=cluster.settings,
-            initial=cluster.first,
+            initial=cluster.initial_configuration,
             scheduler=cluster.scheduler,
             network=cast("Network", cluster),
             disk=SimulatedDisk(
                 node_id,
                 alpha=cluster.settings.paxos.alpha,
-                peers={peer: f"node{peer}:2380" for peer in cluster.first.voters},
+                peers={peer: f"node{peer}:2380" for peer in cluster.initial_configuration.voters},
                 scheduler=self._disk_events,
                 rng=rng,
                 trace=trace,
@@ -107,75 +105,74 @@ class Member(Process):
             fetch_snapshot=lambda _to, source: self.receive_snapshot(source, cluster[source].committed_state()),
         )
         self.clock = _SharedClock(cluster.scheduler)
-        self.leaderships: list[LeadershipChanged] = []
-        self.turns: list[list[Step]] = []
-        """The steps of each turn that had any."""
+        self.leadership_changes: list[LeadershipChanged] = []
+        self.iterations: list[list[Step]] = []
+        """The steps of each iteration that had any."""
 
     def start(self) -> None:
         self.results: dict[int, Result] = {}
-        """Results of writes without a session, by ticket."""
-        self.undone: dict[int, WriteOutcome] = {}
-        self.allowed: dict[int, int] = {}
-        """The applied end at which each read was allowed, by ticket."""
-        self.left_s: dict[int, Mapping[int, int]] = {}
-        """Remaining lease TTLs, by ticket."""
-        self.opened: dict[int, int] = {}
+        """Results of sessionless writes, by request id."""
+        self.failures: dict[int, WriteOutcome] = {}
+        self.allowed_reads: dict[int, int] = {}
+        """The applied end at which each read was allowed, by request id."""
+        self.lease_ttls: dict[int, Mapping[int, int]] = {}
+        """Remaining lease TTLs, by request id."""
+        self.opened_sessions: dict[int, int] = {}
         """Sessions opened through this node, by request number."""
-        self.answers: dict[tuple[int, int], list[Result]] = {}
+        self.session_results: dict[tuple[int, int], list[Result]] = {}
         """Results for attached sessions, by (session, sequence)."""
-        self.fenced: list[StateQuarantined] = []
+        self.quarantine_steps: list[StateQuarantined] = []
         super().start()
 
-    def turn(self, *, stalled: bool) -> list[Step]:
-        """Run one turn and return its steps. Disk writes complete at once unless the disk is `stalled`."""
-        self.turns.append([])
+    def iterate(self, *, stalled: bool) -> list[Step]:
+        """Run one iteration and return its steps. Disk writes complete at once unless the disk is `stalled`."""
+        self.iterations.append([])
         while not stalled and self._disk_events.step():
             pass
         self._current.run_iteration(inline_commits=not stalled)
         while not stalled and self._disk_events.step():
             pass
-        return self.turns[-1] or self.turns.pop()
+        return self.iterations[-1] or self.iterations.pop()
 
     def observe(self, step: Step) -> None:
-        self.turns[-1].append(step)
+        self.iterations[-1].append(step)
 
     def intercept(self, step: Step, /) -> bool:
         self.observe(step)
         match step:
-            case Respond(answers):
-                for answer in answers:
-                    self._note(answer)
+            case Respond(responses):
+                for response in responses:
+                    self._record(response)
             case LeadershipStep(change):
-                self.leaderships.append(change)
+                self.leadership_changes.append(change)
             case StateQuarantined():
-                self.fenced.append(step)
+                self.quarantine_steps.append(step)
             case _:
                 return False
         return True
 
-    def _note(self, answer: ClientResponse) -> None:
-        """Reads and writes have tickets of their own; each is answered once. So is a request that a node was given."""
-        match answer:
-            case WriteApplied(ticket, result):
-                assert ticket not in self.results | self.undone, f"{answer} is a second answer"
-                self.results[ticket] = result
-            case WriteFailed(ticket, why):
-                assert ticket not in self.results | self.undone, f"{answer} is a second answer"
-                self.undone[ticket] = why
-            case ReadAllowed(ticket):
-                assert ticket not in self.allowed, f"{answer} is a second answer"
-                self.allowed[ticket] = self.store.applied_end
-            case LeaseTtlResult(ticket, left_s):
-                assert ticket not in self.left_s, f"{answer} is a second answer"
-                self.left_s[ticket] = left_s
+    def _record(self, response: ClientResponse) -> None:
+        match response:
+            case WriteApplied(request_id, result):
+                assert request_id not in self.results | self.failures, "duplicate response"
+                self.results[request_id] = result
+            case WriteFailed(request_id, outcome):
+                assert request_id not in self.results | self.failures, "duplicate response"
+                self.failures[request_id] = outcome
+            case ReadAllowed(request_id):
+                assert request_id not in self.allowed_reads, "duplicate response"
+                self.allowed_reads[request_id] = self.store.applied_end
+            case LeaseTtlResult(request_id, remaining_s):
+                assert request_id not in self.lease_ttls, "duplicate response"
+                self.lease_ttls[request_id] = remaining_s
             case SessionReady(number, session):
-                assert number not in self.opened, f"{answer} is a second answer"
-                self.opened[number] = session
-            case SessionResults(session, answers):
-                for sequence, result in answers:
-                    self.answers.setdefault((session, sequence), []).append(result)
+                assert number not in self.opened_sessions, "duplicate response"
+                self.opened_sessions[number] = session
+            case SessionResults(session, results):
+                for sequence, result in results:
+                    self.session_results.setdefault((session, sequence), []).append(result)
             case _:
-                assert_never(answer)
+                assert_never(response)
 
     @property
     def log(self) -> MemoryAcceptorLog:
@@ -186,19 +183,18 @@ class Member(Process):
         return self.state_file.connection
 
     @property
-    def unanswered(self) -> int:
-        """Writes that clients of this node wait for: what they take of the room that there is."""
+    def pending_writes(self) -> int:
         return self.replica.writes._pending_max - self.replica.writes.capacity
 
     def value(self, key: str) -> str | None:
-        """As the local state has it."""
-        found = self.store.range(RangeRequest(key=key.encode())).kvs
-        return found[0].value.decode() if found else None
+        """Return the value of `key` in the local state."""
+        kvs = self.store.range(RangeRequest(key=key.encode())).kvs
+        return kvs[0].value.decode() if kvs else None
 
     def times_put(self, key: str) -> int:
-        """How often the local state has seen a put of ``key``, which is never deleted."""
-        found = self.store.range(RangeRequest(key=key.encode())).kvs
-        return found[0].version if found else 0
+        """Return how many puts of `key` this node has applied, assuming that it was never deleted."""
+        kvs = self.store.range(RangeRequest(key=key.encode())).kvs
+        return kvs[0].version if kvs else 0
 
 
 class Cluster:
@@ -208,38 +204,38 @@ class Cluster:
         *,
         seed: int = 0,
         paxos: dict[str, float] | None = None,
-        answers_max: int = 64,
+        session_window: int = 64,
         check_state: bool = True,
         **limits: object,
     ) -> None:
-        """``limits`` go to every node's ReplicaConfig, ``paxos`` to its PaxosConfig, ``answers_max`` to its state.
+        """Start `size` nodes. `limits` and `paxos` override fields of `ReplicaConfig` and `PaxosConfig`.
 
-        Tests that corrupt a state on purpose turn the state checker off with ``check_state``.
+        Tests that corrupt a state on purpose disable the state checker with `check_state`.
         """
         self.rng = Random(seed)
         self.scheduler = Scheduler()
-        self.wires: list[Wire] = []
-        self.held: list[Wire] = []
-        self.holds: Callable[[Wire], bool] = lambda _: False
-        """Which messages wait in ``held`` until ``release``."""
-        self.cut: set[tuple[NodeId, NodeId]] = set()
+        self.in_flight: list[Packet] = []
+        self.held: list[Packet] = []
+        self.hold_if: Callable[[Packet], bool] = lambda _: False
+        """Selects the messages to delay in `held` until `release`."""
+        self.blocked_links: set[tuple[NodeId, NodeId]] = set()
         self.stalled: set[NodeId] = set()
-        """Nodes whose disks take their time."""
-        self.sent: list[Wire] = []
-        """Every message that ever left a node."""
+        """Nodes whose disk writes do not complete."""
+        self.sent: list[Packet] = []
+        """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
-        self.first = Configuration(1, nodes)
+        self.initial_configuration = Configuration(1, nodes)
         core = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
         self.settings = ProcessSettings(
             paxos=core,
             replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
-            limits=Limits(responses_per_session_max=answers_max),
+            limits=Limits(responses_per_session_max=session_window),
             inline_commits=False,
         )
         self.consensus = ConsensusChecker(
             InvariantTracker(),
             nodes,
-            self.first,
+            self.initial_configuration,
             alpha=core.alpha,
             inflight_slots_max=core.inflight_slots_max,
             elapsed_s=lambda _: self.now,
@@ -259,7 +255,7 @@ class Cluster:
     def __getitem__(self, node_id: int) -> Member:
         return self.members[NodeId(node_id)]
 
-    # What can happen
+    # Events
 
     def start(self, node_id: int) -> None:
         member, others = self[node_id], self.up
@@ -276,54 +272,51 @@ class Cluster:
         if state is not None:
             member.state_file.overwrite(state)
 
-    def copy_of_state(self, node_id: int) -> bytes:
-        return self[node_id].committed_state()
-
     def isolate(self, node_id: int) -> None:
         for other in self.members:
             if other != node_id:
-                self.cut |= {(NodeId(node_id), other), (other, NodeId(node_id))}
+                self.blocked_links |= {(NodeId(node_id), other), (other, NodeId(node_id))}
 
     def heal(self) -> None:
-        self.cut.clear()
+        self.blocked_links.clear()
 
     def release(self) -> None:
-        """What was held goes on, in its order; nothing more is held."""
-        self.holds = lambda _: False
-        self.wires, self.held = self.held + self.wires, []
+        """Put the held messages back in flight, in order, and stop holding."""
+        self.hold_if = lambda _: False
+        self.in_flight, self.held = self.held + self.in_flight, []
 
-    def turn(self, node_id: int) -> list[Step]:
-        """Commits that have ended meanwhile are reported, and one turn runs."""
-        return self[node_id].turn(stalled=node_id in self.stalled)
+    def iterate(self, node_id: int) -> list[Step]:
+        """Report completed commits to a node and run one iteration."""
+        return self[node_id].iterate(stalled=node_id in self.stalled)
 
     def deliver(self) -> bool:
-        """The oldest message arrives, or is lost on a cut link or at a node that is down. False: there is none."""
-        if not self.wires:
+        """Deliver, hold or drop the oldest message in flight. Return False if there is none."""
+        if not self.in_flight:
             return False
-        wire = self.wires.pop(0)
-        if self.holds(wire):
-            self.held.append(wire)
-        elif (wire.sender, wire.to) not in self.cut and self.members[wire.to].is_up:
-            self.receive(wire)
+        packet = self.in_flight.pop(0)
+        if self.hold_if(packet):
+            self.held.append(packet)
+        elif (packet.sender, packet.to) not in self.blocked_links and self.members[packet.to].is_up:
+            self.receive(packet)
         return True
 
-    def receive(self, wire: Wire) -> None:
-        """Hand a message to its receiver now, whatever is held or cut."""
-        self.consensus.on_receive(wire.to, wire.sender, wire.message)
-        self[wire.to].replica.receive(wire.sender, wire.message, self.now)
+    def receive(self, packet: Packet) -> None:
+        """Deliver a message now, ignoring holds and partitions."""
+        self.consensus.on_receive(packet.to, packet.sender, packet.message)
+        self[packet.to].replica.receive(packet.sender, packet.message, self.now)
 
     # The network interface that the simulator's nodes call
 
     def send(self, sender: NodeId, to: NodeId, message: Message | ReplicaMessage, **_: object) -> None:
         assert to != sender
-        self.wires.append(Wire(sender, to, message))
-        self.sent.append(self.wires[-1])
+        self.in_flight.append(Packet(sender, to, message))
+        self.sent.append(self.in_flight[-1])
 
     def reconnect(self) -> None:
         """Do nothing: `start` connects a node at once."""
 
     def process_ended(self, node_id: NodeId, **_: object) -> None:
-        self.wires = [wire for wire in self.wires if node_id not in (wire.sender, wire.to)]
+        self.in_flight = [packet for packet in self.in_flight if node_id not in (packet.sender, packet.to)]
         for other in self.up:
             other.replica.link_lost(node_id, self.now)
 
@@ -338,18 +331,18 @@ class Cluster:
         return [member for member in self.members.values() if member.is_up]
 
     def settle(self) -> None:
-        """Messages arrive and turns run until nothing moves; time stands still."""
+        """Deliver messages and run iterations until the cluster is idle, without advancing time."""
         for _ in range(10_000):
             while self.deliver():
                 pass
-            moved = False
+            progressed = False
             for member in self.up:
-                has_news = bool(member.disk.pending) and member.node_id not in self.stalled
-                steps = self.turn(member.node_id)
-                moved = moved or has_news or bool(steps) or member.replica.next_deadline() <= self.now
-            if not moved and not self.wires:
+                has_commits = bool(member.disk.pending) and member.node_id not in self.stalled
+                steps = self.iterate(member.node_id)
+                progressed = progressed or has_commits or bool(steps) or member.replica.next_deadline() <= self.now
+            if not progressed and not self.in_flight:
                 return
-        raise AssertionError(f"still busy: {self.wires[:5]}")
+        raise AssertionError(f"still busy: {self.in_flight[:5]}")
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
@@ -360,22 +353,22 @@ class Cluster:
             self.settle()
 
     def run_until(self, done: Callable[[], bool], *, within_s: float = 10.0) -> None:
-        begun = self.now
+        started_at = self.now
         self.settle()
         while not done():
-            assert self.now - begun < within_s, f"not within {within_s} s"
+            assert self.now - started_at < within_s, f"not within {within_s} s"
             self.run(0.02)
 
-    # What a story looks at
+    # Set-up and inspection
 
     def leader(self) -> Member:
-        """The leader of the highest ballot."""
+        """Return the leader with the highest ballot."""
         leaders = [member for member in self.up if member.replica.status().role is Role.LEADER]
-        assert leaders, "nobody leads"
+        assert leaders, "no leader"
         return max(leaders, key=lambda member: member.replica.status().ballot)
 
     def elect(self) -> tuple[Member, ...]:
-        """Lets a cluster in which nobody leads find a leader: the leader first, then the others, who follow it."""
+        """Wait for an election, and return the leader followed by the other members."""
         self.run_until(lambda: all(member.replica.status().leader for member in self.up))
         self.run(0.2)
         leader = self.leader()
@@ -383,32 +376,56 @@ class Cluster:
         return (leader, *(member for member in self.up if member is not leader))
 
     def ready(self) -> tuple[Member, ...]:
-        """``elect``, and the session of writes without one is open on every node."""
+        """Do the same as `elect`, and also open every member's node session."""
         members = self.elect()
         for member in members:
             self.write(member, put("first"))
-        self.run_until(self.agreed)
+        self.run_until(self.converged)
         return members
 
     def open_session(self, member: Member) -> int:
-        """A new session, attached to ``member``."""
+        """Open a client session and attach it to `member`."""
         number = member.replica.writes.open_session()
-        self.run_until(lambda: number in member.opened)
-        member.replica.writes.attach(member.opened[number])
-        return member.opened[number]
+        self.run_until(lambda: number in member.opened_sessions)
+        member.replica.writes.attach(member.opened_sessions[number])
+        return member.opened_sessions[number]
 
     def write(self, member: Member, entry: Entry) -> Result:
-        """Of a client without a session, until it is answered."""
-        ticket = member.replica.write(entry)
-        self.run_until(lambda: ticket in member.results)
-        return member.results[ticket]
+        """Run a sessionless write to completion."""
+        request_id = member.replica.write(entry)
+        self.run_until(lambda: request_id in member.results)
+        return member.results[request_id]
 
-    def messages(self, kind: type) -> list[Wire]:
-        """Every message of ``kind`` that ever left a node."""
-        return [wire for wire in self.sent if isinstance(wire.message, kind)]
+    def messages(self, kind: type) -> list[Packet]:
+        """Return all messages of this type sent so far."""
+        return [packet for packet in self.sent if isinstance(packet.message, kind)]
 
-    def agreed(self) -> bool:
-        """All replicas that run have applied the same slots, and hold the same state."""
+    def converged(self) -> bool:
+        """Return whether all running replicas have the same applied index and state hash."""
         ends = {member.store.applied_end for member in self.up}
         hashes = {member.store.state_hash for member in self.up}
         return len(ends) == 1 and len(hashes) == 1
+
+
+def proposed_batches(cluster: Cluster) -> list[CommandBatch]:
+    """Return the distinct batches sent in Accept messages."""
+    values = {p.message.value.data: None for p in cluster.messages(Accept) if isinstance(p.message.value, Payload)}
+    return [CommandBatch.FromString(data) for data in values]
+
+
+def times_proposed(cluster: Cluster, key: str) -> int:
+    return sum(_count_puts(batch, key) for batch in proposed_batches(cluster))
+
+
+def forwards_of(cluster: Cluster, key: str) -> list[Packet]:
+    return [packet for packet in cluster.messages(Forward) if _count_puts(packet.message.batch, key)]
+
+
+def lose_forwards(cluster: Cluster, member: Member) -> None:
+    """Let `member` forward its queued writes, and drop those messages."""
+    cluster.iterate(member.node_id)
+    cluster.in_flight = [packet for packet in cluster.in_flight if not isinstance(packet.message, Forward)]
+
+
+def _count_puts(batch: CommandBatch, key: str) -> int:
+    return sum(entry.put.key == key.encode() for entry in expand_entries(batch.entries))

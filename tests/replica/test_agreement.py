@@ -1,4 +1,4 @@
-"""A replica whose state is not that of the others finds out, and answers nobody until it has a right one."""
+"""The state hash corruption check, quarantine and the CORRUPT alarm."""
 
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember
@@ -15,23 +15,23 @@ END = Slot(CHECK_INTERVAL_SLOTS)
 VOTERS = tuple(map(NodeId, (1, 2, 3)))
 
 
-def told(digest: bytes, *, version: int = 1, begun_at: int = 0) -> StateDigest:
-    return StateDigest(END, digest, version, Slot(begun_at))
+def make_digest(digest: bytes, *, version: int = 1, start_slot: int = 0) -> StateDigest:
+    return StateDigest(END, digest, version, Slot(start_slot))
 
 
-def hearing(**digests: bytes) -> DigestTable:
-    """Node 1, whose own hash is ``one``, hears those of the others."""
-    agreement = DigestTable()
+def make_table(**digests: bytes) -> DigestTable:
+    """Return the table of node 1, given each node's hash."""
+    table = DigestTable()
     for name, node_id in (("two", 2), ("three", 3), ("four", 4)):
         if name in digests:
-            agreement.add_remote(NodeId(node_id), told(digests[name]))
-    agreement.add_local(told(digests["one"]))
-    return agreement
+            table.add_remote(NodeId(node_id), make_digest(digests[name]))
+    table.add_local(make_digest(digests["one"]))
+    return table
 
 
-def test_a_majority_outvotes_one() -> None:
-    found = hearing(one=b"\1", two=b"\2", three=b"\2").find_mismatch(VOTERS)
-    assert found == "at slot 1000 its hash is 01, and 02 with a majority"
+def test_majority_with_another_hash_is_a_mismatch() -> None:
+    mismatch = make_table(one=b"\1", two=b"\2", three=b"\2").find_mismatch(VOTERS)
+    assert mismatch == "state hash mismatch at slot 1000: local 01, majority 02"
 
 
 @pytest.mark.parametrize(
@@ -42,130 +42,118 @@ def test_a_majority_outvotes_one() -> None:
         {"one": b"\1", "two": b"\2", "three": b"\3"},
         {"one": b"\1", "two": b"\2", "four": b"\2"},
     ],
-    ids=["it is in the majority", "one other is none", "nobody has one", "who does not vote does not count"],
+    ids=["in the majority", "one peer differs", "all differ", "non-voter"],
 )
-def test_without_a_majority_against_it_a_replica_goes_on(digests: dict[str, bytes]) -> None:
-    assert hearing(**digests).find_mismatch(VOTERS) is None
+def test_no_mismatch_without_opposing_majority(digests: dict[str, bytes]) -> None:
+    assert make_table(**digests).find_mismatch(VOTERS) is None
 
 
-def test_where_nobody_has_a_majority_all_have_to_have_told() -> None:
-    """Who is silent may settle it."""
-    assert hearing(one=b"\1", two=b"\2", three=b"\3").find_split(VOTERS) == END
-    assert hearing(one=b"\1", two=b"\2").find_split(VOTERS) is None
-    assert hearing(one=b"\1", two=b"\1", three=b"\3").find_split(VOTERS) is None
-    assert hearing(one=b"\1", two=b"\2").find_split(VOTERS[:2]) == END
+def test_split_needs_hashes_from_all_voters() -> None:
+    assert make_table(one=b"\1", two=b"\2", three=b"\3").find_split(VOTERS) == END
+    assert make_table(one=b"\1", two=b"\2").find_split(VOTERS) is None
+    assert make_table(one=b"\1", two=b"\1", three=b"\3").find_split(VOTERS) is None
+    assert make_table(one=b"\1", two=b"\2").find_split(VOTERS[:2]) == END
 
 
-@pytest.mark.parametrize("others", [{"version": 2}, {"begun_at": 500}], ids=["another version", "another beginning"])
-def test_in_a_rolling_upgrade_nobody_is_outvoted(others: dict[str, int]) -> None:
-    """What two hashes cannot say of each other is no reason to stop, nor to raise an alarm."""
-    agreement = DigestTable()
-    agreement.add_local(told(b"\1"))
+@pytest.mark.parametrize("others", [{"version": 2}, {"start_slot": 500}], ids=["version", "start slot"])
+def test_incomparable_hashes_are_ignored(others: dict[str, int]) -> None:
+    table = DigestTable()
+    table.add_local(make_digest(b"\1"))
     for voter in VOTERS[1:]:
-        agreement.add_remote(voter, told(b"\2", **others))
-    assert agreement.find_mismatch(VOTERS) is None
-    assert agreement.find_split(VOTERS) is None
+        table.add_remote(voter, make_digest(b"\2", **others))
+    assert table.find_mismatch(VOTERS) is None
+    assert table.find_split(VOTERS) is None
 
 
 @pytest.fixture
-def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replicas compare at every tenth slot."""
+def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.replica.corruption.CHECK_INTERVAL_SLOTS", 10)
 
 
-def published(**limits: object) -> tuple[Cluster, Member, Member, Member]:
-    """A cluster whose members have names, since only those have alarms; the leader comes first."""
+def published_cluster(**limits: object) -> tuple[Cluster, Member, Member, Member]:
+    """Return a cluster and its members, leader first. Only published members can have alarms."""
     cluster = Cluster(check_state=False, **limits)  # type: ignore[arg-type]
     leader, second, third = cluster.ready()
     for member in (leader, second, third):
         cluster.write(leader, Entry(publish_member=PublishMember(node_id=member.node_id, name="a node")))
-    cluster.run_until(cluster.agreed)
+    cluster.run_until(cluster.converged)
     return cluster, leader, second, third
 
 
-def flip(member: Member, bit: bytes = b"flipped") -> None:
-    """The state has something that nobody wrote."""
+def corrupt_hash(member: Member, bit: bytes = b"flipped") -> None:
     member.store.begin()
     member.store._hash.add_event("a bit", bit)
     list(member.store._hash.end_slot(0, lambda _ids: ()))
     member.store.end_iteration()
 
 
-def work(cluster: Cluster, through: Member, *, puts: int = 20) -> None:
-    """They are answered, each of them."""
+def assert_puts_succeed(cluster: Cluster, member: Member, *, puts: int = 20) -> None:
     for number in range(puts):
-        answer = cluster.write(through, put("key", str(number)))
-        assert isinstance(answer, PutResponse), answer
+        result = cluster.write(member, put("key", str(number)))
+        assert isinstance(result, PutResponse), result
 
 
 def corrupt_members(member: Member) -> list[int]:
     return [alarm.memberID for alarm in member.store.alarms() if alarm.alarm == CORRUPT]
 
 
-@pytest.mark.usefixtures("often")
-def test_where_nobody_knows_whose_state_is_right_every_change_is_refused() -> None:
-    """Three replicas, three states: each raises the alarm CORRUPT, and an operator has to decide.
-
-    As soon as two of them have the same state again, both take their alarms back, and writes go on.
-    """
-    cluster, leader, second, third = published()
+@pytest.mark.usefixtures("frequent_checks")
+def test_split_rejects_writes_until_a_majority_matches() -> None:
+    cluster, leader, second, third = published_cluster()
     members = (leader, second, third)
     for member in members:
-        flip(member, bytes([member.node_id]))
+        corrupt_hash(member, bytes([member.node_id]))
     for _ in range(20):
         leader.replica.write(put("key"))
         cluster.run(0.05)
     for member in members:
         assert corrupt_members(member) == [1, 2, 3]
-        assert not member.fenced
+        assert not member.quarantine_steps
     assert isinstance(cluster.write(leader, put("key")), Rejection)
 
-    state = cluster.copy_of_state(leader.node_id)
+    state = leader.committed_state()
     cluster.crash(second.node_id, state=state)
     cluster.start(second.node_id)
     cluster.run_until(lambda: corrupt_members(leader) == [third.node_id], within_s=120)
-    work(cluster, leader, puts=1)
+    assert_puts_succeed(cluster, leader, puts=1)
 
 
-@pytest.mark.usefixtures("often")
-def test_a_replica_that_came_to_another_state_is_fenced_and_the_others_go_on() -> None:
-    """It says so to all and answers nobody. Started anew with a right state, it takes its alarm back by itself."""
-    cluster, leader, wrong, other = published()
-    flip(wrong)
-    work(cluster, leader)
-    assert [step.alarm_decided for step in wrong.fenced] == [False, True]
-    assert "with a majority" in str(wrong.fenced[0].reason)
-    assert corrupt_members(leader) == corrupt_members(other) == [wrong.node_id]
-    applied_end = wrong.store.applied_end
-    ticket = wrong.replica.write(put("key"))
-    read = wrong.replica.read()
-    work(cluster, leader)
-    assert wrong.store.applied_end == applied_end
-    assert ticket not in wrong.results
-    assert read not in wrong.allowed
+@pytest.mark.usefixtures("frequent_checks")
+def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None:
+    cluster, leader, victim, other = published_cluster()
+    corrupt_hash(victim)
+    assert_puts_succeed(cluster, leader)
+    assert [step.alarm_decided for step in victim.quarantine_steps] == [False, True]
+    assert "state hash mismatch" in str(victim.quarantine_steps[0].reason)
+    assert corrupt_members(leader) == corrupt_members(other) == [victim.node_id]
+    applied_end = victim.store.applied_end
+    request_id = victim.replica.write(put("key"))
+    read = victim.replica.read()
+    assert_puts_succeed(cluster, leader)
+    assert victim.store.applied_end == applied_end
+    assert request_id not in victim.results
+    assert read not in victim.allowed_reads
 
-    cluster.crash(wrong.node_id, state=cluster.copy_of_state(other.node_id))
-    cluster.start(wrong.node_id)
+    cluster.crash(victim.node_id, state=other.committed_state())
+    cluster.start(victim.node_id)
     cluster.run_until(lambda: not corrupt_members(leader))
-    cluster.run_until(cluster.agreed)
-    assert not wrong.fenced
+    cluster.run_until(cluster.converged)
+    assert not victim.quarantine_steps
 
 
-def test_a_fenced_replica_votes_and_leads_until_it_has_handed_over() -> None:
-    """With one of three nodes away, the vote of the one whose state is damaged is needed, whoever leads."""
-    cluster, leader, other, away = published()
-    cluster.crash(away.node_id)
-    leader.replica.quarantine(StateCorrupt("a test says so"))
+def test_quarantined_leader_keeps_leading_and_voting() -> None:
+    cluster, leader, other, offline = published_cluster()
+    cluster.crash(offline.node_id)
+    leader.replica.quarantine(StateCorrupt("injected"))
     cluster.run_until(lambda: corrupt_members(other) == [leader.node_id])
-    assert [step.alarm_decided for step in leader.fenced] == [False, True]
+    assert [step.alarm_decided for step in leader.quarantine_steps] == [False, True]
     assert leader.replica.transfer_leadership(cluster.now) == other.node_id
     cluster.run_until(lambda: other.replica.status().leader == other.node_id)
-    work(cluster, other)
+    assert_puts_succeed(cluster, other)
 
 
-def test_an_alarm_that_came_late_ends_by_itself() -> None:
-    """A node that is well has the alarm: all compare where it was raised, and the node finds that it is unfounded."""
-    cluster, leader, second, _ = published()
+def test_alarm_on_healthy_node_clears_itself() -> None:
+    cluster, leader, second, _ = published_cluster()
     cluster.write(leader, corrupt_alarm_entry(second.node_id))
     cluster.run_until(lambda: not corrupt_members(leader))
-    work(cluster, second, puts=1)
+    assert_puts_succeed(cluster, second, puts=1)

@@ -6,6 +6,7 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
 from kvstore.replica.leases import LeaseRequests
 from kvstore.replica.messages import LeaseTtlReply
+from kvstore.replica.steps import LeaseTtlResult
 from tests.replica.cluster import Cluster, Member
 from tests.state.helpers import delete, entry, grant, put, revoke, txn
 
@@ -13,10 +14,10 @@ KEYS = 600
 LOCK, BULK = 1, 2
 TTL_S = 2
 ITERATION_S = 0.02
-GONE = -1
+NOT_FOUND = -1
 
 
-def filled() -> tuple[Cluster, Member, Member]:
+def slow_cluster() -> tuple[Cluster, Member, Member]:
     """Return a cluster that applies about two keys per iteration, its leader and a follower."""
     cluster = Cluster(apply_work_max=1)
     leader, follower, _ = cluster.ready()
@@ -36,23 +37,23 @@ def iterate_until(cluster: Cluster, done: Callable[[], bool], *, within_s: float
         while cluster.deliver():
             pass
         for member in cluster.up:
-            cluster.turn(member.node_id)
+            cluster.iterate(member.node_id)
 
 
 def renew(cluster: Cluster, member: Member, lease_id: int, *, within_s: float = 60.0) -> int:
-    ticket = member.replica.keep_alive([lease_id])
-    iterate_until(cluster, lambda: ticket in member.left_s, within_s=within_s)
-    return member.left_s[ticket][lease_id]
+    request_id = member.replica.keep_alive([lease_id])
+    iterate_until(cluster, lambda: request_id in member.lease_ttls, within_s=within_s)
+    return member.lease_ttls[request_id][lease_id]
 
 
 def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
-    cluster, leader, follower = filled()
+    cluster, leader, follower = slow_cluster()
     ballot, started = leader.replica.promised, cluster.now
-    ticket = follower.replica.write(entry(delete(b"k", b"l")))
-    while ticket not in follower.results:
+    request_id = follower.replica.write(entry(delete(b"k", b"l")))
+    while request_id not in follower.results:
         for member in (leader, follower):
             assert renew(cluster, member, LOCK, within_s=0.3) == TTL_S
-    result = follower.results[ticket]
+    result = follower.results[request_id]
     assert isinstance(result, DeleteRangeResponse)
     assert result.deleted == KEYS
     assert cluster.now - started > 2 * TTL_S
@@ -60,14 +61,14 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
 
 
 def test_renewal_waits_for_a_decided_revoke() -> None:
-    cluster, leader, follower = filled()
+    cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(revoke(BULK)))
     iterate_until(cluster, lambda: leader.store.is_applying)
-    assert renew(cluster, follower, BULK) == GONE
+    assert renew(cluster, follower, BULK) == NOT_FOUND
 
 
 def test_renewal_waits_for_a_decided_grant() -> None:
-    cluster, leader, follower = filled()
+    cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))
     leader.replica.write(entry(grant(3, 30)))
     iterate_until(cluster, lambda: leader.store.is_applying)
@@ -75,7 +76,7 @@ def test_renewal_waits_for_a_decided_grant() -> None:
 
 
 def test_lease_granted_in_a_long_slot_still_expires() -> None:
-    cluster, leader, _ = filled()
+    cluster, leader, _ = slow_cluster()
     leader.replica.write(entry(revoke(LOCK)))
     leader.replica.write(entry(grant(3, TTL_S)))
     leader.replica.write(entry(delete(b"k", b"l")))
@@ -84,23 +85,23 @@ def test_lease_granted_in_a_long_slot_still_expires() -> None:
 
 
 def test_leader_elected_during_a_long_apply_renews_leases() -> None:
-    cluster, leader, follower = filled()
+    cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))
     iterate_until(cluster, lambda: all(member.store.rows_end > KEYS + 10 for member in cluster.up))
     cluster.crash(leader.node_id)
     assert renew(cluster, follower, LOCK) == TTL_S
     assert all(member.store.is_applying for member in cluster.up)
     cluster.start(leader.node_id)
-    iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.agreed())
+    iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.converged())
 
 
 def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
     renewals = LeaseRequests(1, pending_max=10)
-    ticket = renewals.add([LOCK], renew=True)
+    request_id = renewals.add([LOCK], renew=True)
     (first,) = renewals.take_messages(0.0)
     renewals.retry(0.3, 0.3)
     (retry,) = renewals.take_messages(0.3)
     renewals.on_reply(LeaseTtlReply(first.request, {LOCK: TTL_S}))
-    assert renewals.take_results() == [(ticket, {LOCK: TTL_S})]
+    assert renewals.take_results() == [LeaseTtlResult(request_id, {LOCK: TTL_S})]
     renewals.on_reply(LeaseTtlReply(retry.request, {LOCK: TTL_S}))
     assert renewals.take_results() == []

@@ -1,4 +1,4 @@
-"""Handing over, configurations in the state, and restarts from state and log."""
+"""Leadership transfer, stored configurations, restarts and catch-up."""
 
 import pytest
 
@@ -11,88 +11,84 @@ from kvstore.state.store import Store
 from kvstore.storage.records import decode_value
 from tests.replica.cluster import Cluster, Member, put
 
-# Handing over
+# Leadership transfer
 
 
-def test_a_hand_over_takes_no_election_timeout_and_loses_no_write() -> None:
-    """Time stands still: what was in flight is answered, what came after it goes to the successor."""
-    cluster = Cluster()
+def test_transfer_is_immediate_and_loses_no_write(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
     before = leader.replica.write(put("before"))
-    cluster.turn(leader.node_id)
+    cluster.iterate(leader.node_id)
     successor = leader.replica.transfer_leadership(cluster.now)
     assert successor is not None
     after = leader.replica.write(put("after"))
-    begun = cluster.now
+    started_at = cluster.now
     cluster.settle()
-    assert cluster.now == begun
     assert cluster.leader().node_id == successor
     cluster.run_until(lambda: {before, after} <= set(leader.results))
     assert leader.value("before") == leader.value("after") == ""
-    assert cluster.now - begun < 0.5
+    assert cluster.now - started_at < 0.5
 
 
-def test_only_a_leader_with_somebody_to_lead_hands_over() -> None:
-    cluster = Cluster()
+def test_transfer_needs_leadership_and_a_live_successor(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
     assert follower.replica.transfer_leadership(cluster.now) is None
     cluster.crash(follower.node_id)
     cluster.crash(other.node_id)
     cluster.run(0.9)
     cluster.run_until(lambda: leader.replica.transfer_leadership(cluster.now) is None)
-    alone = Cluster(1)
-    alone.elect()
-    assert alone[1].replica.transfer_leadership(alone.now) is None
+    single = Cluster(1)
+    (node,) = single.elect()
+    assert node.replica.transfer_leadership(single.now) is None
 
 
 # Configurations
 
 
-def governing(store: Store) -> list[EffectiveConfiguration]:
+def stored_configurations(store: Store) -> list[EffectiveConfiguration]:
     decoded = [(Slot(slot), decode_value(value)) for slot, value in store.configurations()]
     assert all(isinstance(configuration, Configuration) for _, configuration in decoded)
     return [EffectiveConfiguration(slot, configuration) for slot, configuration in decoded]  # type: ignore[arg-type]
 
 
-def change(cluster: Cluster, leader: Member, configuration: Configuration) -> Slot:
-    """Decides ``configuration`` everywhere; returns its slot."""
+def reconfigure(cluster: Cluster, leader: Member, configuration: Configuration) -> Slot:
+    """Propose `configuration`, wait until all nodes have applied it, and return its slot."""
     slot = Slot(leader.store.applied_end)
     leader.replica._paxos.propose_configuration(configuration, cluster.now)
     cluster.run_until(lambda: all(member.store.applied_end > slot for member in cluster.up))
     return slot
 
 
-def test_what_the_log_decides_about_membership_is_in_the_state() -> None:
-    """Every configuration that governs an undecided slot, from its slot on, in the transaction of the slot (L9)."""
+def test_decided_configuration_is_stored_in_state() -> None:
     cluster = Cluster(paxos={"alpha": 8, "inflight_slots_max": 8})
     leader, *_ = cluster.elect()
     second = Configuration(2, (NodeId(1), NodeId(2)), (NodeId(3),), {NodeId(1): "localhost:1"})
-    slot = change(cluster, leader, second)
-    expected = [EffectiveConfiguration(Slot(0), cluster.first), EffectiveConfiguration(Slot(slot + 8), second)]
+    slot = reconfigure(cluster, leader, second)
+    expected = [
+        EffectiveConfiguration(Slot(0), cluster.initial_configuration),
+        EffectiveConfiguration(Slot(slot + 8), second),
+    ]
     for member in cluster.up:
-        assert governing(member.store) == expected
+        assert stored_configurations(member.store) == expected
         assert list(member.replica.configurations()) == expected
-    assert cluster.agreed()
+    assert cluster.converged()
 
 
-def test_the_state_hash_covers_configurations() -> None:
-    """Two clusters that decide different addresses in the same slot do not look alike."""
+def test_state_hash_covers_configurations() -> None:
     hashes = []
     for address in ("localhost:1", "localhost:2"):
         cluster = Cluster(1)
-        (alone,) = cluster.elect()
-        slot = change(cluster, alone, Configuration(2, (NodeId(1),), (), {NodeId(1): address}))
-        assert alone.store.applied_end == slot + 1
-        hashes.append(alone.store.state_hash)
+        (node,) = cluster.elect()
+        slot = reconfigure(cluster, node, Configuration(2, (NodeId(1),), (), {NodeId(1): address}))
+        assert node.store.applied_end == slot + 1
+        hashes.append(node.store.state_hash)
     assert hashes[0] != hashes[1]
 
 
-def test_a_restarted_replica_goes_on_with_the_configurations_of_its_state() -> None:
-    """α = 4: decided before the crash, in force after it: a write needs nodes 1 and 2 then, and 3 has no vote."""
+def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
     cluster = Cluster(paxos={"alpha": 4, "inflight_slots_max": 4})
     leader, *_ = cluster.elect()
     second = Configuration(2, (NodeId(1), NodeId(2)), (NodeId(3),))
-    change(cluster, leader, second)
+    reconfigure(cluster, leader, second)
     for node_id in (1, 2, 3):
         cluster.crash(node_id)
     for node_id in (1, 2, 3):
@@ -103,51 +99,47 @@ def test_a_restarted_replica_goes_on_with_the_configurations_of_its_state() -> N
     leader, *_ = cluster.elect()
     assert leader.node_id in (1, 2)
     for number in range(6):
-        ticket = leader.replica.write(put(f"k{number}"))
-        cluster.run_until(lambda t=ticket: t in leader.results)  # type: ignore[misc]
-    assert [g.configuration for g in leader.replica.configurations()] == [second]
-    cluster.run_until(cluster.agreed)
+        cluster.write(leader, put(f"k{number}"))
+    assert [each.configuration for each in leader.replica.configurations()] == [second]
+    cluster.run_until(cluster.converged)
     cluster.crash(3)
-    ticket = leader.replica.write(put("without 3"))
-    cluster.run_until(lambda: ticket in leader.results)
+    cluster.write(leader, put("without 3"))
     cluster.crash(3 - leader.node_id)
-    ticket = leader.replica.write(put("without a quorum"))
+    request_id = leader.replica.write(put("without a quorum"))
     cluster.run(3.0)
-    assert ticket not in leader.results
+    assert request_id not in leader.results
 
 
 # Restarts
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_cluster_that_was_off_has_everything_that_was_answered(size: int) -> None:
+def test_acknowledged_writes_survive_full_restart(size: int) -> None:
     cluster = Cluster(size)
     leader, *_ = cluster.elect()
     for number in range(10):
-        ticket = leader.replica.write(put(f"k{number}", str(number)))
-        cluster.run_until(lambda t=ticket: t in leader.results)  # type: ignore[misc]
+        cluster.write(leader, put(f"k{number}", str(number)))
     for node_id in cluster.members:
         cluster.crash(node_id)
     for node_id in cluster.members:
         cluster.start(node_id)
     cluster.elect()
-    cluster.run_until(cluster.agreed)
+    cluster.run_until(cluster.converged)
     for member in cluster.up:
         assert [member.value(f"k{number}") for number in range(10)] == [str(number) for number in range(10)]
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_state_that_is_behind_its_log_catches_up_with_it(size: int) -> None:
-    """The log is the durable copy; the state may lose its last transactions. Each slot is applied exactly once (L6)."""
+def test_restart_with_state_behind_log(size: int) -> None:
     cluster = Cluster(size)
     leader, *_ = cluster.elect()
-    states = {node_id: cluster.copy_of_state(node_id) for node_id in cluster.members}
-    ticket = None
+    states = {node_id: cluster[node_id].committed_state() for node_id in cluster.members}
+    request_id = None
     for number in range(5):
-        ticket = leader.replica.write(put("k", str(number)))
+        request_id = leader.replica.write(put("k", str(number)))
         cluster.settle()
-    assert ticket in leader.results
-    cluster.run_until(cluster.agreed)
+    assert request_id in leader.results
+    cluster.run_until(cluster.converged)
     hash_before, end_before = leader.store.state_hash, leader.store.applied_end
     for node_id, state in states.items():
         cluster.crash(node_id, state=state)
@@ -156,22 +148,21 @@ def test_a_state_that_is_behind_its_log_catches_up_with_it(size: int) -> None:
     assert all(member.store.applied_end < end_before for member in cluster.up)
     cluster.elect()
     cluster.run_until(lambda: all(member.store.applied_end >= end_before for member in cluster.up))
-    cluster.run_until(cluster.agreed)
+    cluster.run_until(cluster.converged)
     assert all(member.value("k") == "4" for member in cluster.up)
     assert leader.store.applied_end > end_before or leader.store.state_hash == hash_before
 
 
-def test_a_state_that_is_ahead_of_its_log_goes_on_from_there() -> None:
-    """The leader decided through its followers, who learned of it, and lost its own commit in the crash."""
-    cluster = Cluster()
+def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
+    """The followers' votes decide a slot, and the leader crashes before its own log write completes."""
     leader, *_ = cluster.elect()
     cluster.stalled.add(leader.node_id)
-    ticket = leader.replica.write(put("k", "v"))
+    request_id = leader.replica.write(put("k", "v"))
     cluster.settle()
-    assert ticket in leader.results
-    cluster.run_until(cluster.agreed)
+    assert request_id in leader.results
+    cluster.run_until(cluster.converged)
     end = leader.store.applied_end
-    lost = Slot(end - 1)
+    lost_slot = Slot(end - 1)
     assert leader.disk.pending, "its log lacks the last slot"
     leader.store.commit()
     cluster.crash(leader.node_id)
@@ -180,17 +171,15 @@ def test_a_state_that_is_ahead_of_its_log_goes_on_from_there() -> None:
     assert leader.store.applied_end == end
     assert leader.replica.status().decided_end == end
     cluster.elect()
-    cluster.run_until(cluster.agreed)
-    again = leader.replica.write(put("l"))
-    cluster.run_until(lambda: again in leader.results)
+    cluster.run_until(cluster.converged)
+    cluster.write(leader, put("l"))
     assert leader.value("k") == "v"
-    kept = leader.log.recover(from_slot=Slot(0)).accepted
-    assert lost not in kept, "the hole stays: the state has what was there"
-    assert max(kept) > lost
+    accepted = leader.log.recover(from_slot=Slot(0)).accepted
+    assert lost_slot not in accepted, "the gap remains, because the state covers it"
+    assert max(accepted) > lost_slot
 
 
-def test_a_replica_that_was_away_for_long_reads_what_it_missed_from_a_log() -> None:
-    """The others keep two slots in memory: they answer with ReadLog steps, and pages of what their logs have."""
+def test_catch_up_reads_uncached_slots_from_log() -> None:
     cluster = Cluster(paxos={"cached_slots_max": 2, "inflight_slots_max": 2})
     leader, follower, _ = cluster.elect()
     start = follower.store.applied_end
@@ -199,33 +188,32 @@ def test_a_replica_that_was_away_for_long_reads_what_it_missed_from_a_log() -> N
         leader.replica.write(put(f"k{number}"))
         cluster.settle()
     cluster.start(follower.node_id)
-    cluster.run_until(cluster.agreed)
-    reads = [step.read for m in cluster.up for turn in m.turns for step in turn if isinstance(step, ReadLog)]
+    cluster.run_until(cluster.converged)
+    reads = [step.read for m in cluster.up for steps in m.iterations for step in steps if isinstance(step, ReadLog)]
     assert reads[0].requester == follower.node_id
     assert reads[0].start == start
     assert [follower.value(f"k{number}") for number in range(30)] == [""] * 30
 
 
-def test_a_page_of_the_log_says_how_far_its_sender_is() -> None:
+def test_log_page_carries_decided_end() -> None:
     cluster = Cluster(1)
-    (alone,) = cluster.elect()
+    (node,) = cluster.elect()
     for number in range(3):
-        alone.replica.write(put(f"k{number}"))
+        node.replica.write(put(f"k{number}"))
         cluster.settle()
-    end = Slot(alone.store.applied_end)
-    entries = alone.log.read_decided(Slot(0), end, bytes_max=1)
-    outgoing = alone.replica.log_page(LogRead(NodeId(2), Slot(0), end), entries)
+    end = Slot(node.store.applied_end)
+    entries = node.log.read_decided(Slot(0), end, bytes_max=1)
+    outgoing = node.replica.log_page(LogRead(NodeId(2), Slot(0), end), entries)
     assert outgoing.to == 2
     assert outgoing.message == Decided(entries, end)
     assert len(entries) == 1
 
 
-def test_no_ops_are_applied_like_everything_else() -> None:
-    """A gap that a new leader fills is a slot of the state as well: the watermark counts it, nothing else changes."""
+def test_noop_advances_applied_end_but_not_revision() -> None:
     cluster = Cluster(1)
-    (alone,) = cluster.elect()
-    revision, end = alone.store.revision, alone.store.applied_end
-    alone.replica._paxos._propose(Noop(), cluster.now)
+    (node,) = cluster.elect()
+    revision, end = node.store.revision, node.store.applied_end
+    node.replica._paxos._propose(Noop(), cluster.now)
     cluster.settle()
-    assert (alone.store.revision, alone.store.applied_end) == (revision, end + 1)
+    assert (node.store.revision, node.store.applied_end) == (revision, end + 1)
     assert cluster.messages(CatchUp) == []

@@ -1,14 +1,10 @@
-"""The fixed price of a round, in calls of functions: they can be counted, whatever else the machine does.
-
-A put that is alone pays it whole. What a replica asks itself in every turn, whether or not there is anything to do, is
-soon most of it.
-"""
+"""The fixed overhead of an unbatched put, measured in function calls so that machine load does not matter."""
 
 import sys
 from types import FrameType
 
 from kvstore.sim.engine import node, state_file
-from tests.replica.cluster import Cluster, of_session
+from tests.replica.cluster import Cluster, session_put
 
 PUTS = 20
 
@@ -37,36 +33,35 @@ class CallCounter:
             frame = frame.f_back
 
 
-def test_a_put_that_is_alone_takes_few_calls_and_few_turns() -> None:
-    """Two turns at the leader: one proposes, one decides. One at a follower, which answers before it applies."""
-    cluster = Cluster()
+def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> None:
+    """The leader needs one iteration to propose and one to apply. A follower needs one."""
     leader, follower, other = cluster.ready()
     session = cluster.open_session(leader)
-    cluster.run_until(cluster.agreed)
+    cluster.run_until(cluster.converged)
     profiles = {member.node_id: CallCounter() for member in cluster.up}
-    turns = dict.fromkeys(profiles, 0)
+    iterations = dict.fromkeys(profiles, 0)
 
-    def turn(node_id: int) -> None:
-        turns[node_id] += 1
+    def iterate(node_id: int) -> None:
+        iterations[node_id] += 1
         with profiles[node_id]:
-            cluster.turn(node_id)
+            cluster.iterate(node_id)
         due = cluster[node_id].replica.next_deadline()
         assert due > cluster.now, "nothing is left to do"
 
     for sequence in range(1, PUTS + 1):
-        leader.replica.writes.submit(session, [of_session(session, sequence, "k")])
-        turn(leader.node_id)
-        while cluster.wires:
-            wire = cluster.wires[0]
-            if cluster[wire.to].replica.is_redundant(wire.message):
-                cluster.wires.pop(0)
+        leader.replica.writes.submit(session, [session_put(session, sequence, "k")])
+        iterate(leader.node_id)
+        while cluster.in_flight:
+            packet = cluster.in_flight[0]
+            if cluster[packet.to].replica.is_redundant(packet.message):
+                cluster.in_flight.pop(0)
                 continue
-            with profiles[wire.to]:
+            with profiles[packet.to]:
                 cluster.deliver()
-            turn(wire.to)
-        assert (session, sequence) in leader.answers
+            iterate(packet.to)
+        assert (session, sequence) in leader.session_results
 
     calls = {node_id: profile.calls / PUTS for node_id, profile in profiles.items()}
-    assert turns == {leader.node_id: 2 * PUTS, follower.node_id: PUTS, other.node_id: PUTS}
+    assert iterations == {leader.node_id: 2 * PUTS, follower.node_id: PUTS, other.node_id: PUTS}
     assert calls[leader.node_id] < 700
     assert calls[follower.node_id] < 400

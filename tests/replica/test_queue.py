@@ -1,4 +1,4 @@
-"""The queue of what waits to be proposed or forwarded: its order, its limits, and what nobody waits for any more."""
+"""`RequestQueue`: order, batch limits and cancellation."""
 
 from typing import NamedTuple
 
@@ -21,7 +21,7 @@ def take(queue: RequestQueue[Item], *, requests_max: int = 99, bytes_max: int = 
     return names(queue.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one))
 
 
-def test_what_came_first_leaves_first() -> None:
+def test_fifo_order() -> None:
     queue: RequestQueue[Item] = RequestQueue()
     queue.add([Item("a"), Item("b")])
     queue.add([Item("c")])
@@ -32,7 +32,7 @@ def test_what_came_first_leaves_first() -> None:
 
 
 @pytest.mark.parametrize(
-    ("requests_max", "bytes_max", "at_least_one", "taken"),
+    ("requests_max", "bytes_max", "at_least_one", "expected"),
     [
         (6, 60, False, "abc"),
         (5, 60, False, "ab"),
@@ -45,18 +45,17 @@ def test_what_came_first_leaves_first() -> None:
         (6, 0, True, "a"),
     ],
 )
-def test_it_gives_out_what_both_limits_allow(requests_max: int, bytes_max: int, at_least_one: bool, taken: str) -> None:
-    """Whole items only, and none that is behind one that does not fit. The rest stays, and is counted."""
+def test_take_respects_both_limits(requests_max: int, bytes_max: int, at_least_one: bool, expected: str) -> None:
     items = [Item("a", requests=1, size_bytes=10), Item("b", requests=2, size_bytes=20), Item("c", 3, 30)]
     queue: RequestQueue[Item] = RequestQueue()
     queue.add(items)
-    assert take(queue, requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one) == taken
-    assert queue.requests == sum(item.requests for item in items[len(taken) :])
-    assert taken + names(queue.take_all()) == "abc"
+    assert take(queue, requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one) == expected
+    assert queue.requests == sum(item.requests for item in items[len(expected) :])
+    assert expected + names(queue.take_all()) == "abc"
     assert queue.requests == 0
 
 
-def test_what_is_put_back_leaves_before_all_others_and_in_its_old_order() -> None:
+def test_put_back_inserts_at_head_in_order() -> None:
     queue: RequestQueue[Item] = RequestQueue()
     queue.add([Item("a", requests=4), Item("b"), Item("c")])
     sent = queue.take(requests_max=5, bytes_max=999, at_least_one=True)
@@ -65,21 +64,20 @@ def test_what_is_put_back_leaves_before_all_others_and_in_its_old_order() -> Non
     assert take(queue) == "abc"
 
 
-def test_what_is_given_up_never_leaves_and_takes_no_room() -> None:
-    given_up: set[str] = set()
-    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in given_up)
+def test_take_skips_cancelled_items() -> None:
+    cancelled: set[str] = set()
+    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in cancelled)
     queue.add([Item("a", requests=50), Item("b"), Item("c", requests=50), Item("d")])
-    given_up |= {"a", "c"}
+    cancelled |= {"a", "c"}
     assert take(queue, requests_max=2) == "bd"
     assert queue.requests == 0
 
 
-def test_what_is_given_up_can_be_swept_out() -> None:
-    """It is counted until then."""
-    given_up: set[str] = set()
-    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in given_up)
+def test_purge_removes_cancelled_items() -> None:
+    cancelled: set[str] = set()
+    queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in cancelled)
     queue.add([Item("a"), Item("b", requests=7), Item("c")])
-    given_up.add("b")
+    cancelled.add("b")
     assert queue.requests == 9
     queue.purge_cancelled()
     assert queue.requests == 2

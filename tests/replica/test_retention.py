@@ -1,4 +1,4 @@
-"""The log keeps its newest slots, up to a number and a size, and never loses what only it has."""
+"""Log retention limits and truncation."""
 
 from collections.abc import Callable
 
@@ -10,28 +10,28 @@ from kvstore.replica.steps import TruncateLog
 from tests.replica.cluster import Cluster, put
 
 
-def fresh(*, slots_max: int = 320, bytes_max: int = 32_000) -> LogRetention:
+def make_retention(*, slots_max: int = 320, bytes_max: int = 32_000) -> LogRetention:
     return LogRetention(slots_max=slots_max, bytes_max=bytes_max, first_slot=Slot(0), end=Slot(0), log_bytes=0)
 
 
 @pytest.mark.parametrize(
-    ("size_of", "kept_min", "kept_max"),
+    ("size_of", "retained_min", "retained_max"),
     [(lambda _slot: 1, 300, 320), (lambda _slot: 200, 150, 160), (lambda slot: 40_000 if slot == 500 else 1, 1, 320)],
     ids=["by number", "by size", "one large slot"],
 )
-def test_the_newest_slots_stay(size_of: Callable[[int], int], kept_min: int, kept_max: int) -> None:
-    retention = fresh()
-    begun = set()
+def test_newest_slots_are_retained(size_of: Callable[[int], int], retained_min: int, retained_max: int) -> None:
+    retention = make_retention()
+    first_slots = set()
     for slot in range(1000):
         retention.on_applied(Slot(slot + 1), size_bytes=size_of(slot))
-        begun.add(retention.first_slot)
-        assert slot + 1 - retention.first_slot <= kept_max
+        first_slots.add(retention.first_slot)
+        assert slot + 1 - retention.first_slot <= retained_max
         if slot > 400:
-            assert slot + 1 - retention.first_slot >= kept_min
-    assert len(begun) <= 1000 // 5 + 32, "it shrinks by runs, not by slots"
+            assert slot + 1 - retention.first_slot >= retained_min
+    assert len(first_slots) <= 1000 // 5 + 32, "truncation advances by segments"
 
 
-def test_what_was_there_before_the_start_counts() -> None:
+def test_log_size_at_startup_counts() -> None:
     retention = LogRetention(
         slots_max=32_000, bytes_max=32_000, first_slot=Slot(1000), end=Slot(2000), log_bytes=32_000
     )
@@ -40,8 +40,8 @@ def test_what_was_there_before_the_start_counts() -> None:
     assert 1490 <= retention.first_slot <= 1550
 
 
-def test_after_a_snapshot_the_log_begins_there() -> None:
-    retention = fresh()
+def test_snapshot_install_resets_first_slot() -> None:
+    retention = make_retention()
     retention.on_applied(Slot(100), size_bytes=100)
     retention.on_snapshot_installed(Slot(5000))
     assert retention.first_slot == 5000
@@ -49,15 +49,16 @@ def test_after_a_snapshot_the_log_begins_there() -> None:
     assert retention.first_slot == 5000
 
 
-def test_logs_are_cut_and_the_nodes_go_on_from_them() -> None:
-    """L10: every node's log stays short; all of them restart with what is left, and a new leader is elected."""
+def test_truncated_logs_survive_power_loss() -> None:
     cluster = Cluster(log_slots_max=64)
     cluster.ready()
     for number in range(130):
         cluster.leader().replica.write(put(f"k{number % 7}", str(number)))
         cluster.run(0.02)
-    cuts = [step for member in cluster.up for turn in member.turns for step in turn if isinstance(step, TruncateLog)]
-    assert len(cuts) >= 3 * 3
+    truncations = [
+        step for member in cluster.up for steps in member.iterations for step in steps if isinstance(step, TruncateLog)
+    ]
+    assert len(truncations) >= 3 * 3
     for member in cluster.members.values():
         status = member.replica.status()
         assert 0 < status.decided_end - status.first_slot <= 64 + 2
@@ -67,7 +68,6 @@ def test_logs_are_cut_and_the_nodes_go_on_from_them() -> None:
     for node_id in (1, 2, 3):
         cluster.start(node_id)
     leader, *_ = cluster.elect()
-    ticket = leader.replica.write(put("k0", "after"))
-    cluster.run_until(lambda: ticket in leader.results)
-    cluster.run_until(cluster.agreed)
+    cluster.write(leader, put("k0", "after"))
+    cluster.run_until(cluster.converged)
     assert {member.value("k0") for member in cluster.up} == {"after"}

@@ -4,39 +4,36 @@ from kvstore.replica import maintenance
 from tests.replica.cluster import Cluster, put
 
 
-def test_turns_share_a_commit_which_comes_by_itself() -> None:
-    """Clients are answered before; then an idle node is woken for it, once."""
+def test_iterations_share_one_delayed_commit() -> None:
     cluster = Cluster(1)
-    (alone,) = cluster.ready()
+    (node,) = cluster.ready()
     cluster.run(1.0)
-    committed = alone.store.committed_end
-    assert committed == alone.store.applied_end
-    begun = cluster.now
-    tickets = []
+    committed = node.store.committed_end
+    assert committed == node.store.applied_end
+    started_at = cluster.now
+    request_ids = []
     for number in range(3):
-        tickets.append(alone.replica.write(put(f"k{number}")))
+        request_ids.append(node.replica.write(put(f"k{number}")))
         cluster.settle()
-    assert set(tickets) <= set(alone.results)
-    assert (alone.store.committed_end, alone.store.applied_end) == (committed, committed + 3)
-    cluster.run_until(lambda: alone.store.committed_end == committed + 3)
-    assert cluster.now - begun <= 0.2
+    assert set(request_ids) <= set(node.results)
+    assert (node.store.committed_end, node.store.applied_end) == (committed, committed + 3)
+    cluster.run_until(lambda: node.store.committed_end == committed + 3)
+    assert cluster.now - started_at <= 0.2
 
 
-def test_much_is_not_left_waiting(monkeypatch) -> None:
-    """The turn that reaches a bound commits, though the time has not come."""
+def test_row_limit_forces_commit(monkeypatch) -> None:
     monkeypatch.setattr(maintenance, "_COMMIT_ROWS_MAX", 4)
     cluster = Cluster(1)
-    (alone,) = cluster.ready()
+    (node,) = cluster.ready()
     cluster.run(1.0)
     for number in range(4):
-        assert alone.store.uncommitted_rows == number
-        alone.replica.write(put(f"k{number}"))
+        assert node.store.uncommitted_rows == number
+        node.replica.write(put(f"k{number}"))
         cluster.settle()
-    assert alone.store.uncommitted_rows == 0
+    assert node.store.uncommitted_rows == 0
 
 
-def test_what_a_crash_takes_back_is_applied_again() -> None:
-    cluster = Cluster()
+def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
     leader, *_ = cluster.ready()
     leader.replica.write(put("k", "v"))
     cluster.settle()
@@ -45,6 +42,6 @@ def test_what_a_crash_takes_back_is_applied_again() -> None:
     cluster.crash(leader.node_id)
     cluster.start(leader.node_id)
     assert leader.store.applied_end < end
-    cluster.run_until(cluster.agreed)
+    cluster.run_until(cluster.converged)
     assert leader.value("k") == "v"
     assert leader.times_put("k") == 1

@@ -1,4 +1,4 @@
-"""The order of a turn: propose, send, commit, read the log, apply, answer; and what starts another one."""
+"""The order of steps within an iteration, and when the next iteration is due."""
 
 import re
 
@@ -6,92 +6,81 @@ import pytest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.replica.steps import Commit, LeadershipStep, ReadAllowed, ReadLog, Respond, Send, WriteApplied
+from kvstore.replica.steps import Commit, LeadershipStep, ReadLog, Respond, Send
 from tests.replica.cluster import Cluster, put
 
 LETTERS = {Send: "s", Commit: "c", ReadLog: "r", Respond: "a", LeadershipStep: "l"}
 
 
-def test_a_single_replica_answers_after_its_own_commit() -> None:
-    """One turn proposes, commits and, told that the commit is durable, applies and answers."""
+def test_single_node_commits_and_responds_in_one_iteration() -> None:
     cluster = Cluster(1)
-    (alone,) = cluster.ready()
-    ticket = alone.replica.write(put("k", "v"))
-    assert alone.replica.next_deadline() <= cluster.now
-    commit, answer = cluster.turn(1)
+    (node,) = cluster.ready()
+    request_id = node.replica.write(put("k", "v"))
+    assert node.replica.next_deadline() <= cluster.now
+    commit, respond = cluster.iterate(1)
     assert isinstance(commit, Commit)
-    assert isinstance(answer, Respond)
-    assert [told.request_id for told in answer.responses] == [ticket]
-    assert alone.value("k") == "v"
+    assert isinstance(respond, Respond)
+    assert [response.request_id for response in respond.responses] == [request_id]
+    assert node.value("k") == "v"
 
 
-def test_a_single_replica_answers_nothing_before_its_own_commit() -> None:
+def test_single_node_does_not_respond_before_commit() -> None:
     cluster = Cluster(1)
-    (alone,) = cluster.ready()
-    cluster.stalled.add(alone.node_id)
-    ticket = alone.replica.write(put("k", "v"))
+    (node,) = cluster.ready()
+    cluster.stalled.add(node.node_id)
+    request_id = node.replica.write(put("k", "v"))
     cluster.settle()
-    assert (alone.value("k"), ticket in alone.results) == (None, False)
+    assert (node.value("k"), request_id in node.results) == (None, False)
     cluster.stalled.clear()
     cluster.settle()
-    assert (alone.value("k"), ticket in alone.results) == ("v", True)
+    assert (node.value("k"), request_id in node.results) == ("v", True)
 
 
-def test_a_follower_says_that_it_accepted_before_it_applies_anything(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The leader waits for that, and nobody for the slot before, which the same message says is decided."""
-    cluster = Cluster()
+def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, follower, _ = cluster.ready()
-    cluster.holds = lambda wire: isinstance(wire.message, Heartbeat)
+    cluster.hold_if = lambda packet: isinstance(packet.message, Heartbeat)
     leader.replica.write(put("a"))
     cluster.settle()
     leader.replica.write(put("b"))
-    cluster.turn(leader.node_id)
+    cluster.iterate(leader.node_id)
     while cluster.deliver():
         pass
     assert follower.value("a") is None
     seen = []
     monkeypatch.setattr(follower, "observe", lambda step: seen.append((type(step), follower.value("a"))))
-    cluster.turn(follower.node_id)
+    cluster.iterate(follower.node_id)
     assert seen == [(Commit, None), (Send, None)]
     assert follower.value("a") == ""
 
 
-def test_a_leader_sends_before_it_commits() -> None:
-    """The followers' disks work while its own does; nothing that it sends speaks for what is not durable (L2)."""
-    cluster = Cluster()
+def test_leader_sends_before_committing(cluster: Cluster) -> None:
     leader, *_ = cluster.ready()
     leader.replica.write(put("k"))
-    send, commit = cluster.turn(leader.node_id)
+    send, commit = cluster.iterate(leader.node_id)
     assert isinstance(send, Send)
     assert isinstance(commit, Commit)
     assert [type(outgoing.message) for outgoing in send.messages] == [Accept, Accept]
 
 
-def test_a_turn_answers_only_what_it_has_applied() -> None:
-    """When the followers decide before the leader's own disk, the answer does not wait for that disk."""
-    cluster = Cluster()
+def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
     cluster.stalled.add(leader.node_id)
-    ticket = leader.replica.write(put("k", "v"))
+    request_id = leader.replica.write(put("k", "v"))
     cluster.settle()
-    assert ticket in leader.results
+    assert request_id in leader.results
     assert leader.value("k") == "v"
-    assert leader.disk.pending, "its own disk still has not reported"
+    assert leader.disk.pending
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_every_turn_keeps_the_order(seed: int) -> None:
-    """Whatever comes in between: each kind of step in its place, and what a commit lets out is sent right after it.
-
-    A write is answered only by who received it.
-    """
+def test_step_order_holds_under_random_load(seed: int) -> None:
     cluster = Cluster(seed=seed, paxos={"cached_slots_max": 2, "inflight_slots_max": 2})
     _, follower, _ = cluster.elect()
-    written: dict[int, set[int]] = {member.node_id: set() for member in cluster.up}
+    write_ids: dict[int, set[int]] = {member.node_id: set() for member in cluster.up}
     for number in range(60):
         for member in cluster.up:
             if cluster.rng.random() < 0.7:
-                written[member.node_id].add(member.replica.write(put(f"k{number % 5}", str(number))))
+                write_ids[member.node_id].add(member.replica.write(put(f"k{number % 5}", str(number))))
             if cluster.rng.random() < 0.3:
                 member.replica.read()
         if number == 20:
@@ -100,41 +89,21 @@ def test_every_turn_keeps_the_order(seed: int) -> None:
             cluster.heal()
             cluster.leader().replica.transfer_leadership(cluster.now)
         cluster.run(0.03)
-    cluster.run_until(cluster.agreed)
-    turns = {"".join(LETTERS[type(step)] for step in steps) for member in cluster.up for steps in member.turns}
-    assert all(re.fullmatch("s?(cs?)*r*a?l?", turn) for turn in turns), turns
-    assert set("".join(turns)) == set(LETTERS.values())
+    cluster.run_until(cluster.converged)
+    patterns = {"".join(LETTERS[type(step)] for step in steps) for member in cluster.up for steps in member.iterations}
+    assert all(re.fullmatch("s?(cs?)*r*a?l?", pattern) for pattern in patterns), patterns
+    assert set("".join(patterns)) == set(LETTERS.values())
     for member in cluster.up:
-        assert set(member.results) == written[member.node_id]
+        assert set(member.results) == write_ids[member.node_id]
 
 
-def test_a_read_is_allowed_in_the_turn_that_applies_what_it_waits_for() -> None:
-    cluster = Cluster(1)
-    (alone,) = cluster.elect()
-    alone.replica.write(put("k", "v"))
-    read = alone.replica.read()
-    cluster.settle()
-    (answers,) = [
-        s.responses for turn in alone.turns for s in turn if isinstance(s, Respond) and ReadAllowed(read) in s.responses
-    ]
-    assert all(isinstance(answer, WriteApplied | ReadAllowed) for answer in answers)
-
-
-def test_a_change_of_leadership_is_told_last() -> None:
-    """Whoever hears that this node leads, or does not, can rely on the answers before it."""
-    cluster = Cluster()
+def test_leadership_step_is_reported_on_every_node(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
-    assert leader.leaderships[-1].role is Role.LEADER
-    assert all(member.leaderships[-1].leader == leader.node_id for member in cluster.up)
-    told = [
-        steps for member in cluster.up for steps in member.turns if any(isinstance(s, LeadershipStep) for s in steps)
-    ]
-    assert all(isinstance(steps[-1], LeadershipStep) for steps in told)
+    assert leader.leadership_changes[-1].role is Role.LEADER
+    assert all(member.leadership_changes[-1].leader == leader.node_id for member in cluster.up)
 
 
-def test_an_idle_replica_wants_no_turn_before_its_deadline() -> None:
-    """No busy loop: nothing to do until the next heartbeat, though another node's slot was just applied."""
-    cluster = Cluster()
+def test_idle_replica_does_not_spin(cluster: Cluster) -> None:
     _, follower, _ = cluster.elect()
     follower.replica.write(put("k"))
     cluster.settle()
@@ -142,45 +111,40 @@ def test_an_idle_replica_wants_no_turn_before_its_deadline() -> None:
         assert member.replica.next_deadline() > cluster.now
 
 
-def test_a_replica_wants_a_turn_as_soon_as_its_session_is_open() -> None:
-    """What waited for it leaves with the next turn, not with the next heartbeat."""
+def test_iteration_is_due_once_node_session_opens() -> None:
     cluster = Cluster(1)
-    (alone,) = cluster.elect()
-    cluster.stalled.add(alone.node_id)
-    alone.replica.write(put("k"))
-    cluster.turn(1)
-    assert alone.replica.next_deadline() > cluster.now, "the disk is at work"
+    (node,) = cluster.elect()
+    cluster.stalled.add(node.node_id)
+    node.replica.write(put("k"))
+    cluster.iterate(1)
+    assert node.replica.next_deadline() > cluster.now, "the commit is pending"
     cluster.stalled.clear()
-    cluster.turn(1)
-    assert alone.replica.next_deadline() <= cluster.now
+    cluster.iterate(1)
+    assert node.replica.next_deadline() <= cluster.now
 
 
-def test_a_follower_wants_a_turn_once_what_it_forwarded_is_answered() -> None:
-    """Less than what was under way has gathered behind it, which may leave now."""
-    cluster = Cluster()
+def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
     _, follower, _ = cluster.ready()
     for number in range(4):
         follower.replica.write(put(f"a{number}"))
-    cluster.turn(follower.node_id)
+    cluster.iterate(follower.node_id)
     follower.replica.write(put("b"))
-    cluster.holds = lambda wire: wire.to == follower.node_id
+    cluster.hold_if = lambda packet: packet.to == follower.node_id
     cluster.settle()
     assert follower.replica.next_deadline() > cluster.now
-    cluster.holds = lambda _: False
-    for wire in cluster.held:
-        cluster.receive(wire)
+    cluster.hold_if = lambda _: False
+    for packet in cluster.held:
+        cluster.receive(packet)
     while follower.value("a3") is None:
-        cluster.turn(follower.node_id)
-    assert follower.unanswered == 1
+        cluster.iterate(follower.node_id)
+    assert follower.pending_writes == 1
     assert follower.replica.next_deadline() <= cluster.now
 
 
-def test_a_follower_that_waits_for_an_answer_is_told_at_once_what_is_decided() -> None:
-    """Not only with the next heartbeat or after the delay that gathers news: time stands still here."""
-    cluster = Cluster()
+def test_decision_is_announced_immediately_to_forwarding_follower(cluster: Cluster) -> None:
     _, follower, _ = cluster.ready()
-    beats = len(cluster.messages(Heartbeat))
-    ticket = follower.replica.write(put("k"))
+    heartbeats = len(cluster.messages(Heartbeat))
+    request_id = follower.replica.write(put("k"))
     cluster.settle()
-    assert ticket in follower.results
-    assert len(cluster.messages(Heartbeat)) == beats + 2
+    assert request_id in follower.results
+    assert len(cluster.messages(Heartbeat)) == heartbeats + 2

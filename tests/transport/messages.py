@@ -1,4 +1,4 @@
-"""Strategies for everything that one node may say to another, within the order and ranges that the codec promises."""
+"""Hypothesis strategies for all valid peer messages."""
 
 from collections.abc import Callable
 
@@ -37,7 +37,6 @@ from kvstore.transport.codec import PeerMessage
 from kvstore.transport.wire import NUMBER_MAX
 
 EXAMPLES = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
-"""For a machine that does other things too."""
 
 NUMBERS = st.integers(0, 2**64 - 1)
 SLOTS = st.integers(0, NUMBER_MAX).map(Slot)

@@ -1,4 +1,4 @@
-"""Two ends of a link on real sockets of this machine, with everything they report written down."""
+"""Test harness for the peer transport: a recording listener, a recording link and a scriptable fake peer."""
 
 import asyncio
 import contextlib
@@ -30,13 +30,17 @@ from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_frame
 
-ME, PEER, THIRD = NodeId(1), NodeId(2), NodeId(3)
+LISTENER, DIALER, OTHER_PEER = NodeId(1), NodeId(2), NodeId(3)
 CLUSTER = b"\xc1" * 8
-BIRTHS = {node_id: bytes([node_id]) * 16 for node_id in (ME, PEER, THIRD)}
+STORAGE_IDS = {node_id: bytes([node_id]) * 16 for node_id in (LISTENER, DIALER, OTHER_PEER)}
 DEADLINE_S = 20.0
 
 
-Conversation = Callable[[Any], Awaitable[None]]
+PeerScript = Callable[[Any], Awaitable[None]]
+
+
+def port_of(address: str) -> int:
+    return int(address.rpartition(":")[2])
 
 
 def numbered(number: int) -> CatchUp:
@@ -44,53 +48,52 @@ def numbered(number: int) -> CatchUp:
 
 
 def forward(value: bytes) -> Forward:
-    """A message of any size."""
+    """Return a message whose size is set by `value`."""
     return Forward(1, CommandBatch(entries=[Entry(put=PutRequest(value=value))]))
 
 
-def introduction(**changes: Any) -> Handshake:
-    """Node 2 calls node 1."""
-    caller = Handshake(
+def make_handshake(**changes: Any) -> Handshake:
+    """Return the handshake of node 2 dialing node 1, with `changes` applied."""
+    handshake = Handshake(
         cluster_id=CLUSTER,
-        node_id=PEER,
-        storage_id=BIRTHS[PEER],
+        node_id=DIALER,
+        storage_id=STORAGE_IDS[DIALER],
         incarnation=1,
         configuration_epoch=1,
         log_sequence=0,
-        to_node_id=ME,
+        to_node_id=LISTENER,
         channel=Channel.PROTOCOL,
     )
-    return dataclasses.replace(caller, **changes)
+    return dataclasses.replace(handshake, **changes)
 
 
 @dataclass
-class Heard:
-    """A listener of node 1 that remembers what it hears as a node would."""
+class Receiver:
+    """Node 1's listener and a record of its callbacks."""
 
     listener: PeerListener = field(init=False)
     messages: list[tuple[NodeId, PeerMessage]] = field(default_factory=list)
     batches: int = 0
-    introduced: list[Handshake] = field(default_factory=list)
+    handshakes: list[Handshake] = field(default_factory=list)
     lost: list[NodeId] = field(default_factory=list)
     incarnations: dict[NodeId, int] = field(default_factory=dict)
     sequences: dict[NodeId, int] = field(default_factory=dict)
-    hello: Callable[[pb.HelloRequest], pb.HelloReply] = lambda _request: pb.HelloReply(node_id=ME)
 
     def verify(self, handshake: Handshake) -> HandshakeRejection | None:
         return verify_handshake(
             handshake,
             HandshakeContext(
-                node_id=ME,
+                node_id=LISTENER,
                 cluster_id=CLUSTER,
-                members=tuple(BIRTHS),
-                storage_ids=BIRTHS,
+                members=tuple(STORAGE_IDS),
+                storage_ids=STORAGE_IDS,
                 incarnation_seen=self.incarnations.get(handshake.node_id, 0),
                 log_sequence_seen=self.sequences.get(handshake.node_id, 0),
             ),
         )
 
-    def on_introduced(self, handshake: Handshake) -> None:
-        self.introduced.append(handshake)
+    def on_handshake(self, handshake: Handshake) -> None:
+        self.handshakes.append(handshake)
         self.incarnations[handshake.node_id] = handshake.incarnation
         self.sequences[handshake.node_id] = handshake.log_sequence
 
@@ -98,50 +101,49 @@ class Heard:
         self.batches += 1
         self.messages += [(sender, message) for message in messages]
 
-    def slots(self, sender: NodeId = PEER) -> list[int]:
+    def slots(self, sender: NodeId = DIALER) -> list[int]:
         return [message.from_slot for node_id, message in self.messages if node_id == sender]
 
 
 @contextlib.asynccontextmanager
 async def no_snapshot(_snapshot_id: bytes) -> AsyncIterator[Any]:
-    raise AssertionError("nobody asked for a snapshot")
+    raise AssertionError("unexpected snapshot request")
     yield
 
 
 @contextlib.asynccontextmanager
-async def listening(*, port: int = 0, member: bool = True, **options: Any) -> AsyncIterator[tuple[Heard, str]]:
-    """A listener and its address. One that is no ``member`` of a cluster yet takes no streams."""
-    heard = Heard()
-    heard.hello = options.pop("answer_hello", heard.hello)
-    heard.listener = PeerListener(
-        node_id=ME,
+async def listening(*, port: int = 0, member: bool = True, **options: Any) -> AsyncIterator[tuple[Receiver, str]]:
+    """Start a listener and yield it with its address. Unless it is a `member`, it serves only `Hello`."""
+    receiver = Receiver()
+    receiver.listener = PeerListener(
+        node_id=LISTENER,
         incarnation=1,
         address=f"127.0.0.1:{port}",
-        verify=heard.verify,
-        handle_hello=heard.hello,
-        on_handshake=heard.on_introduced,
-        on_messages=heard.on_messages,
-        on_lost=heard.lost.append,
-        open_snapshot=options.pop("supply_snapshot", no_snapshot),
+        verify=receiver.verify,
+        handle_hello=options.pop("handle_hello", lambda _request: pb.HelloReply(node_id=LISTENER)),
+        on_handshake=receiver.on_handshake,
+        on_messages=receiver.on_messages,
+        on_lost=receiver.lost.append,
+        open_snapshot=options.pop("open_snapshot", no_snapshot),
         **options,
     )
     if member:
-        heard.listener.accept_streams()
-    bound = await heard.listener.start()
+        receiver.listener.accept_streams()
+    bound_port = await receiver.listener.start()
     try:
-        yield heard, f"127.0.0.1:{bound}"
+        yield receiver, f"127.0.0.1:{bound_port}"
     finally:
-        await heard.listener.close(0)
+        await receiver.listener.close(0)
 
 
 @dataclass
-class Told:
-    """A link and what it told its owner."""
+class Dialer:
+    """A link and a record of its callbacks."""
 
     link: PeerLink = field(init=False)
     handshake: Handshake
     events: list[tuple[str, NodeId]] = field(default_factory=list)
-    refusals: list[str] = field(default_factory=list)
+    rejections: list[str] = field(default_factory=list)
 
     def send(self, *numbers: int) -> None:
         for number in numbers:
@@ -149,40 +151,34 @@ class Told:
 
 
 @contextlib.asynccontextmanager
-async def linked(
-    address: str,
-    *,
-    start: bool = True,
-    messages_max: int = 10_000,
-    bytes_max: int = 1 << 26,
-    peer: NodeId = ME,
-    **changes: Any,
-) -> AsyncIterator[Told]:
-    """A link of node 2 to node 1. ``told.handshake`` is what it introduces itself with, and may be changed."""
-    told = Told(introduction(**changes))
-    channel = told.handshake.channel
-    told.link = PeerLink(
-        peer=ME,
+async def dialing(
+    address: str, *, start: bool = True, messages_max: int = 10_000, bytes_max: int = 1 << 26, **changes: Any
+) -> AsyncIterator[Dialer]:
+    """Open a link from node 2 to node 1. Tests may replace the dialer's `handshake` while it runs."""
+    dialer = Dialer(make_handshake(**changes))
+    channel = dialer.handshake.channel
+    dialer.link = PeerLink(
+        peer=LISTENER,
         address=address,
         channel=channel,
-        make_handshake=lambda: told.handshake,
+        make_handshake=lambda: dialer.handshake,
         queue=OutboundQueue(channel, messages_max=messages_max, bytes_max=bytes_max),
         rng=Random(7),
-        on_up=lambda node_id: told.events.append(("up", node_id)),
-        on_lost=lambda node_id: told.events.append(("lost", node_id)),
-        on_rejected=lambda _node_id, refused: told.refusals.append(refused.reason),
+        on_up=lambda node_id: dialer.events.append(("up", node_id)),
+        on_lost=lambda node_id: dialer.events.append(("lost", node_id)),
+        on_rejected=lambda _node_id, rejection: dialer.rejections.append(rejection.reason),
     )
     if start:
-        told.link.start()
+        dialer.link.start()
     try:
-        yield told
+        yield dialer
     finally:
-        await told.link.close(0)
+        await dialer.link.close(0)
 
 
 @contextlib.asynccontextmanager
 async def raw_stream(address: str) -> AsyncIterator[Any]:
-    """A stream into a listener that says exactly the bytes it is given."""
+    """Open a `Link` call on which the test writes raw frames."""
     async with grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel:
         call = channel.stream_stream(LINK_METHOD, None, None)(None)
         try:
@@ -191,12 +187,12 @@ async def raw_stream(address: str) -> AsyncIterator[Any]:
             call.cancel()
 
 
-def first_frame(*messages: PeerMessage, **changes: Any) -> bytes:
-    return encode_frame(map(encode, messages), handshake=handshake_to_wire(introduction(**changes)))
+def handshake_frame(*messages: PeerMessage, **changes: Any) -> bytes:
+    return encode_frame(map(encode, messages), handshake=handshake_to_wire(make_handshake(**changes)))
 
 
-async def introduce(call: Any, **changes: Any) -> pb.HandshakeReply:
-    await call.write(first_frame(**changes))
+async def send_handshake(call: Any, **changes: Any) -> pb.HandshakeReply:
+    await call.write(handshake_frame(**changes))
     return pb.HandshakeReply.FromString(await call.read())
 
 
@@ -207,8 +203,8 @@ async def next_reply(call: Any) -> Any:
     return raw
 
 
-async def ending(call: Any) -> tuple[grpc.StatusCode, str]:
-    """How the listener ended the stream."""
+async def final_status(call: Any) -> tuple[grpc.StatusCode, str]:
+    """Wait for the call to end, and return its status code and details."""
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError):
             await next_reply(call)  # the status comes after any unread acknowledgements
@@ -216,11 +212,11 @@ async def ending(call: Any) -> tuple[grpc.StatusCode, str]:
 
 
 @contextlib.asynccontextmanager
-async def a_stranger(converse: Conversation) -> AsyncIterator[str]:
-    """A peer port that behaves as ``converse`` does: what a broken or foreign peer might do."""
+async def fake_peer(script: PeerScript) -> AsyncIterator[str]:
+    """Serve `Link` calls with `script`, and yield the address."""
 
     async def handle(_requests: Any, context: Any) -> None:
-        await converse(context)
+        await script(context)
 
     server = grpc.aio.server()
     handlers = {"Link": grpc.stream_stream_rpc_method_handler(handle)}
@@ -233,5 +229,5 @@ async def a_stranger(converse: Conversation) -> AsyncIterator[str]:
         await server.stop(0)
 
 
-def accept(node_id: int = ME) -> bytes:
+def accept_reply(node_id: int = LISTENER) -> bytes:
     return pb.HandshakeReply(accepted=True, node_id=node_id, incarnation=1).SerializeToString()

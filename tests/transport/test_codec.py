@@ -1,4 +1,4 @@
-"""What the rooms inside say survives the wire unchanged; what no correct node says never gets inside."""
+"""Round trips of peer messages and frames, and rejection of malformed input."""
 
 import contextlib
 import typing
@@ -26,19 +26,19 @@ def entry(slot: int, **changes: object) -> dict[str, object]:
 
 @st.composite
 def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
-    """Any PeerMessage that the schema allows: numbers near every border, parts left out, lists in any order."""
+    """Generate schema-valid messages with boundary numbers, missing fields and unordered lists."""
     numbers = st.sampled_from([0, 1, 2, 3, NUMBER_MAX - 1, NUMBER_MAX, NUMBER_MAX + 1, 2**64 - 1])
 
     def fill(message: typing.Any) -> None:
         for field in message.DESCRIPTOR.fields:
             if field.containing_oneof is None and draw(st.integers(0, 3)) > 0:
-                put(message, field)
+                set_field(message, field)
         for oneof in message.DESCRIPTOR.oneofs:
             chosen = draw(st.sampled_from([None, *oneof.fields]))
             if chosen is not None:
-                put(message, chosen)
+                set_field(message, chosen)
 
-    def put(message: typing.Any, field: typing.Any) -> None:
+    def set_field(message: typing.Any, field: typing.Any) -> None:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             for key in draw(st.lists(st.integers(0, 3), max_size=3)):
                 getattr(message, field.name)[key] = draw(ADDRESSES)
@@ -49,7 +49,7 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
                 else:
                     fill(getattr(message, field.name).add())
         elif field.message_type == CommandBatch.DESCRIPTOR:
-            getattr(message, field.name).CopyFrom(draw(BATCHES))  # what it says is the state machine's to judge
+            getattr(message, field.name).CopyFrom(draw(BATCHES))  # the state machine validates commands
         elif field.message_type is not None:
             getattr(message, field.name).SetInParent()
             fill(getattr(message, field.name))
@@ -65,20 +65,18 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
             setattr(message, field.name, draw(st.binary(max_size=5)))
 
     wire = pb.PeerMessage()
-    put(wire, draw(st.sampled_from(list(wire.DESCRIPTOR.fields))))
+    set_field(wire, draw(st.sampled_from(list(wire.DESCRIPTOR.fields))))
     return wire
 
 
-def test_the_strategies_know_every_message() -> None:
-    """A message that is added to the protocol is added to these tests."""
+def test_strategies_cover_every_message_type() -> None:
     assert set(BY_TYPE) == set(typing.get_args(PeerMessage))
 
 
 @pytest.mark.parametrize("kind", BY_TYPE, ids=lambda kind: kind.__name__)
 @EXAMPLES
 @given(data=st.data())
-def test_every_message_survives_the_wire(kind: type, data: st.DataObject) -> None:
-    """Decoding gives back what was encoded, and encoding that again gives the same bytes."""
+def test_message_round_trip(kind: type, data: st.DataObject) -> None:
     message = data.draw(BY_TYPE[kind])
 
     raw = encode(message)
@@ -88,24 +86,22 @@ def test_every_message_survives_the_wire(kind: type, data: st.DataObject) -> Non
 
 
 @EXAMPLES
-@given(messages=st.lists(MESSAGES, max_size=8), introduced=st.booleans())
-def test_a_frame_keeps_its_messages_in_order(messages: list[PeerMessage], introduced: bool) -> None:
-    """A frame put together from encoded messages is the frame that protobuf would have built."""
-    handshake = pb.Handshake(node_id=7, log_sequence=9) if introduced else None
+@given(messages=st.lists(MESSAGES, max_size=8), has_handshake=st.booleans())
+def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_handshake: bool) -> None:
+    handshake = pb.Handshake(node_id=7, log_sequence=9) if has_handshake else None
 
     raw = encode_frame(map(encode, messages), handshake=handshake)
 
     frame = parse_frame(raw)
     assert decode_messages(frame) == messages
-    assert frame.HasField("handshake") == introduced
+    assert frame.HasField("handshake") == has_handshake
     assert frame.handshake == (handshake or pb.Handshake())
-    whole = [pb.PeerMessage.FromString(encode(message)) for message in messages]
-    assert frame == pb.Frame(handshake=handshake, messages=whole)
+    protobufs = [pb.PeerMessage.FromString(encode(message)) for message in messages]
+    assert frame == pb.Frame(handshake=handshake, messages=protobufs)
 
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 300_000])
-def test_messages_of_every_length_find_their_end(size: int) -> None:
-    """The length prefix takes one to three bytes here; what follows the message is found again."""
+def test_frame_length_prefix_boundaries(size: int) -> None:
     large = Accept(Ballot(1, NodeId(1)), Slot(0), Payload(b"x" * size), Slot(0))
     small = Heartbeat(Ballot(1, NodeId(1)), Slot(0), 0, 0.0)
 
@@ -114,8 +110,7 @@ def test_messages_of_every_length_find_their_end(size: int) -> None:
 
 @EXAMPLES
 @given(raw=st.binary(max_size=300))
-def test_noise_is_malformed_and_nothing_worse(raw: bytes) -> None:
-    """Any bytes give messages or MalformedMessage, never another exception."""
+def test_random_bytes_raise_only_malformed_message(raw: bytes) -> None:
     with contextlib.suppress(MalformedMessage):
         decode(raw)
     with contextlib.suppress(MalformedMessage):
@@ -124,12 +119,11 @@ def test_noise_is_malformed_and_nothing_worse(raw: bytes) -> None:
 
 @EXAMPLES
 @given(message=MESSAGES, data=st.data())
-def test_a_damaged_message_is_malformed_or_another_message(message: PeerMessage, data: st.DataObject) -> None:
-    """Cut, flipped or lengthened bytes give MalformedMessage or something that can be encoded again."""
+def test_corrupted_message_is_rejected_or_valid(message: PeerMessage, data: st.DataObject) -> None:
     raw = bytearray(encode(message))
     position = data.draw(st.integers(0, max(0, len(raw) - 1)))
-    match data.draw(st.sampled_from(["cut", "flip", "insert"])):
-        case "cut":
+    match data.draw(st.sampled_from(["truncate", "flip", "insert"])):
+        case "truncate":
             del raw[position:]
         case "flip" if raw:
             raw[position] ^= 1 << data.draw(st.integers(0, 7))
@@ -137,138 +131,104 @@ def test_a_damaged_message_is_malformed_or_another_message(message: PeerMessage,
             raw[position:position] = data.draw(st.binary(min_size=1, max_size=4))
 
     try:
-        heard = decode(bytes(raw))
+        decoded = decode(bytes(raw))
     except MalformedMessage:
         return
 
-    assert decode(encode(heard)) == heard
+    assert decode(encode(decoded)) == decoded
 
 
 @EXAMPLES
 @given(wire=any_peer_messages())
-def test_a_stranger_with_good_grammar_is_judged_by_the_rules(wire: pb.PeerMessage) -> None:
-    """Any PeerMessage that the schema allows gives a message that can be encoded again, or MalformedMessage."""
+def test_arbitrary_protobuf_is_rejected_or_valid(wire: pb.PeerMessage) -> None:
     try:
-        heard = decode(wire.SerializeToString())
+        decoded = decode(wire.SerializeToString())
     except MalformedMessage:
         return
 
-    assert decode(encode(heard)) == heard
+    assert decode(encode(decoded)) == decoded
 
 
-MALFORMED = {
-    "no kind": ({}, "no known kind"),
-    "no ballot": ({"prepare": {"fromSlot": 1}}, "Prepare without ballot"),
-    "ballot zero": ({"prepare": {"ballot": {}}}, "at ballot 0.0, in which nobody proposes"),
-    "a ballot of nobody": ({"prepare": {"ballot": {"round": 3}}}, "no node can hold ballot 3.0"),
-    "a ballot of no round": ({"nack": {"promised": {"nodeId": 3}}}, "no node can hold ballot 0.3"),
-    "a round beyond the disk": ({"transfer": {"ballot": {"round": 2**63, "nodeId": 1}}}, f"round {2**63} exceeds"),
-    "a pre_vote_id without what is promised": ({"pre_voteReply": {"pre_vote_id": 1}}, "PreVoteReply without promised"),
-    "a slot beyond the disk": ({"catchUp": {"fromSlot": 2**63}}, f"from_slot {2**63} exceeds {NUMBER_MAX}"),
-    "a last slot that has no end": (
-        {"accept": {"ballot": BALLOT, "slot": NUMBER_MAX, "value": NOOP}},
-        f"slot {NUMBER_MAX} exceeds {NUMBER_MAX - 1}",
-    ),
-    "an accept of nothing": ({"accept": {"ballot": BALLOT, "slot": 4}}, "Accept in slot 4 without a value"),
-    "an accept of an unknown kind": ({"accept": {"ballot": BALLOT, "slot": 4, "value": {}}}, "without a value"),
-    "an empty run": ({"accepted": {"ballot": BALLOT, "start": 4, "end": 4}}, r"empty: \[4, 4\)"),
-    "a run backwards": ({"accepted": {"ballot": BALLOT, "start": 5, "end": 4}}, r"empty: \[5, 4\)"),
-    "a clock that is no number": ({"heartbeat": {"ballot": BALLOT, "sentAt": "NaN"}}, "sent_at is nan"),
-    "an endless clock": ({"heartbeatReply": {"ballot": BALLOT, "sentAt": "-Infinity"}}, "sent_at is -inf"),
-    "a hole in what is decided": (
-        {"decided": {"values": [entry(3), entry(5)], "decidedEnd": 9}},
-        "gap between .* 3 and 5",
-    ),
-    "a slot decided twice": ({"decided": {"values": [entry(3), entry(3)], "decidedEnd": 9}}, "gap between .* 3 and 3"),
-    "more than is decided": (
-        {"decided": {"values": [entry(3), entry(4)], "decidedEnd": 4}},
-        "slot 4 is sent as decided",
-    ),
-    "a decided slot without ballot": (
-        {"decided": {"values": [{"slot": 3, "value": NOOP}], "decidedEnd": 4}},
-        "DecidedValue without ballot",
-    ),
-    "a page out of order": (
-        {"promise": {"ballot": BALLOT, "accepted": [entry(5), entry(4)], "lastPage": True}},
-        "slot 4 is out of order",
-    ),
-    "a page with a slot twice": (
-        {"promise": {"ballot": BALLOT, "accepted": [entry(4), entry(4)], "lastPage": True}},
-        "slot 4 is out of order",
-    ),
-    "a page that begins too early": (
-        {"promise": {"ballot": BALLOT, "fromSlot": 6, "accepted": [entry(5)], "lastPage": True}},
-        "slot 5 is out of order",
-    ),
-    "a page beyond its end": (
-        {"promise": {"ballot": BALLOT, "accepted": [entry(7)], "nextSlot": 7}},
-        r"slot 7 is out of order in the page \[0, 7\)",
-    ),
-    "a page that does not advance": (
-        {"promise": {"ballot": BALLOT, "fromSlot": 6, "nextSlot": 6}},
-        "goes on at slot 6",
-    ),
-    "a last page that goes on": (
-        {"promise": {"ballot": BALLOT, "nextSlot": 6, "lastPage": True}},
-        "a last page of a promise that goes on at slot 6",
-    ),
-    "an accepted value of nothing": (
-        {"promise": {"ballot": BALLOT, "accepted": [{"slot": 4, "ballot": BALLOT}], "lastPage": True}},
-        "AcceptedValue in slot 4 without a value",
-    ),
-    "times of other leases": ({"leaseTimesReply": {"leaseIds": [7], "leftS": [1, 2]}}, "2 times for 1 leases"),
-    "an index beyond the disk": ({"readIndexReply": {"index": 2**63}}, f"index {2**63} exceeds"),
-}
+def promise(*slots: int, **fields: object) -> dict[str, object]:
+    return {"promise": {"ballot": BALLOT, "accepted": [entry(slot) for slot in slots], **fields}}
 
 
-@pytest.mark.parametrize(("wire", "said"), MALFORMED.values(), ids=MALFORMED)
-def test_what_no_correct_node_says_is_malformed(wire: dict[str, object], said: str) -> None:
-    """Each rule of order, range and presence refuses by itself, and says which value broke it."""
+MALFORMED = [
+    ({}, "unknown message kind"),
+    ({"prepare": {"fromSlot": 1}}, "Prepare without ballot"),
+    ({"prepare": {"ballot": {}}}, "zero ballot"),
+    ({"prepare": {"ballot": {"round": 3}}}, "invalid ballot 3.0"),
+    ({"nack": {"promised": {"nodeId": 3}}}, "invalid ballot 0.3"),
+    ({"transfer": {"ballot": {"round": 2**63, "nodeId": 1}}}, f"round {2**63} exceeds"),
+    ({"preVoteReply": {"preVoteId": 1}}, "PreVoteReply without promised"),
+    ({"catchUp": {"fromSlot": 2**63}}, f"from_slot {2**63} exceeds"),
+    ({"accept": entry(NUMBER_MAX)}, f"slot {NUMBER_MAX} exceeds"),
+    ({"accept": entry(4, value=None)}, "Accept in slot 4 without a value"),
+    ({"accept": entry(4, value={})}, "without a value"),
+    ({"accepted": {"ballot": BALLOT, "start": 4, "end": 4}}, "empty slot range"),
+    ({"accepted": {"ballot": BALLOT, "start": 5, "end": 4}}, "empty slot range"),
+    ({"heartbeat": {"ballot": BALLOT, "sentAt": "NaN"}}, "sent_at is nan"),
+    ({"heartbeatReply": {"ballot": BALLOT, "sentAt": "-Infinity"}}, "sent_at is -inf"),
+    ({"decided": {"values": [entry(3), entry(5)], "decidedEnd": 9}}, "gap between .* 3 and 5"),
+    ({"decided": {"values": [entry(3), entry(3)], "decidedEnd": 9}}, "gap between .* 3 and 3"),
+    ({"decided": {"values": [entry(3), entry(4)], "decidedEnd": 4}}, "slot 4 is not below decided_end"),
+    ({"decided": {"values": [entry(3, ballot=None)], "decidedEnd": 4}}, "DecidedValue without ballot"),
+    (promise(5, 4, lastPage=True), "slot 4 is out of order"),
+    (promise(4, 4, lastPage=True), "slot 4 is out of order"),
+    (promise(5, fromSlot=6, lastPage=True), "slot 5 is out of order"),
+    (promise(7, nextSlot=7), "slot 7 is out of order"),
+    (promise(fromSlot=6, nextSlot=6), "from slot 6 has next_slot 6"),
+    (promise(nextSlot=6, lastPage=True), "last Promise page has next_slot 6"),
+    (promise(accepted=[entry(4, value=None)], lastPage=True), "AcceptedValue in slot 4 without a value"),
+    ({"leaseTtlReply": {"leaseIds": [7], "remainingS": [1, 2]}}, "2 TTLs for 1 leases"),
+    ({"readIndexReply": {"index": 2**63}}, f"index {2**63} exceeds"),
+]
+
+
+@pytest.mark.parametrize(("wire", "error"), MALFORMED)
+def test_malformed_message_is_rejected(wire: dict[str, object], error: str) -> None:
     raw = ParseDict(wire, pb.PeerMessage()).SerializeToString()
 
-    with pytest.raises(MalformedMessage, match=said):
+    with pytest.raises(MalformedMessage, match=error):
         decode(raw)
-    with pytest.raises(MalformedMessage, match=said):
+    with pytest.raises(MalformedMessage, match=error):
         decode_messages(parse_frame(encode_frame([encode(Heartbeat(Ballot(1, NodeId(1)), Slot(0), 0, 0.0)), raw])))
 
 
 @pytest.mark.parametrize(
-    ("configuration", "said"),
+    ("configuration", "error"),
     [
-        ({}, "voters must be some"),
+        ({}, "voters must be non-empty"),
         ({"voters": [2, 1]}, r"sorted and distinct: \(2, 1\)"),
         ({"voters": [1, 1]}, r"sorted and distinct: \(1, 1\)"),
-        ({"voters": [0, 1]}, "node 0, which is nobody"),
-        ({"voters": [1], "learners": [0]}, "node 0, which is nobody"),
-        ({"voters": [1], "addresses": {"0": "a:1"}}, "node 0, which is nobody"),
-        ({"voters": [1, 2], "learners": [2]}, "learners must be distinct and not vote"),
-        ({"voters": [1], "learners": [2, 2]}, "learners must be distinct and not vote"),
+        ({"voters": [0, 1]}, "invalid node id 0"),
+        ({"voters": [1], "learners": [0]}, "invalid node id 0"),
+        ({"voters": [1], "addresses": {"0": "a:1"}}, "invalid node id 0"),
+        ({"voters": [1, 2], "learners": [2]}, "learners must be distinct"),
+        ({"voters": [1], "learners": [2, 2]}, "learners must be distinct"),
         ({"voters": [1], "epoch": 2**63}, f"epoch {2**63} exceeds"),
     ],
 )
-def test_a_configuration_that_nobody_could_have_made_is_malformed(configuration: dict[str, object], said: str) -> None:
-    """No strange peer can trip the assertions of ``Configuration`` or give node 0 a vote."""
+def test_invalid_configuration_is_rejected(configuration: dict[str, object], error: str) -> None:
     wire = {"accept": {"ballot": BALLOT, "value": {"configuration": configuration}}}
     raw = ParseDict(wire, pb.PeerMessage()).SerializeToString()
 
-    with pytest.raises(MalformedMessage, match=said):
+    with pytest.raises(MalformedMessage, match=error):
         decode(raw)
 
 
-def test_addresses_come_in_the_order_of_their_nodes() -> None:
-    """A map has no order on the wire; inside it has one, so that every node encodes a configuration alike (L8)."""
-    one = Configuration(1, (NodeId(1), NodeId(2)), (), {NodeId(2): "b", NodeId(1): "a"})
+def test_addresses_are_decoded_in_node_order() -> None:
+    configuration = Configuration(1, (NodeId(1), NodeId(2)), (), {NodeId(2): "b", NodeId(1): "a"})
 
-    heard = decode(encode(Accept(Ballot(1, NodeId(1)), Slot(0), one, Slot(0))))
+    decoded = decode(encode(Accept(Ballot(1, NodeId(1)), Slot(0), configuration, Slot(0))))
 
-    assert isinstance(heard, Accept)
-    assert isinstance(heard.value, Configuration)
-    assert heard.value == one
-    assert list(heard.value.addresses) == [1, 2]
+    assert isinstance(decoded, Accept)
+    assert isinstance(decoded.value, Configuration)
+    assert decoded.value == configuration
+    assert list(decoded.value.addresses) == [1, 2]
 
 
 @pytest.mark.parametrize("number", [-1, 2**64])
-def test_a_number_that_its_field_cannot_hold_is_our_own_fault(number: int) -> None:
-    """It is not sent cut to size: encoding raises ValueError."""
+def test_encoding_out_of_range_number_raises(number: int) -> None:
     with pytest.raises(ValueError, match="out of range"):
         encode(Heartbeat(Ballot(1, NodeId(1)), Slot(number), 0, 0.0))

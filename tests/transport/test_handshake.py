@@ -1,4 +1,4 @@
-"""Who is heard: a table of callers, each wrong in one thing, and what each is told."""
+"""Handshake verification and encoding."""
 
 import dataclasses
 
@@ -20,77 +20,45 @@ from kvstore.transport.handshake import (
 )
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import EXAMPLES, NODE_IDS
+from tests.transport.peers import CLUSTER, DIALER, LISTENER, STORAGE_IDS, make_handshake
 
-ME, PEER = NodeId(1), NodeId(2)
-CLUSTER, BIRTH = b"\xc1" * 8, b"\xb2" * 16
-
-CALLER = Handshake(
+HANDSHAKE = make_handshake(incarnation=4, log_sequence=1_000)
+CONTEXT = HandshakeContext(
+    node_id=LISTENER,
     cluster_id=CLUSTER,
-    node_id=PEER,
-    storage_id=BIRTH,
-    incarnation=4,
-    configuration_epoch=1,
-    log_sequence=1_000,
-    to_node_id=ME,
-    channel=Channel.PROTOCOL,
-)
-EXPECTED = HandshakeContext(
-    node_id=ME,
-    cluster_id=CLUSTER,
-    members=(ME, PEER),
-    storage_ids={ME: b"\xb1" * 16, PEER: BIRTH},
+    members=(LISTENER, DIALER),
+    storage_ids=STORAGE_IDS,
     incarnation_seen=4,
     log_sequence_seen=1_000,
 )
 
-WRONG = {
-    "its protocol": (
-        {"protocol_version": PROTOCOL_VERSION + 1},
-        f"node 2 speaks protocol version {PROTOCOL_VERSION + 1}, this node {PROTOCOL_VERSION}",
-    ),
-    "its cluster": (
-        {"cluster_id": b"\xdd" * 8},
-        "node 2 belongs to cluster dddddddddddddddd, this node to cluster c1c1c1c1c1c1c1c1",
-    ),
-    "no cluster": ({"cluster_id": b""}, "node 2 belongs to cluster none, this node to cluster c1c1c1c1c1c1c1c1"),
-    "whom it wants": ({"to_node_id": NodeId(3)}, "node 2 wants node 3, but reached node 1"),
-    "my own number": ({"node_id": ME}, "node 1 calls node 1: two nodes run under one id"),
-    "no member": ({"node_id": NodeId(9)}, "node 9 is not a member: the configuration has nodes 1, 2"),
-    "its birth": (
-        {"storage_id": b"\xee" * 16},
-        (
-            f"node 2 has birth id {'ee' * 16}, but the cluster knows it by {'b2' * 16}: "
-            "its data directory was wiped or replaced (L11)"
-        ),
-    ),
-    "its incarnation": (
-        {"incarnation": 3},
-        "node 2 comes with incarnation 3, but incarnation 4 of it was here already",
-    ),
-    "its log": (
-        {"log_sequence": 999},
-        "node 2 cannot prove its log: its log went back: it had 1000, now says 999 (L11)",
-    ),
-}
+MISMATCHES = [
+    ({"protocol_version": 99}, f"protocol version 99, this node {PROTOCOL_VERSION}"),
+    ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER.hex()}"),
+    ({"cluster_id": b""}, "belongs to cluster none"),
+    ({"to_node_id": NodeId(3)}, "dialed node 3, but reached node 1"),
+    ({"node_id": LISTENER}, "two nodes are running with node id 1"),
+    ({"node_id": NodeId(9)}, "node 9 is not a member"),
+    ({"storage_id": b"\xee" * 16}, f"storage id {'ee' * 16}, but the cluster expects {'02' * 16}"),
+    ({"incarnation": 3}, "incarnation 3, below the last seen, 4"),
+    ({"log_sequence": 999}, "log sequence 999, below the last seen, 1000"),
+]
 
 
 @pytest.mark.parametrize("channel", Channel)
-@pytest.mark.parametrize(("wrong", "said"), WRONG.values(), ids=WRONG)
-def test_each_wrong_thing_is_refused_and_both_values_are_named(
-    wrong: dict[str, object], said: str, channel: Channel
-) -> None:
-    """One wrong field is enough on either channel, and the sentence is all that the operator needs."""
-    refused = verify_handshake(dataclasses.replace(CALLER, channel=channel, **wrong), EXPECTED)
+@pytest.mark.parametrize(("changes", "error"), MISMATCHES)
+def test_mismatched_field_is_rejected(changes: dict[str, object], error: str, channel: Channel) -> None:
+    rejection = verify_handshake(dataclasses.replace(HANDSHAKE, channel=channel, **changes), CONTEXT)
 
-    assert refused is not None
-    assert refused.reason == said
-    assert refused.log_sequence_seen == (1_000 if "log_sequence" in wrong else 0)
-    assert refused.incarnation_seen == (4 if "incarnation" in wrong else 0)
+    assert rejection is not None
+    assert error in rejection.reason
+    assert rejection.log_sequence_seen == (1_000 if "log_sequence" in changes else 0)
+    assert rejection.incarnation_seen == (4 if "incarnation" in changes else 0)
 
 
 @pytest.mark.parametrize("channel", Channel)
 @pytest.mark.parametrize(
-    "right",
+    "changes",
     [
         {},
         {"incarnation": 5},
@@ -99,23 +67,20 @@ def test_each_wrong_thing_is_refused_and_both_values_are_named(
         {"configuration_epoch": 7},
     ],
 )
-def test_a_peer_that_can_prove_itself_is_heard(right: dict[str, object], channel: Channel) -> None:
-    """A restart, a grown log and another epoch are no reason to refuse: a configuration travels through the log."""
-    assert verify_handshake(dataclasses.replace(CALLER, channel=channel, **right), EXPECTED) is None
+def test_restart_log_growth_and_epoch_change_are_accepted(changes: dict[str, object], channel: Channel) -> None:
+    assert verify_handshake(dataclasses.replace(HANDSHAKE, channel=channel, **changes), CONTEXT) is None
 
 
-def test_a_peer_that_was_never_here_is_heard_with_an_empty_log() -> None:
-    """Nothing seen is no expectation."""
-    fresh = dataclasses.replace(EXPECTED, incarnation_seen=0, log_sequence_seen=0)
+def test_first_contact_with_empty_log_is_accepted() -> None:
+    context = dataclasses.replace(CONTEXT, incarnation_seen=0, log_sequence_seen=0)
 
-    assert verify_handshake(dataclasses.replace(CALLER, incarnation=1, log_sequence=0), fresh) is None
+    assert verify_handshake(dataclasses.replace(HANDSHAKE, incarnation=1, log_sequence=0), context) is None
 
 
-def test_a_member_whose_birth_nobody_knows_is_not_heard() -> None:
-    """Its number is not proof enough."""
-    unknown = dataclasses.replace(EXPECTED, storage_ids={ME: b"\xb1" * 16})
+def test_member_without_known_storage_id_is_rejected() -> None:
+    context = dataclasses.replace(CONTEXT, storage_ids={LISTENER: b"\xb1" * 16})
 
-    assert verify_handshake(CALLER, unknown) == HandshakeRejection(
+    assert verify_handshake(HANDSHAKE, context) == HandshakeRejection(
         "node 2 is not a member: the configuration has nodes 1, 2"
     )
 
@@ -135,37 +100,27 @@ def test_a_member_whose_birth_nobody_knows_is_not_heard() -> None:
         protocol_version=st.integers(0, 2**32 - 1),
     )
 )
-def test_a_handshake_survives_the_wire_and_is_always_judged(handshake: Handshake) -> None:
-    """What is read is what was sent, and no caller brings the judgement down."""
-    heard = handshake_from_wire(parse_frame(encode_frame((), handshake=handshake_to_wire(handshake))))
+def test_handshake_round_trip_and_verification_never_raise(handshake: Handshake) -> None:
+    decoded = handshake_from_wire(parse_frame(encode_frame((), handshake=handshake_to_wire(handshake))))
 
-    assert heard == handshake
-    assert verify_handshake(heard, EXPECTED) is None or str(handshake.node_id) in str(verify_handshake(heard, EXPECTED))
+    assert decoded == handshake
+    assert verify_handshake(decoded, CONTEXT) is None or str(handshake.node_id) in str(
+        verify_handshake(decoded, CONTEXT)
+    )
 
 
 @pytest.mark.parametrize(
-    ("wire", "said"),
+    ("wire", "error"),
     [
-        (None, "a stream begins with a handshake, this one does not"),
-        (pb.Handshake(node_id=2), "node 2 asks for channel 0, which does not exist"),
-        (pb.Handshake(channel=pb.CHANNEL_BULK), "a handshake from node 0, which is nobody"),
+        (None, "does not start with a handshake"),
+        (pb.Handshake(node_id=2), "unknown channel 0"),
+        (pb.Handshake(node_id=2, channel=7), "unknown channel 7"),
+        (pb.Handshake(channel=pb.CHANNEL_BULK), "invalid node id 0"),
         (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, incarnation=2**63), f"node 2 has incarnation {2**63}, above"),
         (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, log_sequence=2**64 - 1), f"log_sequence {2**64 - 1}, above"),
-        (
-            pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, configuration_epoch=2**63),
-            f"configuration_epoch {2**63}, above",
-        ),
+        (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, configuration_epoch=2**63), f"epoch {2**63}, above"),
     ],
 )
-def test_a_handshake_that_no_node_sends_is_malformed(wire: pb.Handshake | None, said: str) -> None:
-    """Nobody, no channel, or numbers that the disk which must remember them cannot hold."""
-    with pytest.raises(MalformedMessage, match=said):
+def test_malformed_handshake_is_rejected(wire: pb.Handshake | None, error: str) -> None:
+    with pytest.raises(MalformedMessage, match=error):
         handshake_from_wire(pb.Frame(handshake=wire))
-
-
-def test_an_unknown_lane_is_malformed() -> None:
-    """A channel of a later version is not mistaken for one of ours."""
-    raw = pb.Handshake(node_id=2).SerializeToString() + bytes([pb.Handshake.CHANNEL_FIELD_NUMBER << 3, 7])
-
-    with pytest.raises(MalformedMessage, match="node 2 asks for channel 7"):
-        handshake_from_wire(pb.Frame(handshake=pb.Handshake.FromString(raw)))

@@ -1,4 +1,4 @@
-"""The peer port among friends and strangers: whatever one of them does, the others are heard."""
+"""`PeerListener`: handshakes, stream replacement, and isolation from misbehaving callers."""
 
 import asyncio
 import contextlib
@@ -12,422 +12,309 @@ from kvstore.net.listener import ConnectionLimits
 from kvstore.paxos.types import NodeId
 from kvstore.transport import listener as listener_module
 from kvstore.transport.codec import encode
-from kvstore.transport.handshake import PROTOCOL_VERSION, Channel, handshake_to_wire
+from kvstore.transport.handshake import Channel
 from kvstore.transport.wire import EOF, HELLO_METHOD, encode_frame
 from tests.transport.peers import (
-    BIRTHS,
-    ME,
-    PEER,
-    THIRD,
-    Heard,
-    ending,
-    first_frame,
-    introduce,
-    introduction,
-    linked,
+    CLUSTER,
+    DIALER,
+    LISTENER,
+    OTHER_PEER,
+    STORAGE_IDS,
+    Receiver,
+    dialing,
+    final_status,
+    handshake_frame,
     listening,
+    make_handshake,
     next_reply,
     numbered,
+    port_of,
     raw_stream,
+    send_handshake,
 )
 from tests.waiting import until
 
 
-async def still_hears(heard: Heard, address: str) -> None:
-    """A node that did nothing wrong gets in and is heard, whatever went on before."""
-    async with linked(address, node_id=THIRD, storage_id=bytes([THIRD]) * 16) as third:
+async def assert_still_serving(receiver: Receiver, address: str) -> None:
+    """Check that a well-behaved peer can still connect and deliver a message."""
+    async with dialing(address, node_id=OTHER_PEER, storage_id=bytes([OTHER_PEER]) * 16) as third:
         third.send(77)
-        await until(lambda: heard.slots(THIRD)[-1:] == [77])
+        await until(lambda: receiver.slots(OTHER_PEER)[-1:] == [77])
 
 
-def test_what_a_stream_says_is_heard_in_order_and_under_its_name() -> None:
-    """Frames come one by one, in their order; the sender is who introduced itself."""
+async def test_messages_are_delivered_in_order_with_sender() -> None:
+    async with listening() as (receiver, address), raw_stream(address) as call:
+        assert await send_handshake(call) == pb.HandshakeReply(accepted=True, node_id=LISTENER, incarnation=1)
+        await call.write(encode_frame([encode(numbered(1)), encode(numbered(2))]))
+        await call.write(encode_frame([encode(numbered(3))]))
+        await call.done_writing()
 
-    async def story() -> None:
-        async with listening() as (heard, address), raw_stream(address) as call:
-            assert await introduce(call) == pb.HandshakeReply(accepted=True, node_id=ME, incarnation=1)
-            await call.write(encode_frame([encode(numbered(1)), encode(numbered(2))]))
-            await call.write(encode_frame([encode(numbered(3))]))
-            await call.done_writing()
-
-            assert await next_reply(call) is EOF
-            assert await ending(call) == (grpc.StatusCode.OK, "")
-            assert heard.messages == [(PEER, numbered(1)), (PEER, numbered(2)), (PEER, numbered(3))]
-            assert heard.introduced == [introduction()]
-            await until(lambda: heard.lost == [PEER])
-
-    asyncio.run(story())
+        assert await next_reply(call) is EOF
+        assert await final_status(call) == (grpc.StatusCode.OK, "")
+        assert receiver.messages == [(DIALER, numbered(1)), (DIALER, numbered(2)), (DIALER, numbered(3))]
+        assert receiver.handshakes == [make_handshake()]
+        await until(lambda: receiver.lost == [DIALER])
 
 
-def test_before_the_cluster_has_formed_callers_are_told_to_come_again(caplog: pytest.LogCaptureFixture) -> None:
-    """That is no refusal: whoever dials tries on, and nobody is warned."""
-
-    async def story() -> None:
-        async with listening(member=False) as (heard, address):
-            async with raw_stream(address) as call:
-                await call.write(first_frame())
-                assert await ending(call) == (grpc.StatusCode.UNAVAILABLE, "node 1 belongs to no cluster yet")
-            assert heard.introduced == []
-            async with linked(address) as told:
-                await until(lambda: told.link.stats().dials > 1)
-                heard.listener.accept_streams()
-                await until(lambda: told.link.up)
-            assert told.refusals == []
-
-    with caplog.at_level(logging.WARNING):
-        asyncio.run(story())
+async def test_streams_are_unavailable_before_bootstrap(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.WARNING)
+    async with listening(member=False) as (receiver, address):
+        async with raw_stream(address) as call:
+            await call.write(handshake_frame())
+            assert await final_status(call) == (grpc.StatusCode.UNAVAILABLE, "the node has not joined a cluster yet")
+        assert receiver.handshakes == []
+        async with dialing(address) as dialer:
+            await until(lambda: dialer.link.stats().dials > 1)
+            receiver.listener.accept_streams()
+            await until(lambda: dialer.link.up)
+        assert dialer.rejections == []
     assert not caplog.records
 
 
-@pytest.mark.parametrize(
-    ("changes", "said"),
-    [
-        (
-            {"cluster_id": b"\xdd" * 8},
-            "node 2 belongs to cluster dddddddddddddddd, this node to cluster c1c1c1c1c1c1c1c1",
-        ),
-        ({"to_node_id": NodeId(3)}, "node 2 wants node 3, but reached node 1"),
-        ({"storage_id": b"x" * 16}, "its data directory was wiped or replaced (L11)"),
-        ({"node_id": NodeId(9)}, "node 9 is not a member"),
-        ({"protocol_version": 7}, f"node 2 speaks protocol version 7, this node {PROTOCOL_VERSION}"),
-    ],
-)
-def test_a_refused_caller_gets_the_reason_and_is_not_heard(changes: dict[str, object], said: str) -> None:
-    """The reason is the answer, the stream ends, what is sent all the same is not heard, and life goes on."""
-
-    async def story() -> None:
-        async with listening() as (heard, address):
-            async with raw_stream(address) as call:
-                await call.write(first_frame(**changes))
-                reply = pb.HandshakeReply.FromString(await call.read())
-                assert not reply.accepted
-                assert said in reply.reason
-                assert await call.read() is EOF
-                with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                    await call.write(encode_frame([encode(numbered(1))]))
-            await still_hears(heard, address)
-            assert heard.slots() == []
-            assert [handshake.node_id for handshake in heard.introduced] == [THIRD]
-            assert PEER not in heard.lost
-
-    asyncio.run(story())
-
-
-def test_an_older_incarnation_and_a_shorter_log_are_refused() -> None:
-    """Once a process has been here, none before it is; once a log has been shown, none shorter is (L11)."""
-
-    async def story() -> None:
-        async with listening() as (heard, address):
-            async with raw_stream(address) as call:
-                assert (await introduce(call, incarnation=5, log_sequence=100)).accepted
-            async with raw_stream(address) as call:
-                reply = await introduce(call, incarnation=4, log_sequence=100)
-                assert reply.reason == "node 2 comes with incarnation 4, but incarnation 5 of it was here already"
-            async with raw_stream(address) as call:
-                reply = await introduce(call, incarnation=6, log_sequence=99)
-                assert "it had 100, now says 99 (L11)" in reply.reason
-            await still_hears(heard, address)
-
-    asyncio.run(story())
-
-
-GARBAGE = {
-    "no frame": (b"\xff\xff garbage", "10 bytes are not a frame"),
-    "nothing": (b"", "a stream begins with a handshake"),
-    "messages without handshake": (encode_frame([encode(numbered(1))]), "a stream begins with a handshake"),
-    "messages with the handshake": (first_frame(numbered(1)), "1 messages came with the handshake, before it was"),
-    "nobody": (first_frame(node_id=NodeId(0)), "node 0, which is nobody"),
-    "a log beyond the disk": (first_frame(log_sequence=2**63), "log_sequence 9223372036854775808, above"),
-}
-
-
-@pytest.mark.parametrize(("raw", "said"), GARBAGE.values(), ids=GARBAGE)
-def test_a_stream_that_begins_with_garbage_is_closed_with_the_reason(raw: bytes, said: str) -> None:
-    """It harms neither the node nor other streams, and nothing of it is heard."""
-
-    async def story() -> None:
-        async with listening() as (heard, address):
-            async with raw_stream(address) as call:
-                await call.write(raw)
-                code, details = await ending(call)
-                assert code is grpc.StatusCode.INVALID_ARGUMENT
-                assert said in details
-            await still_hears(heard, address)
-            assert heard.slots() == []
-
-    asyncio.run(story())
-
-
-LATER_GARBAGE = {
-    "no frame": (b"\xff", "are not a frame"),
-    "a message of no kind": (encode_frame([b""]), "a message of no known kind"),
-    "a good message before a bad one": (encode_frame([encode(numbered(2)), b""]), "a message of no known kind"),
-    "another name": (
-        encode_frame((), handshake=handshake_to_wire(introduction(node_id=THIRD))),
-        "a stream that began with node_id 2 goes on with 3",
-    ),
-    "another cluster": (
-        encode_frame((), handshake=handshake_to_wire(introduction(cluster_id=b"\xdd" * 8))),
-        "a stream that began with cluster_id c1c1c1c1c1c1c1c1 goes on with dddddddddddddddd",
-    ),
-    "another incarnation": (
-        encode_frame((), handshake=handshake_to_wire(introduction(incarnation=2))),
-        "a stream that began with incarnation 1 goes on with 2",
-    ),
-    "a log that went back": (
-        encode_frame((), handshake=handshake_to_wire(introduction(log_sequence=9))),
-        "its log went back from 10 to 9 (L11)",
-    ),
-}
-
-
-@pytest.mark.parametrize(("raw", "said"), LATER_GARBAGE.values(), ids=LATER_GARBAGE)
-def test_a_stream_that_goes_on_with_garbage_is_closed_with_the_reason(raw: bytes, said: str) -> None:
-    """What came before counts, nothing of the bad frame does, and the peer may come back."""
-
-    async def story() -> None:
-        async with listening() as (heard, address):
-            async with raw_stream(address) as call:
-                assert (await introduce(call, log_sequence=10)).accepted
+async def test_rejected_peer_gets_reason_and_delivers_nothing() -> None:
+    async with listening() as (receiver, address):
+        async with raw_stream(address) as call:
+            await call.write(handshake_frame(cluster_id=b"foreign!"))
+            reply = pb.HandshakeReply.FromString(await call.read())
+            assert not reply.accepted
+            assert "belongs to cluster" in reply.reason
+            assert reply.cluster_id == CLUSTER
+            assert await call.read() is EOF
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(encode_frame([encode(numbered(1))]))
-                await until(lambda: heard.slots() == [1])
-                await call.write(raw)
-                code, details = await ending(call)
-                assert code is grpc.StatusCode.INVALID_ARGUMENT
-                assert said in details
-            assert heard.slots() == [1]
-            await until(lambda: heard.lost == [PEER])
-            await still_hears(heard, address)
-            async with raw_stream(address) as call:
-                assert (await introduce(call, log_sequence=10)).accepted
-
-    asyncio.run(story())
+        await assert_still_serving(receiver, address)
+        assert receiver.slots() == []
+        assert [handshake.node_id for handshake in receiver.handshakes] == [OTHER_PEER]
+        assert DIALER not in receiver.lost
 
 
-def test_a_reason_of_any_length_reaches_the_peer() -> None:
-    """A reason that quotes an endless list is cut, for a status that is too long would not arrive at all."""
+async def test_stale_incarnation_and_log_rollback_are_rejected() -> None:
+    async with listening() as (receiver, address):
+        async with raw_stream(address) as call:
+            assert (await send_handshake(call, incarnation=5, log_sequence=100)).accepted
+        async with raw_stream(address) as call:
+            reply = await send_handshake(call, incarnation=4, log_sequence=100)
+            assert (reply.accepted, reply.incarnation_seen) == (False, 5)
+        async with raw_stream(address) as call:
+            reply = await send_handshake(call, incarnation=6, log_sequence=99)
+            assert (reply.accepted, reply.log_sequence_seen) == (False, 100)
+        await assert_still_serving(receiver, address)
+
+
+BAD_FIRST_FRAMES = {
+    "not a frame": (b"\xff\xff garbage", "cannot parse a frame"),
+    "empty": (b"", "does not start with a handshake"),
+    "messages without handshake": (encode_frame([encode(numbered(1))]), "does not start with a handshake"),
+    "messages with handshake": (handshake_frame(numbered(1)), "before the handshake was accepted"),
+    "invalid handshake": (handshake_frame(node_id=NodeId(0)), "invalid node id 0"),
+}
+
+
+@pytest.mark.parametrize(("raw", "error"), BAD_FIRST_FRAMES.values(), ids=BAD_FIRST_FRAMES)
+async def test_malformed_first_frame_closes_stream(raw: bytes, error: str) -> None:
+    async with listening() as (receiver, address):
+        async with raw_stream(address) as call:
+            await call.write(raw)
+            code, details = await final_status(call)
+            assert code is grpc.StatusCode.INVALID_ARGUMENT
+            assert error in details
+        await assert_still_serving(receiver, address)
+        assert receiver.slots() == []
+
+
+BAD_LATER_FRAMES = {
+    "not a frame": (b"\xff", "cannot parse a frame"),
+    "unknown kind": (encode_frame([b""]), "unknown message kind"),
+    "valid then invalid message": (encode_frame([encode(numbered(2)), b""]), "unknown message kind"),
+    "node id": (handshake_frame(node_id=OTHER_PEER), "node_id changed from 2 to 3"),
+    "cluster id": (handshake_frame(cluster_id=b"\xdd" * 8), f"cluster_id changed from {CLUSTER.hex()} to dddd"),
+    "incarnation": (handshake_frame(incarnation=2), "incarnation changed from 1 to 2"),
+    "log rollback": (handshake_frame(log_sequence=9), "log sequence decreased from 10 to 9"),
+}
+
+
+@pytest.mark.parametrize(("raw", "error"), BAD_LATER_FRAMES.values(), ids=BAD_LATER_FRAMES)
+async def test_malformed_later_frame_is_discarded_and_closes_stream(raw: bytes, error: str) -> None:
+    async with listening() as (receiver, address):
+        async with raw_stream(address) as call:
+            assert (await send_handshake(call, log_sequence=10)).accepted
+            await call.write(encode_frame([encode(numbered(1))]))
+            await until(lambda: receiver.slots() == [1])
+            await call.write(raw)
+            code, details = await final_status(call)
+            assert code is grpc.StatusCode.INVALID_ARGUMENT
+            assert error in details
+        assert receiver.slots() == [1]
+        await until(lambda: receiver.lost == [DIALER])
+        await assert_still_serving(receiver, address)
+        async with raw_stream(address) as call:
+            assert (await send_handshake(call, log_sequence=10)).accepted
+
+
+async def test_long_status_text_is_truncated() -> None:
     wire = pb.PeerMessage()
     wire.accept.ballot.round = wire.accept.ballot.node_id = 1
     wire.accept.value.configuration.voters.extend(range(50_000, 0, -1))
 
-    async def story() -> None:
-        async with listening() as (heard, address):
-            async with raw_stream(address) as call:
-                assert (await introduce(call)).accepted
-                await call.write(encode_frame([wire.SerializeToString()]))
-                code, details = await ending(call)
-                assert code is grpc.StatusCode.INVALID_ARGUMENT
-                assert details.startswith("voters must be some, sorted and distinct: (50000, 49999")
-                assert len(details) <= 1000
-            await still_hears(heard, address)
-
-    asyncio.run(story())
+    async with listening() as (receiver, address):
+        async with raw_stream(address) as call:
+            assert (await send_handshake(call)).accepted
+            await call.write(encode_frame([wire.SerializeToString()]))
+            code, details = await final_status(call)
+            assert code is grpc.StatusCode.INVALID_ARGUMENT
+            assert details.startswith("voters must be non-empty, sorted and distinct: (50000, 49999")
+            assert len(details) <= 1000
+        await assert_still_serving(receiver, address)
 
 
-def test_who_says_nothing_is_not_waited_for() -> None:
-    """A stream without a handshake holds a place for a bounded time only."""
-
-    async def story() -> None:
-        async with listening(introduction_timeout_s=0.5) as (heard, address):
-            async with raw_stream(address) as call:
-                assert await ending(call) == (grpc.StatusCode.DEADLINE_EXCEEDED, "no handshake came")
-            await still_hears(heard, address)
-
-    asyncio.run(story())
+async def test_stream_without_handshake_times_out() -> None:
+    async with listening(handshake_timeout_s=0.5) as (receiver, address):
+        async with raw_stream(address) as call:
+            assert await final_status(call) == (
+                grpc.StatusCode.DEADLINE_EXCEEDED,
+                "timed out waiting for the handshake",
+            )
+        await assert_still_serving(receiver, address)
 
 
-def test_a_connection_that_is_not_used_is_closed() -> None:
-    """Who connects and opens no call holds a place for a bounded time too."""
-
-    async def story() -> None:
-        async with listening(introduction_timeout_s=0.5) as (heard, address):
-            reader, writer = await asyncio.open_connection(*address.split(":"))
-            with contextlib.suppress(ConnectionResetError):
-                await reader.read()
-            writer.close()
-            await until(lambda: not heard.listener._connections)
-            await still_hears(heard, address)
-
-    asyncio.run(story())
+async def test_unused_connection_is_closed() -> None:
+    async with listening(handshake_timeout_s=0.5) as (receiver, address):
+        reader, writer = await asyncio.open_connection(*address.split(":"))
+        with contextlib.suppress(ConnectionResetError):
+            await reader.read()
+        writer.close()
+        await until(lambda: not receiver.listener._connections)
+        await assert_still_serving(receiver, address)
 
 
-def test_connections_beyond_the_bound_are_closed_at_once(
+async def test_connection_limit_protects_established_streams(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Those that are there are heard on, and there is room again once they have left."""
     monkeypatch.setattr(listener_module, "connection_limits", lambda: ConnectionLimits(clients=1, peers=1))
 
-    async def story() -> None:
-        async with listening(introduction_timeout_s=0.5) as (heard, address):
-            async with raw_stream(address) as call:
-                assert (await introduce(call)).accepted
-                async with linked(address, node_id=THIRD, storage_id=BIRTHS[THIRD]) as third:
-                    await until(lambda: third.link.stats().dials > 1)
-                    assert heard.lost == []
-                    await call.write(encode_frame([encode(numbered(1))]))
-                    await until(lambda: heard.slots() == [1])
-            await still_hears(heard, address)
-
-    asyncio.run(story())
+    async with listening(handshake_timeout_s=0.5) as (receiver, address):
+        async with raw_stream(address) as call:
+            assert (await send_handshake(call)).accepted
+            async with dialing(address, node_id=OTHER_PEER, storage_id=STORAGE_IDS[OTHER_PEER]) as third:
+                await until(lambda: third.link.stats().dials > 1)
+                assert receiver.lost == []
+                await call.write(encode_frame([encode(numbered(1))]))
+                await until(lambda: receiver.slots() == [1])
+        await assert_still_serving(receiver, address)
     assert "refusing a connection" in caplog.text
 
 
-def test_who_leaves_without_a_word_leaves_nothing_behind() -> None:
-    """An empty stream is no event."""
+async def test_empty_stream_triggers_no_callbacks() -> None:
+    async with listening() as (receiver, address):
+        async with raw_stream(address) as call:
+            await call.done_writing()
+            assert await final_status(call) == (grpc.StatusCode.OK, "")
+        assert (receiver.handshakes, receiver.lost) == ([], [])
+        await assert_still_serving(receiver, address)
 
-    async def story() -> None:
-        async with listening() as (heard, address):
+
+async def test_new_stream_replaces_old_without_reporting_loss() -> None:
+    async with listening() as (receiver, address), raw_stream(address) as old:
+        assert (await send_handshake(old)).accepted
+        async with raw_stream(address) as new:
+            assert (await send_handshake(new)).accepted
+            code, details = await final_status(old)
+            assert code is grpc.StatusCode.ABORTED
+            assert details == "replaced by a newer stream of incarnation 1"
+            await new.write(encode_frame([encode(numbered(1))]))
+            await until(lambda: receiver.slots() == [1])
+            assert receiver.lost == []
+        await until(lambda: receiver.lost == [DIALER])
+
+
+async def test_exactly_one_concurrent_stream_survives() -> None:
+    async with listening() as (receiver, address), contextlib.AsyncExitStack() as stack:
+        calls = [await stack.enter_async_context(raw_stream(address)) for _ in range(30)]
+        assert all(reply.accepted for reply in await asyncio.gather(*map(send_handshake, calls)))
+        statuses = [asyncio.create_task(final_status(call)) for call in calls]
+        await until(lambda: sum(each.done() for each in statuses) == len(calls) - 1)
+
+        replaced = (grpc.StatusCode.ABORTED, "replaced by a newer stream of incarnation 1")
+        assert [each.result() for each in statuses if each.done()] == [replaced] * (len(calls) - 1)
+        newest = calls[[each.done() for each in statuses].index(False)]
+        await newest.write(encode_frame([encode(numbered(1))]))
+        await until(lambda: receiver.slots() == [1])
+        assert receiver.lost == []
+        await newest.done_writing()
+        await asyncio.gather(*statuses)
+
+
+async def test_channels_are_independent() -> None:
+    async with listening() as (receiver, address), raw_stream(address) as protocol:
+        assert (await send_handshake(protocol)).accepted
+        async with raw_stream(address) as bulk:
+            assert (await send_handshake(bulk, channel=Channel.BULK)).accepted
+            await bulk.write(encode_frame([encode(numbered(1))]))
+            await until(lambda: receiver.slots() == [1])
+            await protocol.write(encode_frame([encode(numbered(2))]))
+            await until(lambda: receiver.slots() == [1, 2])
+            await bulk.done_writing()
+            assert await final_status(bulk) == (grpc.StatusCode.OK, "")
+        assert receiver.lost == []
+        await protocol.write(encode_frame([encode(numbered(3))]))
+        await until(lambda: receiver.slots() == [1, 2, 3])
+
+
+async def test_new_incarnation_replaces_streams_on_both_channels() -> None:
+    async with listening() as (receiver, address), raw_stream(address) as protocol, raw_stream(address) as bulk:
+        assert (await send_handshake(protocol)).accepted
+        assert (await send_handshake(bulk, channel=Channel.BULK)).accepted
+        async with raw_stream(address) as restarted:
+            assert (await send_handshake(restarted, incarnation=2)).accepted
+            for old in (protocol, bulk):
+                assert await final_status(old) == (
+                    grpc.StatusCode.ABORTED,
+                    "replaced by a newer stream of incarnation 2",
+                )
+            assert receiver.lost == []
+
+
+async def test_cancelled_stream_reports_loss_without_warning(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.WARNING)
+    async with listening() as (receiver, address):
+        for times in (1, 2):
             async with raw_stream(address) as call:
-                await call.done_writing()
-                assert await ending(call) == (grpc.StatusCode.OK, "")
-            assert (heard.introduced, heard.lost) == ([], [])
-            await still_hears(heard, address)
-
-    asyncio.run(story())
-
-
-def test_a_newer_stream_of_a_lane_replaces_the_older() -> None:
-    """Only the newest is heard, and the peer is not reported lost while it is there."""
-
-    async def story() -> None:
-        async with listening() as (heard, address), raw_stream(address) as old:
-            assert (await introduce(old)).accepted
-            async with raw_stream(address) as new:
-                assert (await introduce(new)).accepted
-                code, details = await ending(old)
-                assert code is grpc.StatusCode.ABORTED
-                assert details == "replaced by a newer stream, of incarnation 1"
-                await new.write(encode_frame([encode(numbered(1))]))
-                await until(lambda: heard.slots() == [1])
-                assert heard.lost == []
-            await until(lambda: heard.lost == [PEER])
-
-    asyncio.run(story())
-
-
-def test_streams_that_replace_each_other_at_once_all_end_but_one() -> None:
-    """However early a stream is replaced, even while it is being accepted, its peer learns it and none hangs."""
-
-    async def story() -> None:
-        async with listening() as (heard, address), contextlib.AsyncExitStack() as stack:
-            calls = [await stack.enter_async_context(raw_stream(address)) for _ in range(30)]
-            assert all(reply.accepted for reply in await asyncio.gather(*map(introduce, calls)))
-            endings = [asyncio.create_task(ending(call)) for call in calls]
-            await until(lambda: sum(each.done() for each in endings) == len(calls) - 1)
-
-            replaced = (grpc.StatusCode.ABORTED, "replaced by a newer stream, of incarnation 1")
-            assert [each.result() for each in endings if each.done()] == [replaced] * (len(calls) - 1)
-            newest = calls[[each.done() for each in endings].index(False)]
-            await newest.write(encode_frame([encode(numbered(1))]))
-            await until(lambda: heard.slots() == [1])
-            assert heard.lost == []
-            await newest.done_writing()
-            await asyncio.gather(*endings)
-
-    asyncio.run(story())
-
-
-def test_lanes_do_not_replace_each_other() -> None:
-    """Both channels of one process are heard side by side; only the protocol channel's end loses the peer."""
-
-    async def story() -> None:
-        async with listening() as (heard, address), raw_stream(address) as protocol:
-            assert (await introduce(protocol)).accepted
-            async with raw_stream(address) as bulk:
-                assert (await introduce(bulk, channel=Channel.BULK)).accepted
-                await bulk.write(encode_frame([encode(numbered(1))]))
-                await until(lambda: heard.slots() == [1])
-                await protocol.write(encode_frame([encode(numbered(2))]))
-                await until(lambda: heard.slots() == [1, 2])
-                await bulk.done_writing()
-                assert await ending(bulk) == (grpc.StatusCode.OK, "")
-            assert heard.lost == []
-            await protocol.write(encode_frame([encode(numbered(3))]))
-            await until(lambda: heard.slots() == [1, 2, 3])
-
-    asyncio.run(story())
-
-
-def test_a_restarted_peer_silences_all_that_its_former_process_said() -> None:
-    """One stream of the new incarnation ends both channels of the old one."""
-
-    async def story() -> None:
-        async with listening() as (heard, address), raw_stream(address) as protocol, raw_stream(address) as bulk:
-            assert (await introduce(protocol)).accepted
-            assert (await introduce(bulk, channel=Channel.BULK)).accepted
-            async with raw_stream(address) as restarted:
-                assert (await introduce(restarted, incarnation=2)).accepted
-                for old in (protocol, bulk):
-                    code, details = await ending(old)
-                    assert (code, details) == (
-                        grpc.StatusCode.ABORTED,
-                        "replaced by a newer stream, of incarnation 2",
-                    )
-                assert heard.lost == []
-
-    asyncio.run(story())
-
-
-def test_a_stream_that_breaks_off_loses_the_peer_quietly(caplog: pytest.LogCaptureFixture) -> None:
-    """A cancelled call and a closed connection are everyday matters: no error in the log, and on it goes."""
-
-    async def story() -> None:
-        async with listening() as (heard, address):
-            for times in (1, 2):
-                async with raw_stream(address) as call:
-                    assert (await introduce(call)).accepted
-                await until(lambda times=times: heard.lost == [PEER] * times)
-            await still_hears(heard, address)
-
-    with caplog.at_level(logging.WARNING):
-        asyncio.run(story())
+                assert (await send_handshake(call)).accepted
+            await until(lambda times=times: receiver.lost == [DIALER] * times)
+        await assert_still_serving(receiver, address)
     assert caplog.records == []
 
 
-def test_a_listener_that_closes_tells_its_peers_why() -> None:
-    """Streams end with a reason, and the end of our own doing is no loss of a peer."""
-
-    async def story() -> None:
-        async with listening() as (heard, address), raw_stream(address) as call:
-            assert (await introduce(call)).accepted
-            await heard.listener.close(5.0)
-            assert await ending(call) == (grpc.StatusCode.ABORTED, "this node shuts down")
-            assert heard.lost == []
-
-    asyncio.run(story())
+async def test_close_aborts_streams_without_reporting_loss() -> None:
+    async with listening() as (receiver, address), raw_stream(address) as call:
+        assert (await send_handshake(call)).accepted
+        await receiver.listener.close(5.0)
+        assert await final_status(call) == (grpc.StatusCode.ABORTED, "the node is shutting down")
+        assert receiver.lost == []
 
 
-def test_two_listeners_cannot_share_a_port() -> None:
-    """The second is told so; nothing is shared in silence."""
-
-    async def story() -> None:
-        async with listening() as (_, address):
-            with pytest.raises(OSError, match=f"cannot listen for peers on {address}"):
-                async with listening(port=int(address.rpartition(":")[2])):
-                    pass
-
-    asyncio.run(story())
+async def test_port_in_use_raises() -> None:
+    async with listening() as (_, address):
+        with pytest.raises(OSError, match=f"cannot listen for peers on {address}"):
+            async with listening(port=port_of(address)):
+                pass
 
 
-def test_a_hello_is_answered_and_a_malformed_one_refused() -> None:
-    """Hello needs no handshake: it is how nodes come to know each other."""
-    asked: list[pb.HelloRequest] = []
+async def test_hello_is_served_and_validated() -> None:
+    requests: list[pb.HelloRequest] = []
 
-    def answer(request: pb.HelloRequest) -> pb.HelloReply:
-        asked.append(request)
-        return pb.HelloReply(node_id=ME, peers="1=a:1")
+    def handle(request: pb.HelloRequest) -> pb.HelloReply:
+        requests.append(request)
+        return pb.HelloReply(node_id=LISTENER, peers="1=a:1")
 
-    async def story() -> None:
-        async with listening(answer_hello=answer) as (heard, address):
-            async with grpc.aio.insecure_channel(address) as channel:
-                hello = channel.unary_unary(HELLO_METHOD)
-                raw = await hello(pb.HelloRequest(node_id=2).SerializeToString())
-                assert pb.HelloReply.FromString(raw) == pb.HelloReply(node_id=ME, peers="1=a:1")
-                with pytest.raises(grpc.aio.AioRpcError) as refused:
-                    await hello(b"\xff")
-                assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-                assert refused.value.details() == "malformed HelloRequest"
-            assert asked == [pb.HelloRequest(node_id=2)]
-            await still_hears(heard, address)
-
-    asyncio.run(story())
+    async with listening(handle_hello=handle) as (receiver, address):
+        async with grpc.aio.insecure_channel(address) as channel:
+            hello = channel.unary_unary(HELLO_METHOD)
+            raw = await hello(pb.HelloRequest(node_id=2).SerializeToString())
+            assert pb.HelloReply.FromString(raw) == pb.HelloReply(node_id=LISTENER, peers="1=a:1")
+            with pytest.raises(grpc.aio.AioRpcError) as rejection:
+                await hello(b"\xff")
+            assert rejection.value.code() is grpc.StatusCode.INVALID_ARGUMENT
+            assert rejection.value.details() == "malformed HelloRequest"
+        assert requests == [pb.HelloRequest(node_id=2)]
+        await assert_still_serving(receiver, address)

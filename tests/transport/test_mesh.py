@@ -1,6 +1,5 @@
-"""What a node makes of being refused."""
+"""How `PeerTransport` interprets handshake rejections."""
 
-import asyncio
 from random import Random
 from typing import Any
 
@@ -8,61 +7,66 @@ import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
-from kvstore.transport.handshake import Channel, Handshake, PeerHistory
+from kvstore.transport.handshake import PeerHistory
 from kvstore.transport.transport import PeerTransport
-from tests.transport.peers import BIRTHS, CLUSTER, ME, PEER, a_stranger, accept, introduction, no_snapshot
+from tests.transport.peers import (
+    CLUSTER,
+    DIALER,
+    LISTENER,
+    STORAGE_IDS,
+    accept_reply,
+    fake_peer,
+    make_handshake,
+    no_snapshot,
+)
 from tests.waiting import until
 
 
+async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_first: bool = False) -> list[str]:
+    """Dial a peer with log sequence 7 until both channels have been rejected, and return the callbacks invoked."""
+    attempts = dict.fromkeys((pb.CHANNEL_PROTOCOL, pb.CHANNEL_BULK), 0)
+    events: list[str] = []
+
+    async def script(context: Any) -> None:
+        channel = pb.Frame.FromString(await context.read()).handshake.channel
+        attempts[channel] += 1
+        await context.write(accept_reply() if accepted_first and attempts[channel] == 1 else reply.SerializeToString())
+
+    async with fake_peer(script) as address:
+        transport = PeerTransport(
+            node_id=DIALER,
+            incarnation=1,
+            listen="127.0.0.1:0",
+            rng=Random(7),
+            history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
+            make_handshake=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
+            handle_hello=lambda _request: pb.HelloReply(),
+            on_messages=lambda _sender, _messages: None,
+            on_up=lambda _peer: None,
+            on_lost=lambda _peer: None,
+            on_log_rollback=lambda _reason: events.append("rollback"),
+            on_stale_incarnation=lambda _reason: events.append("stale incarnation"),
+            on_wrong_cluster=lambda _reason: events.append("wrong cluster"),
+            open_snapshot=no_snapshot,
+        )
+        addresses = {NodeId(n): address if n == LISTENER else "127.0.0.1:1" for n in range(1, nodes + 1)}
+        transport.join(cluster_id=CLUSTER, storage_ids=STORAGE_IDS, addresses=addresses)
+        await until(lambda: min(attempts.values()) >= 3)
+        await transport.close(0)
+    return events
+
+
 @pytest.mark.parametrize(
-    ("seen", "is_proof", "is_outdated"),
+    ("fields", "expected"),
     [
-        ({"log_sequence_seen": 8}, True, False),
-        ({"log_sequence_seen": 7}, False, False),
-        ({"incarnation_seen": 2}, False, True),
-        ({}, False, False),
+        ({"log_sequence_seen": 8}, {"rollback"}),
+        ({"log_sequence_seen": 7}, set()),  # this process may have reported 7 on its other channel
+        ({"incarnation_seen": 2}, {"stale incarnation"}),
+        ({}, set()),
     ],
 )
-def test_a_log_is_an_old_copy_if_a_peer_has_seen_more_of_it_than_it_was_told(
-    seen: dict[str, int], is_proof: bool, is_outdated: bool
-) -> None:
-    """L11. Up to 7 the peer may have it from this very process, whose other channel was faster."""
-
-    async def refuse(context: Any) -> None:
-        asked.append(pb.Frame.FromString(await context.read()).handshake.channel)
-        await context.write(pb.HandshakeReply(reason="went back", **seen).SerializeToString())
-
-    def introduce(_peer: NodeId, channel: Channel) -> Handshake:
-        return introduction(channel=channel, log_sequence=7)
-
-    async def story() -> None:
-        async with a_stranger(refuse) as address:
-            mesh = PeerTransport(
-                node_id=PEER,
-                incarnation=1,
-                listen="127.0.0.1:0",
-                rng=Random(7),
-                history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
-                make_handshake=introduce,
-                handle_hello=lambda _request: pb.HelloReply(),
-                on_messages=lambda _sender, _messages: None,
-                on_up=lambda _peer: None,
-                on_lost=lambda _peer: None,
-                on_log_rollback=forgotten.append,
-                on_stale_incarnation=outdated.append,
-                on_wrong_cluster=pytest.fail,
-                open_snapshot=no_snapshot,
-            )
-            mesh.join(cluster_id=CLUSTER, storage_ids=BIRTHS, addresses={ME: address})
-            await until(lambda: min(asked.count(pb.CHANNEL_PROTOCOL), asked.count(pb.CHANNEL_BULK)) >= 2)
-            await mesh.close(0)
-
-    asked: list[int] = []
-    forgotten: list[str] = []
-    outdated: list[str] = []
-    asyncio.run(story())
-    assert set(forgotten) == ({"went back"} if is_proof else set())
-    assert set(outdated) == ({"went back"} if is_outdated else set())
+async def test_rollback_and_stale_incarnation_are_reported(fields: dict[str, int], expected: set[str]) -> None:
+    assert set(await dial_fake_peer(pb.HandshakeReply(reason="rejected", **fields))) == expected
 
 
 @pytest.mark.parametrize(
@@ -70,38 +74,9 @@ def test_a_log_is_an_old_copy_if_a_peer_has_seen_more_of_it_than_it_was_told(
     [(2, False, True), (3, False, False), (2, True, False)],
     ids=["no quorum left", "a minority is foreign", "the peer changed"],
 )
-def test_wrong_cluster_is_reported_when_foreign_peers_leave_no_quorum(
+async def test_wrong_cluster_is_reported_when_foreign_peers_leave_no_quorum(
     nodes: int, accepted_first: bool, is_wrong: bool
 ) -> None:
-    async def answer(context: Any) -> None:
-        handshakes.append(await context.read())
-        refusal = pb.HandshakeReply(reason="another cluster", cluster_id=b"foreign!").SerializeToString()
-        await context.write(accept() if accepted_first and len(handshakes) <= len(Channel) else refusal)
-
-    async def run() -> None:
-        async with a_stranger(answer) as address:
-            mesh = PeerTransport(
-                node_id=PEER,
-                incarnation=1,
-                listen="127.0.0.1:0",
-                rng=Random(7),
-                history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
-                make_handshake=lambda _peer, channel: introduction(channel=channel),
-                handle_hello=lambda _request: pb.HelloReply(),
-                on_messages=lambda _sender, _messages: None,
-                on_up=lambda _peer: None,
-                on_lost=lambda _peer: None,
-                on_log_rollback=pytest.fail,
-                on_stale_incarnation=pytest.fail,
-                on_wrong_cluster=errors.append,
-                open_snapshot=no_snapshot,
-            )
-            addresses = {NodeId(n): address if n == ME else "127.0.0.1:1" for n in range(1, nodes + 1)}
-            mesh.join(cluster_id=CLUSTER, storage_ids=BIRTHS, addresses=addresses)
-            await until(lambda: len(handshakes) >= 6)
-            await mesh.close(0)
-
-    handshakes: list[bytes] = []
-    errors: list[str] = []
-    asyncio.run(run())
-    assert len(errors) == is_wrong
+    reply = pb.HandshakeReply(reason="another cluster", cluster_id=b"foreign!")
+    events = await dial_fake_peer(reply, nodes=nodes, accepted_first=accepted_first)
+    assert events == (["wrong cluster"] if is_wrong else [])

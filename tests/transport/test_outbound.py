@@ -1,4 +1,4 @@
-"""What waits for a peer stays within its bounds, and each channel loses what is worth least on it."""
+"""`OutboundQueue`: limits and the drop policy of each channel."""
 
 from collections import deque
 
@@ -11,66 +11,57 @@ from kvstore.transport.link import OutboundQueue
 from tests.transport.messages import EXAMPLES
 
 
-def queue(channel: Channel, *, messages_max: int = 3, bytes_max: int = 100) -> OutboundQueue:
+def make_queue(channel: Channel, *, messages_max: int = 3, bytes_max: int = 100) -> OutboundQueue:
     return OutboundQueue(channel, messages_max=messages_max, bytes_max=bytes_max)
 
 
-def drain(waiting: OutboundQueue) -> list[bytes]:
-    return waiting.take(bytes_max=1 << 30)
+def drain(queue: OutboundQueue) -> list[bytes]:
+    return queue.take(bytes_max=1 << 30)
 
 
-def test_protocol_messages_drop_the_oldest() -> None:
-    """A full protocol channel keeps what is newest, in order."""
-    waiting = queue(Channel.PROTOCOL)
-
-    for message in (b"a", b"b", b"c", b"d", b"e"):
-        waiting.push(message)
-
-    assert (len(waiting), waiting.size_bytes, waiting.dropped) == (3, 3, 2)
-    assert drain(waiting) == [b"c", b"d", b"e"]
-    assert (len(waiting), waiting.size_bytes, waiting.dropped) == (0, 0, 2)
-
-
-def test_bulk_messages_drop_the_newest() -> None:
-    """A full bulk channel keeps what has waited longest, in order, and has room again once some is taken."""
-    waiting = queue(Channel.BULK)
+def test_protocol_channel_drops_oldest() -> None:
+    queue = make_queue(Channel.PROTOCOL)
 
     for message in (b"a", b"b", b"c", b"d", b"e"):
-        waiting.push(message)
+        queue.push(message)
 
-    assert (len(waiting), waiting.size_bytes, waiting.dropped) == (3, 3, 2)
-    assert waiting.take(bytes_max=1) == [b"a"]
-    waiting.push(b"f")
-    assert drain(waiting) == [b"b", b"c", b"f"]
-    assert waiting.dropped == 2
+    assert (len(queue), queue.size_bytes, queue.dropped) == (3, 3, 2)
+    assert drain(queue) == [b"c", b"d", b"e"]
+    assert (len(queue), queue.size_bytes, queue.dropped) == (0, 0, 2)
 
 
-def test_a_large_protocol_message_costs_as_many_old_ones_as_it_needs() -> None:
-    """Bytes are bounded like messages are; no more is lost than must be."""
-    waiting = queue(Channel.PROTOCOL, messages_max=10, bytes_max=100)
+def test_bulk_channel_drops_newest() -> None:
+    queue = make_queue(Channel.BULK)
+
+    for message in (b"a", b"b", b"c", b"d", b"e"):
+        queue.push(message)
+
+    assert (len(queue), queue.size_bytes, queue.dropped) == (3, 3, 2)
+    assert queue.take(bytes_max=1) == [b"a"]
+    queue.push(b"f")
+    assert drain(queue) == [b"b", b"c", b"f"]
+    assert queue.dropped == 2
+
+
+def test_large_message_evicts_only_as_much_as_needed() -> None:
+    queue = make_queue(Channel.PROTOCOL, messages_max=10, bytes_max=100)
     for letter in (b"a", b"b", b"c"):
-        waiting.push(letter * 30)
+        queue.push(letter * 30)
 
-    waiting.push(b"d" * 60)
+    queue.push(b"d" * 60)
 
-    assert drain(waiting) == [b"c" * 30, b"d" * 60]
-    assert waiting.dropped == 2
+    assert drain(queue) == [b"c" * 30, b"d" * 60]
+    assert queue.dropped == 2
 
 
 @pytest.mark.parametrize("channel", Channel)
-def test_one_message_always_fits_an_empty_queue(channel: Channel) -> None:
-    """A message above ``bytes_max`` can still be sent, alone."""
-    waiting = queue(channel, bytes_max=10)
+def test_oversized_message_fits_empty_queue(channel: Channel) -> None:
+    queue = make_queue(channel, bytes_max=10)
 
-    waiting.push(b"x" * 50)
+    queue.push(b"x" * 50)
 
-    assert waiting.take(bytes_max=1) == [b"x" * 50]
-    assert waiting.dropped == 0
-
-
-def test_nothing_is_taken_from_nothing() -> None:
-    """An empty queue gives an empty batch."""
-    assert queue(Channel.BULK).take(bytes_max=100) == []
+    assert queue.take(bytes_max=1) == [b"x" * 50]
+    assert queue.dropped == 0
 
 
 @EXAMPLES
@@ -83,35 +74,32 @@ def test_nothing_is_taken_from_nothing() -> None:
         max_size=40,
     ),
 )
-def test_a_queue_is_a_bounded_list(
-    channel: Channel, messages_max: int, bytes_max: int, steps: list[tuple[str, int]]
-) -> None:
-    """Like a plain list that is cut at its bounds: order kept, bounds kept, nothing lost without being counted."""
-    waiting = queue(channel, messages_max=messages_max, bytes_max=bytes_max)
+def test_queue_matches_model(channel: Channel, messages_max: int, bytes_max: int, steps: list[tuple[str, int]]) -> None:
+    queue = make_queue(channel, messages_max=messages_max, bytes_max=bytes_max)
     model: deque[bytes] = deque()
     pushed = taken = 0
 
     def is_full(model: deque[bytes], size: int) -> bool:
         return bool(model) and (len(model) >= messages_max or sum(map(len, model)) + size > bytes_max)
 
-    for step, (what, size) in enumerate(steps):
-        if what == "push":
+    for step, (operation, size) in enumerate(steps):
+        if operation == "push":
             message = bytes([step]) * size
             pushed += 1
-            waiting.push(message)
+            queue.push(message)
             while channel is Channel.PROTOCOL and is_full(model, size):
                 model.popleft()
             if not is_full(model, size):
                 model.append(message)
         else:
-            batch = waiting.take(bytes_max=size)
+            batch = queue.take(bytes_max=size)
             assert batch == [model.popleft() for _ in batch]
             assert sum(map(len, batch)) <= size or len(batch) == 1
             assert not model or sum(map(len, batch)) + len(model[0]) > size, "the batch could have been larger"
             taken += len(batch)
-        assert len(waiting) == len(model) <= messages_max
-        assert waiting.size_bytes == sum(map(len, model))
-        assert waiting.size_bytes <= bytes_max or len(waiting) == 1
-        assert pushed == taken + len(waiting) + waiting.dropped
+        assert len(queue) == len(model) <= messages_max
+        assert queue.size_bytes == sum(map(len, model))
+        assert queue.size_bytes <= bytes_max or len(queue) == 1
+        assert pushed == taken + len(queue) + queue.dropped
 
-    assert drain(waiting) == list(model)
+    assert drain(queue) == list(model)

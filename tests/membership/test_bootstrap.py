@@ -179,7 +179,7 @@ def test_duplicate_node_id_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("mine", "theirs"),
+    ("local", "remote"),
     [
         (peers(1, 2), peers(1, 2, 3)),
         (peers(1, 2, 3), peers(1, 2)),

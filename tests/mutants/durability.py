@@ -124,13 +124,13 @@ MUTANTS: Final = (
     Mutant(
         "does not store configuration changes",
         Edit(Applier._store_configuration, "self._store.set_configurations(stored)", "pass"),
-        test="tests/replica/test_lives.py::test_what_the_log_decides_about_membership_is_in_the_state",
+        test="tests/replica/test_lifecycle.py::test_decided_configuration_is_stored_in_state",
     ),
     # Log truncation
     Mutant(
         "truncates slots that no durable state contains",
         Edit(MaintenanceScheduler.prepare_truncation, "self._store.checkpoint()", "pass"),
         Edit(MaintenanceScheduler.prepare_truncation, "min(wanted, Slot(self._store.durable_end))", "wanted"),
-        test="tests/replica/test_retention.py::test_logs_are_cut_and_the_nodes_go_on_from_them",
+        test="tests/replica/test_log_truncation.py::test_truncated_logs_survive_power_loss",
     ),
 )

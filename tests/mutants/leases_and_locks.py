@@ -15,18 +15,18 @@ MUTANTS: Final = (
     Mutant(
         "ignores clock drift in lease expiry",
         Edit(LeaseTimers._due_at, " + self._spare_s(self._ttls[lease_id])", ""),
-        test="tests/replica/leases/test_timers.py::test_a_lease_lasts_longer_by_as_much_as_two_clocks_may_drift_apart",
+        test="tests/replica/test_lease_expiry.py::test_expiry_allows_for_clock_drift",
     ),
     Mutant(
         "renews a lease whose expiry is proposed",
         Edit(LeaseTimers.is_stable, " and lease_id not in self._expiring", ""),
-        test="tests/replica/leases/test_timers.py::test_no_lease_is_answered_for_while_its_end_is_on_its_way",
+        test="tests/replica/test_lease_expiry.py::test_lease_is_unstable_while_expiry_is_in_flight",
     ),
     Mutant("expires a renewed lease at its old deadline", Edit(LeaseTimers.take_due, "if due_at > now:", "if False:")),
     Mutant(
         "stops expiring leases after the first batch",
         Edit(LeaseTimers.on_applied, "self._expiring.pop(lease_id, None)", "pass"),
-        test="tests/replica/leases/test_timers.py::test_a_lease_ends_after_its_ttl_and_not_before",
+        test="tests/replica/test_lease_expiry.py::test_lease_expires_exactly_at_ttl",
     ),
     # Renewals
     Mutant(

@@ -31,7 +31,7 @@ MUTANTS: Final = (
         "does not count a no-op as applied",
         Edit(Applier.enqueue, "queued = _Queued(slot_value.slot)", "continue"),
         Edit(Store.apply_in_steps, _ORDER_CHECK, "True"),
-        test="tests/replica/test_lives.py::test_no_ops_are_applied_like_everything_else",
+        test="tests/replica/test_lifecycle.py::test_noop_advances_applied_end_but_not_revision",
     ),
     Mutant("hashes the changes of earlier slots again", Edit(StateHash.end_slot, "self._parts.clear()", "pass")),
     # Slots whose apply is suspended between iterations
@@ -48,22 +48,22 @@ MUTANTS: Final = (
     Mutant(
         "delays renewals while a slot is suspended",
         Edit(LeaseManager.send_replies, "self._reading and self._applier.is_behind", "False"),
-        test="tests/replica/test_backlog.py::test_long_apply_causes_no_election_and_delays_no_renewal",
+        test="tests/replica/test_applier.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
     Mutant(
         "renews a lease whose revoke is suspended",
         Edit(Applier.may_end_lease, "lease_id in self._ending", "False"),
-        test="tests/replica/test_backlog.py::test_renewal_waits_for_a_decided_revoke",
+        test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_revoke",
     ),
     Mutant(
         "denies a lease whose grant is in a suspended slot",
         Edit(LeaseManager.send_replies, " if i in self._timers", ""),
-        test="tests/replica/test_backlog.py::test_renewal_waits_for_a_decided_grant",
+        test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_grant",
     ),
     Mutant(
         "proposes expiries while a slot is suspended",
         Edit(LeaseManager.next_due, "self._applier.is_behind", "False"),
-        test="tests/replica/test_backlog.py::test_lease_granted_in_a_long_slot_still_expires",
+        test="tests/replica/test_applier.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
     # Sessions
     Mutant("applies a duplicate request again", Edit(Executor._apply, "if result is None:", "if True:")),
@@ -141,8 +141,7 @@ MUTANTS: Final = (
     Mutant(
         "adopts a session opened by an earlier incarnation",
         Edit(WritePipeline._complete_open, " and asked.incarnation == self._incarnation", ""),
-        test="tests/replica/writes/test_former_lives.py"
-        "::test_a_batch_from_a_former_life_is_not_answered_to_new_tickets",
+        test="tests/replica/test_write_failover.py::test_write_of_previous_incarnation_does_not_complete_reused_request_id",
     ),
     Mutant(
         "acknowledges responses that are still pending",
@@ -151,34 +150,33 @@ MUTANTS: Final = (
             "entries[0].unanswered_from = lowest",
             "entries[0].unanswered_from = self._next_sequence",
         ),
-        test="tests/replica/writes/test_internal_session.py::test_the_log_is_told_which_answers_need_not_be_kept",
+        test="tests/replica/test_node_session.py::test_entries_acknowledge_received_results",
     ),
     Mutant(
         "exceeds the session's response window",
         Edit(NodeSession._capacity, "self._lowest_pending + self._window - self._next_sequence", "self._window"),
-        test="tests/replica/writes/test_internal_session.py::test_the_window_waits_for_the_lowest_unanswered_one",
+        test="tests/replica/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     # Writes
     Mutant(
         "reports a sent write as not proposed",
         Edit(WritePipeline.cancel, "sequence > attached.sent_end", "True"),
-        test="tests/replica/writes/test_giving_up.py"
-        "::test_a_write_that_is_given_up_under_way_may_be_applied_and_is_not_answered",
+        test="tests/replica/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
     ),
     Mutant(
         "proposes a cancelled write",
         Edit(RequestQueue.take, "if not self._is_given_up(item):", "if True:"),
-        test="tests/replica/writes/test_giving_up.py::test_a_write_that_was_given_up_is_not_sent_again",
+        test="tests/replica/test_node_session.py::test_cancelled_write_is_not_resent",
     ),
     Mutant(
         "drops pending proposals on losing leadership",
         Edit(Proposals.requeue_all, "self._writes.resend(self.open.values())", "pass"),
-        test="tests/replica/writes/test_changes_of_leader.py::test_a_changed_leader_is_sent_what_the_former_one_had",
+        test="tests/replica/test_write_failover.py::test_forward_is_resent_to_new_leader",
     ),
     Mutant(
         "drops the entry that overflows a batch",
         Edit(RequestQueue.take, "self._items.appendleft(item)", "self.requests -= item.requests"),
-        test="tests/replica/test_batches.py::test_a_slot_carries_up_to_so_many_entries",
+        test="tests/replica/test_writes.py::test_batch_entry_limit",
     ),
     Mutant(
         "returns the results of a batch in reverse order",
@@ -219,7 +217,7 @@ MUTANTS: Final = (
         Edit(
             LinearizableReads.on_reply, "self._until.append((index, tickets))", "self._until.append((Slot(0), tickets))"
         ),
-        test="tests/replica/test_reads.py::test_a_read_is_not_served_before_the_index_is_applied",
+        test="tests/replica/test_linearizable_reads.py::test_read_waits_until_index_is_applied",
     ),
     Mutant(
         "adds a read to an in-flight ReadIndex request",
@@ -232,7 +230,7 @@ MUTANTS: Final = (
             "        return request\n"
             "    request = self._next_request",
         ),
-        test="tests/replica/test_reads.py::test_a_read_does_not_share_a_read_index_request_sent_before_it",
+        test="tests/replica/test_linearizable_reads.py::test_read_does_not_join_read_index_request_in_flight",
     ),
     Mutant(
         "serves ReadIndex as a follower",
@@ -241,12 +239,12 @@ MUTANTS: Final = (
             "ReadIndexReply(reader.request, confirmed=False, index=Slot(0))",
             "ReadIndexReply(reader.request, confirmed=True, index=self._paxos.status().decided_end)",
         ),
-        test="tests/replica/test_reads.py::test_who_does_not_lead_confirms_nothing",
+        test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     Mutant(
         "treats a rejected ReadIndex as confirmed",
         Edit(LinearizableReads.on_reply, "if confirmed:", "if True:"),
-        test="tests/replica/test_reads.py::test_who_does_not_lead_confirms_nothing",
+        test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     # MVCC
     Mutant(

@@ -1,5 +1,6 @@
 """Snapshot transfer: resumption, authorization, flow control and rate limiting."""
 
+import asyncio
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator
@@ -10,7 +11,7 @@ import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.transport.handshake import Channel, handshake_to_wire
-from kvstore.transport.snapshots import SnapshotHeader, SnapshotTransferError, fetch_snapshot
+from kvstore.transport.snapshots import SnapshotHeader, SnapshotTransferError, Throttle, fetch_snapshot
 from kvstore.transport.wire import GRPC_OPTIONS, SNAPSHOT_METHOD
 from tests.transport.peers import listening, make_handshake
 from tests.waiting import until
@@ -39,7 +40,7 @@ class FakeSource:
         return self.content[offset : offset + size_bytes]
 
     @contextlib.asynccontextmanager
-    async def provide(self, _snapshot_id: bytes) -> AsyncIterator["Shelf"]:
+    async def provide(self, _snapshot_id: bytes) -> AsyncIterator["FakeSource"]:
         yield self
 
 
@@ -121,3 +122,11 @@ async def test_sender_stops_reading_when_receiver_stalls() -> None:
         assert source.reads[-1] < size_bytes // 4
         call.cancel()
         await until(lambda: not receiver.listener._snapshots._tasks)
+
+
+async def test_throttle_limits_average_rate() -> None:
+    loop = asyncio.get_running_loop()
+    throttle, started_at = Throttle(bytes_per_s_max=1000), loop.time()
+    for size_bytes in (10, 40, 0):
+        await throttle.consume(size_bytes)
+    assert loop.time() - started_at >= 0.05

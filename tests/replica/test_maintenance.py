@@ -5,10 +5,15 @@ from math import inf
 from pathlib import Path
 
 import pytest
+from kvproto.command_pb2 import Entry, PublishMember
+from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest, DeleteRangeRequest
+from kvproto.status import Code
 
+from kvstore.replica import maintenance
 from kvstore.replica.maintenance import RETAIN_ALL, AutoCompactor, GarbageCollector, HistoryRetention
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
+from kvstore.state.results import Rejection
 from kvstore.storage.directory import open_state_read_only
 from tests.replica.cluster import Cluster, put
 from tests.state.helpers import apply_batches, batch, compact, entry, new_store, run, txn
@@ -128,3 +133,70 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
     collector.run_due(1.0)
     with pytest.raises(Compacted):
         store.changes(from_revision=2, rows_max=9, bytes_max=9)
+
+
+def test_nospace_alarm_blocks_writes_until_disarmed() -> None:
+    no_space = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+    cluster = Cluster(quota_bytes=400_000)
+    members = cluster.ready()
+    for member in members:
+        cluster.write(member, Entry(publish_member=PublishMember(node_id=member.node_id)))
+    count = 0
+    while cluster.write(members[1], put(f"k{count}", 10_000 * "x")) != no_space:
+        count += 1
+        cluster.run(0.05)
+        assert count < 100
+    assert count >= 20
+    assert AlarmMember(memberID=1, alarm=NOSPACE) in members[0].store.alarms()
+
+    cluster.write(members[2], Entry(delete_range=DeleteRangeRequest(key=b"k", range_end=b"l")))
+    cluster.write(members[2], Entry(compaction=CompactionRequest(revision=members[2].store.revision)))
+    cluster.run(1.0)
+    assert cluster.write(members[0], put("k", "x")) == no_space
+    cluster.write(members[0], Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
+    assert cluster.write(members[0], put("k", "x")) != no_space
+    cluster.run(1.0)
+    assert [member.store.alarms() for member in members] == [[], [], []]
+
+
+def test_iterations_share_one_delayed_commit() -> None:
+    cluster = Cluster(1)
+    (node,) = cluster.ready()
+    cluster.run(1.0)
+    committed = node.store.committed_end
+    assert committed == node.store.applied_end
+    started_at = cluster.now
+    request_ids = []
+    for number in range(3):
+        request_ids.append(node.replica.write(put(f"k{number}")))
+        cluster.settle()
+    assert set(request_ids) <= set(node.results)
+    assert (node.store.committed_end, node.store.applied_end) == (committed, committed + 3)
+    cluster.run_until(lambda: node.store.committed_end == committed + 3)
+    assert cluster.now - started_at <= 0.2
+
+
+def test_row_limit_forces_commit(monkeypatch) -> None:
+    monkeypatch.setattr(maintenance, "_COMMIT_ROWS_MAX", 4)
+    cluster = Cluster(1)
+    (node,) = cluster.ready()
+    cluster.run(1.0)
+    for number in range(4):
+        assert node.store.uncommitted_rows == number
+        node.replica.write(put(f"k{number}"))
+        cluster.settle()
+    assert node.store.uncommitted_rows == 0
+
+
+def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
+    leader, *_ = cluster.ready()
+    leader.replica.write(put("k", "v"))
+    cluster.settle()
+    end = leader.store.applied_end
+    assert leader.store.committed_end < end
+    cluster.crash(leader.node_id)
+    cluster.start(leader.node_id)
+    assert leader.store.applied_end < end
+    cluster.run_until(cluster.converged)
+    assert leader.value("k") == "v"
+    assert leader.times_put("k") == 1

@@ -51,7 +51,7 @@ MUTANTS: Final = (
     Mutant("reuses sequence numbers after a log reset", Edit(_advance_counter, "now if now > number else", "")),
     Mutant(
         "accepts a peer whose log was rolled back",
-        Edit(verify_handshake, "if handshake.incarnation < expected.incarnation_seen:", "if False:"),
-        Edit(verify_handshake, "if handshake.log_sequence < expected.log_sequence_seen:", "if False:"),
+        Edit(verify_handshake, "if handshake.incarnation < context.incarnation_seen:", "if False:"),
+        Edit(verify_handshake, "if handshake.log_sequence < context.log_sequence_seen:", "if False:"),
     ),
 )

@@ -130,7 +130,7 @@ MUTANTS: Final = (
     Mutant(
         "truncates slots that no durable state contains",
         Edit(MaintenanceScheduler.prepare_truncation, "self._store.checkpoint()", "pass"),
-        Edit(MaintenanceScheduler.prepare_truncation, "min(wanted, Slot(self._store.durable_end))", "wanted"),
+        Edit(MaintenanceScheduler.prepare_truncation, "min(target, Slot(self._store.durable_end))", "target"),
         test="tests/replica/test_log_truncation.py::test_truncated_logs_survive_power_loss",
     ),
 )

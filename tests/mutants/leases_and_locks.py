@@ -14,7 +14,7 @@ MUTANTS: Final = (
     Mutant("expires all leases on election", Edit(LeaseTimers.on_elected, "lease_id: now + ttl_s", "lease_id: now")),
     Mutant(
         "ignores clock drift in lease expiry",
-        Edit(LeaseTimers._due_at, " + self._spare_s(self._ttls[lease_id])", ""),
+        Edit(LeaseTimers._due_at, " + self._drift_margin_s(self._ttls[lease_id])", ""),
         test="tests/replica/test_lease_expiry.py::test_expiry_allows_for_clock_drift",
     ),
     Mutant(
@@ -33,17 +33,15 @@ MUTANTS: Final = (
         "renews a lease without confirming leadership",
         Edit(
             LeaseManager.receive,
-            "self._reading[self._reads.add()] = opened",
-            "self._open.append(opened)",
+            "self._awaiting_read[self._reads.add()] = pending",
+            "self._confirmed.append(pending)",
         ),
     ),
     Mutant(
         "carries pending renewals into the next ballot",
-        Edit(
-            LeaseManager.on_leadership_changed,
-            "for asker, refusal in self._answers.refuse():",
-            "for asker, refusal in ():",
-        ),
+        Edit(LeaseManager.on_leadership_changed, "self._reads.cancel(read_id)", "pass"),
+        Edit(LeaseManager.on_leadership_changed, "self._reply(pending, {})", "pass"),
+        Edit(LeaseManager.on_leadership_changed, "self._awaiting_read, self._confirmed = {}, []", "pass"),
     ),
     Mutant(
         "acknowledges a renewal without extending the lease",
@@ -51,7 +49,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not retry renewals",
-        Edit(LeaseRequests._requeue, "waiting.setdefault(lease_id, []).extend(tickets)", "pass"),
+        Edit(LeaseRequests._requeue, "queued.setdefault(lease_id, []).extend(request_ids)", "pass"),
     ),
     # Attached keys
     Mutant(

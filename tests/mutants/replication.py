@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not count a no-op as applied",
-        Edit(Applier.enqueue, "queued = _Queued(slot_value.slot)", "continue"),
+        Edit(Applier.enqueue, "queued = _QueuedSlot(slot_value.slot)", "continue"),
         Edit(Store.apply_in_steps, _ORDER_CHECK, "True"),
         test="tests/replica/test_lifecycle.py::test_noop_advances_applied_end_but_not_revision",
     ),
@@ -47,12 +47,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "delays renewals while a slot is suspended",
-        Edit(LeaseManager.send_replies, "self._reading and self._applier.is_behind", "False"),
+        Edit(LeaseManager.send_replies, "self._awaiting_read and self._applier.is_behind", "False"),
         test="tests/replica/test_applier.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
     Mutant(
         "renews a lease whose revoke is suspended",
-        Edit(Applier.may_end_lease, "lease_id in self._ending", "False"),
+        Edit(Applier.may_end_lease, "lease_id in self._ending_leases", "False"),
         test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_revoke",
     ),
     Mutant(
@@ -140,8 +140,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         "adopts a session opened by an earlier incarnation",
-        Edit(WritePipeline._complete_open, " and asked.incarnation == self._incarnation", ""),
-        test="tests/replica/test_write_failover.py::test_write_of_previous_incarnation_does_not_complete_reused_request_id",
+        Edit(WritePipeline._complete_open, " and request.incarnation == self._incarnation", ""),
+        test="tests/replica/test_write_failover.py"
+        "::test_write_of_previous_incarnation_does_not_complete_reused_request_id",
     ),
     Mutant(
         "acknowledges responses that are still pending",
@@ -165,12 +166,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "proposes a cancelled write",
-        Edit(RequestQueue.take, "if not self._is_given_up(item):", "if True:"),
+        Edit(RequestQueue.take, "if not self._is_cancelled(item):", "if True:"),
         test="tests/replica/test_node_session.py::test_cancelled_write_is_not_resent",
     ),
     Mutant(
         "drops pending proposals on losing leadership",
-        Edit(Proposals.requeue_all, "self._writes.resend(self.open.values())", "pass"),
+        Edit(Proposals.requeue_all, "self._writes.resend(self.in_flight.values())", "pass"),
         test="tests/replica/test_write_failover.py::test_forward_is_resent_to_new_leader",
     ),
     Mutant(
@@ -187,35 +188,38 @@ MUTANTS: Final = (
         "reads without confirming leadership",
         Edit(
             Router._dispatch_reads,
-            "self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())",
-            "self._reads._until.append((self._paxos.status().decided_end, self._reads.take_group().tickets))",
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())",
+            "self._reads._awaiting_apply.append((self._paxos.status().decided_end, "
+            "self._reads.take_group().request_ids))",
         ),
     ),
     Mutant(
         "adds a read to an earlier leadership confirmation",
         Edit(
             Router._dispatch_reads,
-            "self._reads.confirming(self._paxos.confirm_leadership(now), self._reads.take_group())",
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())",
             "group, before = self._reads.take_group(), list(self._reads._confirming.values())\n"
             "        if before:\n"
-            "            before[-1].tickets.extend(group.tickets)\n"
+            "            before[-1].request_ids.extend(group.request_ids)\n"
             "            before[-1].remote.extend(group.remote)\n"
             "        else:\n"
-            "            self._reads.confirming(self._paxos.confirm_leadership(now), group)",
+            "            self._reads.track_confirmation(self._paxos.confirm_leadership(now), group)",
         ),
     ),
     Mutant(
         "reads after a failed leadership confirmation",
         Edit(
             LinearizableReads.on_failed,
-            "self._wait_again(group.tickets)",
-            "self._until.append((Slot(0), group.tickets))",
+            "self._requeue(group.request_ids)",
+            "self._awaiting_apply.append((Slot(0), group.request_ids))",
         ),
     ),
     Mutant(
         "reads before applying up to the read index",
         Edit(
-            LinearizableReads.on_reply, "self._until.append((index, tickets))", "self._until.append((Slot(0), tickets))"
+            LinearizableReads.on_reply,
+            "self._awaiting_apply.append((index, request_ids))",
+            "self._awaiting_apply.append((Slot(0), request_ids))",
         ),
         test="tests/replica/test_linearizable_reads.py::test_read_waits_until_index_is_applied",
     ),
@@ -223,12 +227,12 @@ MUTANTS: Final = (
         "adds a read to an in-flight ReadIndex request",
         Edit(
             LinearizableReads.start_request,
-            "request = self._next_request",
-            "for request, (tickets, _) in self._asked.items():\n"
-            "        tickets.extend(self._waiting)\n"
-            "        self._waiting = {}\n"
-            "        return request\n"
-            "    request = self._next_request",
+            "message_id = self._next_message_id",
+            "for message_id, (request_ids, _) in self._in_flight.items():\n"
+            "        request_ids.extend(self._queued)\n"
+            "        self._queued = {}\n"
+            "        return message_id\n"
+            "    message_id = self._next_message_id",
         ),
         test="tests/replica/test_linearizable_reads.py::test_read_does_not_join_read_index_request_in_flight",
     ),

@@ -12,7 +12,7 @@ the default bump happens at the first start, in `finish_restore`.
 
 import sqlite3
 
-from kvstore.state.checksums import META
+from kvstore.state.checksums import META, RESPONSES
 from kvstore.state.schema import clear_installed, read_progress, write_progress
 from kvstore.state.sessions import TOKEN_HASH_PREFIX
 from kvstore.state.store import Store
@@ -21,7 +21,7 @@ _ORIGIN = "restored_from"
 _BUMP_PENDING = "revision_bump_pending"
 _FALLBACK_BUMP = 1_000_000_000
 """Used if the clock is behind the backup's revision. This is the increment that etcd's recovery guide suggests."""
-_CLUSTER_TABLES = ("members", "configurations", "sessions", "answers", "alarms")
+_CLUSTER_TABLES = ("members", "configurations", "sessions", RESPONSES.name, "alarms")
 
 
 def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_start: bool) -> None:

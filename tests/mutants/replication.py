@@ -72,7 +72,7 @@ MUTANTS: Final = (
         Edit(
             Sessions.flush,
             "[(id_, s.floor) for id_, s in changed if s.floor]",
-            "[(id_, s.highest) for id_, s in changed]",
+            "[(id_, s.highest_sequence) for id_, s in changed]",
         ),
         test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),

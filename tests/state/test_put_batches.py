@@ -152,10 +152,10 @@ def test_put_revisions_merge_adjacent_spans(added, spans):
 
 @pytest.mark.parametrize("floor", range(10))
 def test_put_revisions_discard_through_floor(floor):
-    results = PutRevisions()
-    results.add(2, 20, 3)
-    results.add(6, 40, 2)
-    before = {sequence: results.get(sequence) for sequence in range(10)}
+    puts = PutRevisions()
+    puts.add(2, 20, 3)
+    puts.add(6, 40, 2)
+    before = {sequence: puts.get(sequence) for sequence in range(10)}
     assert before == {2: 20, 3: 21, 4: 22, 6: 40, 7: 41} | dict.fromkeys((0, 1, 5, 8, 9))
-    results.discard_through(floor)
-    assert {n: results.get(n) for n in range(10)} == {n: r if n > floor else None for n, r in before.items()}
+    puts.discard_through(floor)
+    assert {n: puts.get(n) for n in range(10)} == {n: r if n > floor else None for n, r in before.items()}

@@ -1,4 +1,6 @@
-"""The client of a key-value store that speaks the etcd v3 API: blocking, ``Client``, or on asyncio, ``AsyncClient``.
+"""Python client for kvstore and other servers that implement the etcd v3 API.
+
+Use `Client` in blocking code and `AsyncClient` with asyncio:
 
     from kvclient import Client
 
@@ -6,11 +8,8 @@
         client.put("greeting", "hello")
         print(client.get("greeting").value)
 
-One law holds for every write: it is sent again only where it certainly was not done. Where nobody can know, the call
-raises ``UnknownOutcome``; every other error of a write means that nothing was written.
-
-The decisions (what to send, what an answer means, whether to try again) are pure and shared: ``calls``, ``decisions``,
-``attempts``. ``sync_client`` and ``async_client`` only carry bytes, sleep and read the clock.
+Retries never apply a write twice. If the client cannot determine whether a write was applied, it raises
+`UnknownOutcome`; any other error means that the write was not applied.
 """
 
 from kvclient._calls import RangeOptions

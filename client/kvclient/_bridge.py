@@ -1,20 +1,7 @@
-"""The thread behind all blocking clients of a process: one event loop, from the first client to the last.
+"""Runs the calls of blocking clients on a background event loop.
 
-One, not one per client: grpc.aio wakes every loop of a process for each event of any of them.
-
-**Fork.** Neither a thread nor gRPC survives a fork: a client that exists before must not be used in the child, and once
-a process has had one, its forked children cannot have their own: both raise RuntimeError there, instead of hanging.
-Fork first, or use multiprocessing's "spawn" or "forkserver".
-
-The way of blocked threads to the loop that works for them, and back: one after the other.
-
-Only one thread at a time can run Python. Were all those woken at once whose answers came in one message, each would
-wake again and again until the interpreter is free, and what they call next would trickle in. So the loop wakes the
-first, and each thread wakes the next as soon as it runs, before it does anything with its answer. Their next calls
-gather meanwhile, and the last one wakes the loop for all of them.
-
-The main thread may be interrupted between any two steps, by Ctrl-C. So nobody relies on it: it is woken together with
-the next one, and wakes the loop for itself.
+All blocking clients in a process share one loop, because grpc.aio wakes every loop for each event on any of them.
+Neither that loop's thread nor gRPC survives a fork, so clients raise RuntimeError in a forked child instead of hanging.
 """
 
 import asyncio
@@ -43,7 +30,6 @@ __all__ = ["CallBridge", "LoopThread", "Runner", "check_not_forked", "is_forked"
 T = TypeVar("T")
 
 _SIGNAL_POLL_S: Final = 1.0
-"""A signal that comes just as the main thread falls asleep is not handled before it wakes up."""
 
 _lock = threading.Lock()
 _current: "LoopThread | None" = None
@@ -53,22 +39,22 @@ _is_child = False
 
 
 class LoopThread:
-    """A loop in a thread, shared; ``acquire`` and ``release`` it."""
+    """The reference-counted thread that runs the shared event loop."""
 
     def __init__(self) -> None:
         self.loop = _new_loop()
         self.loop.set_exception_handler(_handle_exception)
         self._users = 0
         self._stop_requested = asyncio.Event()
-        self._cleanup_task: asyncio.Task[None] | None = None  # the loop itself holds no task
+        self._cleanup_task: asyncio.Task[None] | None = None  # the loop holds only weak references to tasks
         self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
         _running[self] = None
         self._thread.start()
 
     @classmethod
     def acquire(cls) -> "LoopThread":
-        """For one more client."""
-        global _current, _was_used  # noqa: PLW0603  # one per process is the point
+        """Add a reference to the shared thread, starting it if necessary."""
+        global _current, _was_used  # noqa: PLW0603  # process-wide singleton
         check_not_forked()
         with _lock:
             _was_used = True
@@ -78,12 +64,12 @@ class LoopThread:
             return _current
 
     def release(self) -> None:
-        """One client less; the last one waits for the thread to end."""
+        """Drop a reference, and stop the thread if it was the last one."""
         if self._remove_user():
             self.stop()
 
     def close_and_release(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Closes and releases, for a client that was dropped: from whatever thread, waiting for nothing."""
+        """Schedule `close`, then drop a reference. Does not block, so a finalizer may call it on any thread."""
 
         async def clean_up() -> None:
             await close()
@@ -93,11 +79,11 @@ class LoopThread:
         def start_cleanup() -> None:
             self._cleanup_task = self.loop.create_task(clean_up())
 
-        with suppress(RuntimeError):  # it has ended already
+        with suppress(RuntimeError):  # the loop is already closed
             self.loop.call_soon_threadsafe(start_cleanup)
 
     def _remove_user(self) -> bool:
-        """Whether it was the last one."""
+        """Decrement the reference count and return whether it reached zero."""
         global _current  # noqa: PLW0603
         with _lock:
             self._users -= 1
@@ -106,11 +92,11 @@ class LoopThread:
             return not self._users
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """The work's result, which the loop gets while this thread waits."""
+        """Run `coroutine` on the loop and block until it finishes."""
         future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
         try:
             while not future.done():
-                with suppress(TimeoutError):  # or what the work has raised: then it is done
+                with suppress(TimeoutError):  # if the coroutine raised it, the call below re-raises it
                     return future.result(_SIGNAL_POLL_S)
             return future.result()
         except (KeyboardInterrupt, CancelledError):
@@ -118,13 +104,13 @@ class LoopThread:
             raise
 
     def stop(self) -> None:
-        """Ends the thread, and waits for that."""
-        with suppress(RuntimeError):  # it is ending already
+        """Stop the loop and join the thread."""
+        with suppress(RuntimeError):  # the loop is already closed
             self.loop.call_soon_threadsafe(self._stop_requested.set)
         self._thread.join()
 
     def _run(self) -> None:
-        # Python handles signals in the main thread only, which would sleep on if this one, or one of gRPC's, took them.
+        # Python runs signal handlers on the main thread, which would not wake if this thread or gRPC's got the signal.
         if os.name == "posix":
             signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
         asyncio.set_event_loop(self.loop)
@@ -143,20 +129,20 @@ class LoopThread:
 
 
 class Runner(Protocol):
-    """Runs work on a client's loop while this thread waits, and returns its result. Raises ``ClientClosed``."""
+    """A function that runs a coroutine on a client's event loop."""
 
     def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
 def is_forked() -> bool:
-    """Whether this is the forked child of a process that has had a client."""
+    """Return whether this process was forked from one that had created a `Client`."""
     return _is_child
 
 
 def check_not_forked() -> None:
-    """Raises RuntimeError if it is."""
+    """Raise RuntimeError if this process was forked from one that had created a `Client`."""
     if _is_child:
-        raise RuntimeError("this process was forked after a kvclient.Client was made: see kvclient._bridge")
+        raise RuntimeError("this process was forked after a kvclient.Client was created; fork first, or use 'spawn'")
 
 
 def _new_loop() -> asyncio.AbstractEventLoop:
@@ -175,9 +161,7 @@ def _new_loop() -> asyncio.AbstractEventLoop:
 
 
 class _SharedSocket(socket.socket):
-    """Several loops read from it, and one of them is first. The others, the program's own among them, would log a
-    BlockingIOError that grpcio lets through; nothing is wrong, so they read nothing instead.
-    """
+    """The grpc.aio wakeup socket, patched so that loops that lose the race to read it log no BlockingIOError."""
 
     __slots__ = ()
 
@@ -189,7 +173,7 @@ class _SharedSocket(socket.socket):
 
 
 def _handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Whichever loop of grpc.aio takes events finds those of loops that are no more, too, and says so: that is well."""
+    """Ignore the harmless errors that grpc.aio reports for events of loops that have been closed."""
     if "PollerCompletionQueue" not in str(context.get("message")):
         loop.default_exception_handler(context)
 
@@ -212,21 +196,29 @@ atexit.register(_at_exit)
 
 
 class CallBridge:
-    """``through`` is for any thread, all else for the thread of ``loop``."""
+    """Passes pipelined calls from blocking threads to the event loop, and their results back.
+
+    Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
+    arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
+    which sends their new calls as one batch.
+
+    KeyboardInterrupt can stop the main thread at any point, so the chain never depends on it: it is woken together
+    with its successor and wakes the loop itself.
+    """
 
     def __init__(self, connections: ConnectionManager, loop: AbstractEventLoop) -> None:
         self._connections = connections
         self._loop = loop
         self._main_thread = threading.main_thread().ident
         self._lock = threading.Lock()
-        self._inbox: deque[PendingCall] = deque()  # calls that the loop has not taken yet
-        self._ready: deque[_Waiter] = deque()  # those whose answers are here, and who sleep still
-        self._drain_scheduled = False  # the loop, for the inbox
+        self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the pipeline
+        self._ready: deque[_Waiter] = deque()  # threads that have a result but are still blocked
+        self._drain_scheduled = False
         self._wakeup_scheduled = False
         self._is_closed = False
 
     def execute(self, call: PendingCall) -> Any:
-        """The call's result. Raises ``KvError``."""
+        """Submit `call` and block until it returns a result or raises a `KvError`. Thread-safe."""
         wakes_next = threading.get_ident() != self._main_thread
         waiter = call.future = _Waiter(self, wakes_next=wakes_next)
         with self._lock:
@@ -236,7 +228,7 @@ class CallBridge:
         try:
             if not wakes_next:
                 self._loop.call_soon_threadsafe(self._drain_inbox)
-            elif not self._ready:  # else the last one there will
+            elif not self._ready:  # otherwise the last thread in the chain wakes the loop
                 self._wake_loop()
             waiter.lock.acquire()
         except BaseException:  # interrupted
@@ -263,20 +255,20 @@ class CallBridge:
     def _wake_loop(self) -> None:
         if not self._drain_scheduled:
             self._drain_scheduled = True
-            with suppress(RuntimeError):  # it has ended: then closing the client has emptied the inbox
+            with suppress(RuntimeError):  # the loop is closed, and `close` has already drained the inbox
                 self._loop.call_soon_threadsafe(self._drain_inbox)
 
-    # On the loop
+    # The methods below run on the event loop.
 
     def enqueue_ready(self, waiter: "_Waiter") -> None:
-        """It is woken when its turn comes."""
+        """Add a waiter whose call has finished to the wakeup chain."""
         self._ready.append(waiter)
         if not self._wakeup_scheduled:
             self._wakeup_scheduled = True
             self._loop.call_soon(self._start_wakeups)
 
     def close(self) -> None:
-        """No more calls come in. Those that have are before the core."""
+        """Reject new calls and submit those already queued."""
         with self._lock:
             self._is_closed = True
         self._drain_inbox()
@@ -301,7 +293,7 @@ class CallBridge:
                 call.future.set_exception(error)
 
     def _yield_to_callers(self) -> None:
-        """Whoever is about to call is let in first, so that one batch carries all. No one ready, no delay."""
+        """Release the GIL while the inbox keeps growing, so that concurrent calls share a batch."""
         queue_length = 0
         while len(self._inbox) > queue_length:
             queue_length = len(self._inbox)
@@ -314,10 +306,7 @@ class CallBridge:
 
 
 class _Waiter:
-    """What a blocked thread waits on: the least that can stand in for a future.
-
-    ``is_relied_on``: its thread will certainly wake the next one.
-    """
+    """A minimal future for one blocked thread. `wakes_next` is true if that thread continues the wakeup chain."""
 
     __slots__ = ("_bridge", "_error", "_is_done", "_result", "lock", "wakes_next")
 
@@ -331,27 +320,23 @@ class _Waiter:
         self._error: BaseException | None = None
 
     def done(self) -> bool:
-        """Whether there is a result, or an error."""
         return self._is_done
 
     def set_result(self, result: Any) -> None:
-        """What the thread shall return."""
         self._result = result
         self._is_done = True
         self._bridge.enqueue_ready(self)
 
     def set_exception(self, error: BaseException) -> None:
-        """What the thread shall raise."""
         self._error = error
         self._is_done = True
         self._bridge.enqueue_ready(self)
 
     def result(self) -> Any:
-        """The result, or raises the error. Once."""
         error, self._error = self._error, None
         if error is None:
             return self._result
         try:
             raise error
         finally:
-            del error  # or its traceback would keep this frame, and the client, alive
+            del error  # break the reference cycle through the traceback, which would keep the client alive

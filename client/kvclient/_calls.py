@@ -1,11 +1,6 @@
-"""Every call: which method, which bytes to send, what the answer's bytes mean. No I/O, no clock, no endpoint chosen.
+"""Builds etcd v3 requests and parses their responses, without I/O.
 
-Method paths and messages are etcd's, whether a call travels by itself or among others on a session's stream.
-
-A large range as pages of one state. No I/O.
-
-The first page fixes the revision; what is written meanwhile is not seen. Pages are measured by what they weigh: keys
-and values are small or large, and an answer should be neither.
+The same `Call` can be sent as a unary RPC or on the session stream.
 """
 
 from collections.abc import Callable
@@ -50,9 +45,13 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Call(Generic[T]):
-    """``is_read``: to send it twice changes nothing. ``read`` turns the answer's message into the call's result.
+    """An RPC request and the parser for its response.
 
-    ``read`` raises ValueError on a message that is no answer to the request.
+    Attributes:
+        method: The gRPC method path.
+        parse: Converts the response to the result. Raises ValueError if it does not match the request.
+        is_read: Whether the request is safe to send more than once.
+        needs_leader: Whether a node without a leader should reject the request.
     """
 
     method: str
@@ -68,7 +67,7 @@ class Call(Generic[T]):
         return self.request.SerializeToString()
 
     def decode(self, payload: bytes) -> T:
-        """The result in these bytes; raises ValueError on bytes that are no answer to the request."""
+        """Parse a serialized response, raising ValueError if it is malformed."""
         try:
             message = self.response_class.FromString(payload)
         except DecodeError as error:
@@ -85,7 +84,7 @@ class Call(Generic[T]):
 
 
 def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None]:
-    """One key, or None."""
+    """Build a Range call for a single key."""
     request = _range_request(single_key(key))
     request.revision = revision
     request.serializable = serializable
@@ -93,11 +92,15 @@ def get(key: Text, *, revision: int, serializable: bool) -> Call[KeyValue | None
 
 
 class RangeOptions(TypedDict, total=False):
-    """How to read many keys; each option may be left out.
+    """Optional keyword arguments of `Client.range` and `Client.get_prefix`.
 
-    ``limit``: how many keys at most; 0: all. ``revision``: as they were at that revision; 0: as they are now.
-    ``keys_only``: without their values. ``count_only``: no keys at all, only how many there are. ``descending``: the
-    last key first. ``serializable``: the endpoint answers at once from its own copy, which may be old.
+    Attributes:
+        limit: Maximum number of keys to return; 0 for no limit.
+        revision: Revision to read at; 0 for the latest.
+        keys_only: Omit the values.
+        count_only: Return only the number of keys.
+        serializable: Read the endpoint's local state, which may be stale.
+        descending: Sort by key in descending order.
     """
 
     limit: int
@@ -109,7 +112,7 @@ class RangeOptions(TypedDict, total=False):
 
 
 def range_(key_range: KeyRange, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
-    """All keys in the interval, in order."""
+    """Build a Range call."""
     request = _range_request(key_range)
     request.limit = options.get("limit", 0)
     request.revision = options.get("revision", 0)
@@ -122,7 +125,7 @@ def range_(key_range: KeyRange, **options: Unpack[RangeOptions]) -> Call[RangeRe
 
 
 def status(endpoint: str) -> Call[EndpointStatus]:
-    """What this endpoint says about itself. It needs no leader for that."""
+    """Build a Status call for `endpoint`."""
 
     def parse(response: rpc.StatusResponse) -> EndpointStatus:
         return EndpointStatus(
@@ -149,7 +152,7 @@ def status(endpoint: str) -> Call[EndpointStatus]:
 
 
 def members() -> Call[tuple[Member, ...]]:
-    """The nodes of the cluster, by a linearizable read of its configuration."""
+    """Build a linearizable MemberList call."""
 
     def parse(response: rpc.MemberListResponse) -> tuple[Member, ...]:
         return tuple(
@@ -176,19 +179,19 @@ def members() -> Call[tuple[Member, ...]]:
 
 
 def put(key: Text, value: Text, lease: int = 0) -> Call[PutResult]:
-    """Put one key. With a ``lease`` it ends when the lease does."""
+    """Build a Put call."""
     request = rpc.PutRequest(key=to_bytes(key), value=to_bytes(value), lease=lease)
     return Call("/etcdserverpb.KV/Put", request, rpc.PutResponse, parse_put, is_read=False)
 
 
 def delete(key_range: KeyRange) -> Call[DeleteResult]:
-    """Delete all keys in the interval."""
+    """Build a DeleteRange call."""
     request = rpc.DeleteRangeRequest(key=key_range.key, range_end=key_range.range_end)
     return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
 
 
 def transaction(parts: TransactionBuilder) -> Call[TxnResult]:
-    """All of it or nothing, at one revision. Made of reads alone, it is a read."""
+    """Build a Txn call, which counts as a read if both branches contain only `Get`."""
     request = rpc.TxnRequest(
         compare=map(_encode_comparison, parts.comparisons),
         success=map(_encode_operation, parts.success),
@@ -199,13 +202,13 @@ def transaction(parts: TransactionBuilder) -> Call[TxnResult]:
 
 
 def compare_and_swap(key: Text, expected: Text | None, new: Text, lease: int = 0) -> Call[bool]:
-    """Put ``new`` if the key's value is ``expected``, or with None if the key is absent; whether it did."""
+    """Build a Txn call that puts `new` if the value equals `expected` (None: the key does not exist)."""
     comparison = Compare.absent(key) if expected is None else Compare.value(key) == expected
     swap = transaction(TransactionBuilder().when(comparison).then(Put(key, new, lease)))
     return Call(swap.method, swap.request, rpc.TxnResponse, lambda response: bool(response.succeeded), is_read=False)
 
 
-# To and from messages
+# Protobuf conversion
 
 
 def _range_request(key_range: KeyRange) -> rpc.RangeRequest:
@@ -271,11 +274,11 @@ def _parse_operation(response: rpc.ResponseOp) -> OperationResult:
         case "response_delete_range":
             return _parse_delete(response.response_delete_range)
         case kind:
-            raise ValueError(f"an operation that was not asked for was answered: {kind}")
+            raise ValueError(f"unexpected operation type in the transaction response: {kind}")
 
 
 def parse_put(response: rpc.PutResponse) -> PutResult:
-    """The revision."""
+    """Convert a Put response to its result."""
     return PutResult(revision=response.header.revision)
 
 
@@ -293,13 +296,13 @@ def _parse_range(response: rpc.RangeResponse) -> RangeResult:
 
 
 def parse_get(response: rpc.RangeResponse) -> KeyValue | None:
-    """What a get of one key found."""
+    """Return the key in a single-key Range response, or None if it does not exist."""
     kvs = response.kvs
     return parse_key_value(kvs[0]) if kvs else None
 
 
 def parse_key_value(message: rpc.KeyValue) -> KeyValue:
-    """A key as it was at some revision."""
+    """Convert a protobuf key-value pair to a `KeyValue`."""
     return KeyValue(
         key=message.key,
         value=message.value,
@@ -316,7 +319,11 @@ PAGE_KEYS_MAX: Final = 10_000
 
 
 class Scan:
-    """``call`` is the next page's, None after the last one."""
+    """Paginates a range at the revision of its first page, aiming at `PAGE_BYTES` per page.
+
+    Attributes:
+        call: The request for the next page, or None after the last page.
+    """
 
     def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool) -> None:
         self._key_range = key_range
@@ -326,7 +333,7 @@ class Scan:
         self.call: Call[RangeResult] | None = self._next_call()
 
     def advance(self, page: RangeResult) -> tuple[KeyValue, ...]:
-        """The keys in it."""
+        """Move past `page` and return its keys."""
         if page.more:
             size_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
             self._limit = max(1, min(PAGE_KEYS_MAX, len(page.kvs) * PAGE_BYTES // max(1, size_bytes)))

@@ -1,8 +1,7 @@
-"""What both clients are made of: connections, the session's stream, and calls that travel alone. On one event loop.
+"""Connection management and unary RPCs, shared by both clients.
 
-A call takes the stream where the server has it, and travels alone, as any client of etcd sends it, where it does not:
-then for good, for every later call too. Calls about one endpoint, and requests too large to share a stream, always
-travel alone.
+Key-value calls use the session stream if the server supports it; otherwise the client permanently falls back to
+standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
 """
 
 import asyncio
@@ -28,7 +27,12 @@ T = TypeVar("T")
 
 
 class ConnectionManager:
-    """``pipelined``: try the stream at all."""
+    """Owns a client's gRPC channels, session pipeline and background tasks. Bound to one event loop.
+
+    Args:
+        context: The client's settings.
+        pipelined: Whether to try the session stream.
+    """
 
     def __init__(self, context: ClientContext, *, pipelined: bool) -> None:
         self.context = context
@@ -39,7 +43,7 @@ class ConnectionManager:
         self._closed = False
 
     def pipeline(self) -> Pipeline | None:
-        """The stream, or None where calls travel alone. Raises ``ClientClosed``."""
+        """Return the pipeline, or None if calls must be unary. Raises `ClientClosed` after `close`."""
         pipeline = self._pipeline
         if pipeline is None:
             if self._closed:
@@ -51,7 +55,7 @@ class ConnectionManager:
 
     @property
     def is_open(self) -> bool:
-        """Whether the stream is open. Whoever asks from another thread gets an answer that may be old."""
+        """Whether the session stream is open. May be stale when read from another thread."""
         pipeline = self._pipeline
         return pipeline is not None and pipeline.is_open
 
@@ -92,7 +96,7 @@ class ConnectionManager:
             self.context.preferred = retries.preferred
 
     async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
-        """What each endpoint says about itself, asked all at once."""
+        """Fetch the status of all endpoints concurrently."""
 
         async def fetch_status(endpoint: str) -> EndpointStatus:
             response = await self.call_endpoint(_calls.status(endpoint), endpoint, timeout_s)
@@ -101,7 +105,7 @@ class ConnectionManager:
         return tuple(await asyncio.gather(*map(fetch_status, self.context.endpoints)))
 
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
-        """Ask this endpoint once, because nobody else can answer: so a failure is news of it too."""
+        """Send `call` to one specific endpoint, without retries."""
         response = await self.send(call, Attempt(endpoint, backoff_s=0.0, timeout_s=timeout_s))
         if isinstance(response, Failure):
             return response
@@ -111,28 +115,28 @@ class ConnectionManager:
             return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
 
     async def send(self, call: Call[T], attempt: Attempt, *, cluster_id: int = 0) -> bytes | Failure:
-        """Send once. grpc's exceptions end here: what is raised later does not even have them as its context."""
+        """Make one attempt. Failures are returned, so that no gRPC exception is chained to a `KvError`."""
         metadata = (*call.metadata, ("kvstore-cluster-id", f"{cluster_id:x}")) if cluster_id else call.metadata
         try:
-            method = self.channel(attempt.endpoint).unary_unary(call.method, None, None)  # None: bytes as they are
+            method = self.channel(attempt.endpoint).unary_unary(call.method, None, None)  # no serializers: raw bytes
             rpc = method(call.payload, timeout=attempt.timeout_s, metadata=metadata, wait_for_ready=False)
             return answer_of(await rpc, endpoint=attempt.endpoint)
         except grpc.RpcError as error:
             return to_failure(error, endpoint=attempt.endpoint)
         except asyncio.CancelledError:
-            # Closing the client cancels its calls: then this is news about the call, not a wish to end the task.
+            # Closing the client cancels its RPCs. That fails the call but must not cancel the caller's task.
             task = asyncio.current_task()
             if not self._closed or (task is not None and task.cancelling()):
                 raise
             return closed_failure(attempt.endpoint)
-        except KeyError as status:  # how grpc.aio, unlike grpc, takes a status that it has no name for
+        except KeyError as status:  # grpc.aio raises this for an unknown status code
             return Failure(Code.UNKNOWN, f"status {status}", attempt.endpoint)
-        except grpc.aio.UsageError:  # how grpc says that the channel has been closed meanwhile
+        except grpc.aio.UsageError:  # the channel was closed
             pass
         raise ClientClosed
 
     def channel(self, endpoint: str) -> grpc.aio.Channel:
-        """The connection to an endpoint, made when first needed. Raises ``ClientClosed``."""
+        """Return the channel to `endpoint`, creating it on first use. Raises `ClientClosed` after `close`."""
         if self._closed:
             raise ClientClosed
         channel = self._channels.get(endpoint)
@@ -143,7 +147,7 @@ class ConnectionManager:
         return channel
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
-        """A task that is cancelled when the client is closed, if not before. Raises ``ClientClosed``."""
+        """Start a task that `close` will cancel. Raises `ClientClosed` after `close`."""
         if self._closed:
             coroutine.close()
             raise ClientClosed
@@ -153,7 +157,7 @@ class ConnectionManager:
         return task
 
     async def close(self) -> None:
-        """Ends all calls and tasks with an error, and closes the connections."""
+        """Cancel background tasks, fail pending calls and close all channels."""
         self._closed = True
         for task in self._tasks:
             task.cancel()

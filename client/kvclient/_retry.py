@@ -1,26 +1,12 @@
-"""What a failed attempt means: may the request be sent again, and if not, which error tells the truth?
+"""Retry policy for unary RPCs and the mapping from gRPC statuses to errors, without I/O.
 
-Pure, and the only place where this is decided; both clients ask here. The rule for reads: sending again harms nobody,
-so do it whenever another attempt may go better: for a connection's failure until time is up, for a server's own fault
-at each of the other servers, once. The rule for writes: only where it is *certain* that the write was not
-and will not be done. Two things make it certain:
+A read is retried until its deadline after connection failures, and once per endpoint after server errors. A write is
+retried only if it definitely was not and will not be applied: either gRPC had no connection to send it on, or the
+server reports that it did not propose it. A rejection by the server is final. Any other failure of a write, such as a
+timeout, a broken connection or a leader change, is an `UnknownOutcome`.
 
-- the request never left: gRPC had no connection to put it on (``_never_sent``);
-- the server says that it did not propose it (``_not_proposed``).
-
-A third kind of certainty ends the matter: the server refused the request (``_is_refusal``). Whatever is left is
-``UnknownOutcome``: timeouts, connections that broke with the request on them, a leader that changed, internal errors.
-gRPC's own library invents statuses too: UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL, UNKNOWN, and
-RESOURCE_EXHAUSTED when a peer resets a stream "to calm down"; those prove nothing without the server's words.
-
-One call's life over several endpoints, without I/O: time is an argument, chance an injected ``Random``.
-
-``Attempts`` says whom to ask next, after which pause and with which timeout; the client that drives it sleeps, sends
-and reports back. It ends with ``result_in`` an answer, or with ``failed`` raising the error.
-
-A write gets all the time that remains: cutting it short would make its outcome unknown. A read gets a share, so that an
-endpoint which accepts requests and never answers leaves time for the others. Pauses double with each attempt and are
-jittered, lest clients that failed together come back together.
+The gRPC library generates some statuses itself (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL, UNKNOWN, and
+RESOURCE_EXHAUSTED for ENHANCE_YOUR_CALM), so these codes prove nothing without the server's message.
 """
 
 import enum
@@ -54,7 +40,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """One attempt's end, as gRPC reports it, in our words."""
+    """The gRPC status of a failed attempt."""
 
     code: Code
     message: str
@@ -62,12 +48,12 @@ class Failure:
 
 
 def to_error_code(number: int) -> Code:
-    """gRPC's number for it; 0, which is no failure, and unheard-of ones are unknown failures."""
+    """Convert a numeric gRPC status to a `Code`, mapping OK and unrecognized values to UNKNOWN."""
     return Code(number) if Code.OK < number <= max(Code) else Code.UNKNOWN
 
 
 class Retry(enum.Enum):
-    """Whether another attempt is allowed."""
+    """Where a failed request may be retried."""
 
     NEVER = "never"
     UNTRIED_ENDPOINT = "elsewhere"  # at endpoints that have not been tried
@@ -76,17 +62,14 @@ class Retry(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class RetryDecision:
-    """``error`` is what to raise if the request is not sent again, be it for want of permission or of time.
-
-    ``avoid``: the next request had better begin at another endpoint.
-    """
+    """How to handle a failed attempt. `error` is raised if no retry is allowed or no time is left."""
 
     retry: Retry
     switch_endpoint: bool
     error: KvError
 
 
-CLOSED_DURING_CALL = "the client was closed during the call"  # the only text here that is of our own making
+CLOSED_DURING_CALL = "the client was closed during the call"  # generated locally, unlike the messages below
 
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
@@ -99,7 +82,7 @@ _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     "etcdserver: mvcc: required revision is a future revision": errors.FutureRevision,
 }
 
-# A server's refusals: gRPC's library makes none of these up, except those that need a second look, see _is_refusal.
+# Codes with which a server rejects a request. Two of them are ambiguous: see `_is_rejection`.
 _REJECTIONS: dict[Code, type[KvError]] = {
     Code.INVALID_ARGUMENT: errors.InvalidArgument,
     Code.NOT_FOUND: errors.NotFound,
@@ -119,7 +102,7 @@ _CONNECTION_FAILURES: dict[Code, type[KvError]] = {
 
 
 def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
-    """What to do after this failure of a read, or of anything that may write."""
+    """Apply the retry policy to a failed attempt."""
     error = to_error(failure)
     if _is_rejection(failure):
         return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
@@ -137,7 +120,7 @@ def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
 
 
 def to_error(failure: Failure) -> KvError:
-    """The error that names this failure, the question of a write's fate apart."""
+    """Map a failure to an exception, without considering whether a write may have been applied."""
     kind = (
         _ERRORS_BY_MESSAGE.get(failure.message)
         or (errors.ClusterChanged if parse_new_cluster_id(failure) else None)
@@ -151,7 +134,7 @@ def to_error(failure: Failure) -> KvError:
 
 
 def cluster_change_failure(*, old: int, new: int, endpoint: str) -> Failure:
-    """Describe a change of the cluster id in the words that a server uses to reject a request for the old cluster."""
+    """Build the failure with which a server rejects a request addressed to the old cluster id."""
     text = (
         f"kvstore: cluster id changed from {old:x} to {new:x}: the cluster was restored from a backup or replaced; "
         "read the current state before continuing"
@@ -166,7 +149,6 @@ def parse_new_cluster_id(failure: Failure) -> int:
 
 
 def _never_sent(failure: Failure) -> bool:
-    """gRPC says so when no connection could be made: without one there was nothing to write the request to."""
     return failure.code is Code.UNAVAILABLE and failure.message.startswith(
         ("failed to connect to all addresses", "DNS resolution failed")
     )
@@ -181,38 +163,37 @@ def _was_closed(failure: Failure) -> bool:
 
 
 def _not_proposed(failure: Failure) -> bool:
-    """The server's promise; "request timed out" and "leader changed" come with the same code and promise nothing."""
+    """Match only these messages: "request timed out" and "leader changed" share the code but guarantee nothing."""
     return failure.code is Code.UNAVAILABLE and failure.message.startswith((NO_LEADER, NOT_PROPOSED))
 
 
 def _is_rejection(failure: Failure) -> bool:
-    """The server decided against the request. Codes that gRPC's library makes up as well need the server's words."""
-    if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # both: also HTTP/2 stream resets
-        # A request above the server's limit is thrown away by the gRPC there. Our own limit for answers is off, so the
-        # message cannot be about an answer to a write that was done.
+    if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # also used for HTTP/2 stream resets
+        # The server's gRPC layer discards oversized requests. The client has no receive limit, so the size error
+        # cannot refer to the response to an applied write.
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
     return failure.code in _REJECTIONS
 
 
-TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC counts deadlines in integers: an infinite one would be long past
+TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
 
 BACKOFF_INITIAL_S = 0.02
 BACKOFF_MAX_S = 1.0
-WRITE_RETRY_MARGIN_S = 0.05  # with less time left a write is not sent again: nobody could say whether it was done
+WRITE_RETRY_MARGIN_S = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
 
 T = TypeVar("T")
 
 
 def validate_timeout(timeout_s: float) -> float:
-    """The timeout, if it is one; raises ValueError."""
+    """Return `timeout_s`, raising ValueError if it is out of range."""
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
-        raise ValueError(f"a timeout is more than 0 seconds and at most {TIMEOUT_MAX_S:.0f}: {timeout_s!r}")
+        raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:.0f} seconds, got {timeout_s!r}")
     return timeout_s
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """Wait ``pause_s``, then ask ``endpoint`` and wait at most ``timeout_s`` for its answer."""
+    """One attempt of a call: sleep for `backoff_s`, then send to `endpoint` with a timeout of `timeout_s`."""
 
     endpoint: str
     backoff_s: float
@@ -220,7 +201,11 @@ class Attempt:
 
 
 class RetryState(Generic[T]):
-    """Begins with the endpoint at index ``first``: the one that answered last time, see ``preferred``."""
+    """Schedules the attempts of one call, starting with the endpoint at index `first`.
+
+    A write attempt gets all the remaining time, because timing out early would make its outcome unknown. A read
+    attempt gets a share, so that an unresponsive endpoint leaves time for the others.
+    """
 
     def __init__(
         self, call: Call[T], *, endpoints: Sequence[str], first: int, timeout_s: float, now: float, rng: Random
@@ -232,15 +217,15 @@ class RetryState(Generic[T]):
         self._rng = rng
         self._failures = 0
         self._started_at = now
-        self._last_error: KvError | None = None  # by the last failure that was more than silence
+        self._last_error: KvError | None = None  # excludes timeouts, which are less informative
 
     @property
     def preferred(self) -> int:
-        """Where the next call had better begin: at the endpoint that answered, or after the one that did not."""
+        """The index of the endpoint that the client's next call should try first."""
         return self._index
 
     def first(self) -> Attempt:
-        """The attempt to begin with, at once."""
+        """Return the first attempt."""
         return self._attempt(backoff_s=0.0, now=self._started_at)
 
     def decode(self, response: bytes) -> T | Failure:
@@ -251,7 +236,7 @@ class RetryState(Generic[T]):
             return Failure(Code.INTERNAL, f"unreadable answer: {error}", self._endpoints[self._index])
 
     def next_attempt(self, failure: Failure, *, now: float) -> Attempt:
-        """The next attempt after this failure; raises a ``KvError`` if there must not be one, or no time is left."""
+        """Return the next attempt, or raise a `KvError` if no retry is allowed or no time is left."""
         decision = decide_retry(failure, is_read=self._call.is_read)
         if decision.switch_endpoint:
             self._index = (self._index + 1) % len(self._endpoints)

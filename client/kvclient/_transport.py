@@ -1,13 +1,4 @@
-"""Where the servers are, and how to connect to them.
-
-The options of a channel carry two decisions. gRPC may not send anything again by itself: what is sent twice is decided
-in ``decisions`` alone. And connecting is bounded apart from the call: an address that swallows packets then fails as
-*not connected*, which is a safe thing to know about a write, instead of using up the whole deadline.
-
-What both clients share beside the decisions: their settings, and where grpc's words become ours.
-
-A gRPC stream that answers one request with many messages, and one way to say how it ended.
-"""
+"""Client settings, endpoint parsing and selection, and thin wrappers around grpc.aio."""
 
 import asyncio
 import random
@@ -46,13 +37,13 @@ CONNECT_TIMEOUT_MIN_S = 0.05
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
-    """``"a:2379,b"`` or a list of such. ``http://`` is dropped, a missing port is 2379; raises ValueError."""
+    """Normalize comma-separated endpoints to unique `host:port` strings, raising ValueError if one is invalid."""
     parts = (
         endpoints.split(",") if isinstance(endpoints, str) else [part for item in endpoints for part in item.split(",")]
     )
     parsed = tuple(_parse_endpoint(part.strip()) for part in parts if part.strip())
     if not parsed:
-        raise ValueError(f"no endpoint in {endpoints!r}; one looks like {DEFAULT_ENDPOINT}")
+        raise ValueError(f"no endpoint in {endpoints!r}; expected host:port, such as {DEFAULT_ENDPOINT}")
     return tuple(dict.fromkeys(parsed))
 
 
@@ -60,7 +51,7 @@ def _parse_endpoint(endpoint: str) -> str:
     scheme, separator, rest = endpoint.partition("://")
     if separator:
         if scheme.lower() != "http":
-            raise ValueError(f"endpoint {endpoint!r}: only http:// is spoken here, not {scheme}://")
+            raise ValueError(f"endpoint {endpoint!r}: only http:// is supported, not {scheme}://")
         endpoint = rest.rstrip("/")
     host, colon, port = endpoint.rpartition(":")
     if not colon or endpoint.endswith("]"):  # "host", "[::1]"
@@ -75,32 +66,36 @@ def _parse_endpoint(endpoint: str) -> str:
 
 
 def channel_options(endpoints: Sequence[str], *, timeout_s: float) -> list[tuple[str, int]]:
-    """Options for one channel; ``timeout_s`` is a whole call's: connecting gets a share, so that all can be tried."""
+    """Return the gRPC channel options for a client whose calls time out after `timeout_s`.
+
+    Connecting gets only a share of that time. An address that drops packets then fails as "not connected", after
+    which even a write can safely be retried on the next endpoint.
+    """
     share_s = timeout_s / (len(endpoints) + 1)
     connect_ms = int(1000 * min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s)))
     return [
         ("grpc.enable_retries", 0),
-        ("grpc.service_config_disable_resolution", 1),  # nor may a DNS record tell it to
-        ("grpc.min_reconnect_backoff_ms", connect_ms),  # despite its name: how long one attempt to connect may last
+        ("grpc.service_config_disable_resolution", 1),  # a DNS service config could enable retries
+        ("grpc.min_reconnect_backoff_ms", connect_ms),  # despite its name, the connect timeout
         ("grpc.initial_reconnect_backoff_ms", 50),
         ("grpc.max_reconnect_backoff_ms", 1000),
-        ("grpc.max_receive_message_length", -1),  # else the answer to a write that was done could be thrown away
-        ("grpc.max_send_message_length", -1),  # the server says what is too large
-        # A vanished server is noticed within ten seconds, during calls only. etcd hangs up on whoever pings more often
-        # than every five. Of the two timeouts older versions of the library go by the first, newer ones by the second.
+        ("grpc.max_receive_message_length", -1),  # never discard the response to an applied write
+        ("grpc.max_send_message_length", -1),  # the server enforces the limit
+        # Detect a dead server within 10 s while a call is active. etcd disconnects clients that ping more often than
+        # every 5 s. Older grpcio versions use keepalive_timeout_ms, newer ones ping_timeout_ms.
         ("grpc.keepalive_time_ms", 6_000),
         ("grpc.keepalive_timeout_ms", 4_000),
         ("grpc.http2.ping_timeout_ms", 4_000),
-        ("grpc.http2.max_pings_without_data", 0),  # also while a watch waits for hours, and neither side says a word
-        ("grpc.enable_http_proxy", 0),  # a proxy from the environment is meant for the web, not for a cluster
-        ("grpc.use_local_subchannel_pool", 1),  # one client's back-off is not another's
+        ("grpc.http2.max_pings_without_data", 0),  # keep pinging during idle watches
+        ("grpc.enable_http_proxy", 0),  # ignore proxy environment variables
+        ("grpc.use_local_subchannel_pool", 1),  # do not share reconnect backoff between clients
     ]
 
 
 DEFAULT_TIMEOUT_S = 5.0
 
-# How long a server may keep a session's requests without a word before another one is asked; where there is no other
-# one, only for as long as it takes to be sure that this connection is dead.
+# Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, wait until the
+# connection is certainly dead.
 STALL_TIMEOUT_MIN_S = 0.25
 STALL_TIMEOUT_MAX_S = 2.0
 STALL_TIMEOUT_SINGLE_S = 10.0
@@ -142,7 +137,7 @@ class ClusterIdentity:
 
 
 class ClientContext:
-    """The settings of a client, and the endpoint that answered last."""
+    """A client's settings and the state shared by its calls."""
 
     def __init__(self, endpoints: str | Iterable[str], *, timeout_s: float) -> None:
         self.endpoints = parse_endpoints(endpoints)
@@ -155,18 +150,18 @@ class ClientContext:
         self.stall_timeout_s = (
             STALL_TIMEOUT_SINGLE_S if single_endpoint else min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
         )
-        self.rng = random.Random()  # noqa: S311  # spreads pauses, guards no secret
+        self.rng = random.Random()  # noqa: S311  # only for backoff jitter
 
     def timeout(self, timeout_s: float | None) -> float:
-        """A call's own timeout, or else the client's."""
+        """Return the validated per-call timeout, or the client's default for None."""
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
     def new_lease_id(self) -> int:
-        """One that nobody has, not even a copy of this process. With its own id a lease may be asked for twice."""
+        """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
         return secrets.randbits(62) + 1
 
     def new_retry_state(self, call: Call[T], *, timeout_s: float | None) -> RetryState[T]:
-        """A call about to begin."""
+        """Create the retry state for a call that starts now."""
         return RetryState(
             call,
             endpoints=self.endpoints,
@@ -178,7 +173,7 @@ class ClientContext:
 
 
 def remaining_s(deadline: float, now: float) -> float:
-    """What is left of a call's time; never nothing, so that the call ends where calls end."""
+    """Return the time until `deadline`, but at least 1 ms so that it is a valid timeout."""
     return max(0.001, deadline - now)
 
 
@@ -190,13 +185,13 @@ def answer_of(payload: bytes | None, *, endpoint: str) -> bytes | Failure:
 
 
 def to_failure(error: grpc.RpcError, *, endpoint: str) -> Failure:
-    """grpc's exception in our words. Both of its kinds carry a status, though only the class ``Call`` is typed so."""
+    """Convert a gRPC exception to a `Failure`."""
     status = cast("grpc.Call", error)
     return Failure(Code[status.code().name], " ".join((status.details() or "").split()), endpoint)
 
 
 def closed_failure(endpoint: str) -> Failure:
-    """The call was under way when the client was closed."""
+    """Return the failure of a call that was in flight when the client was closed."""
     return Failure(Code.CANCELLED, CLOSED_DURING_CALL, endpoint)
 
 
@@ -206,9 +201,9 @@ _NEEDS_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 
 class ResponseStream:
-    """Used as a context manager: it ends with the block, however that ends.
+    """A streaming RPC with a single request. Leaving the `with` block cancels it.
 
-    ``keeps_asking``: our side stays open after the request, for a server that takes its end for the end of everything.
+    With `keep_open` the request side is not half-closed, because a server may treat that as the end of the RPC.
     """
 
     def __init__(
@@ -230,7 +225,7 @@ class ResponseStream:
         self._call.cancel()
 
     async def read(self) -> bytes | Failure | None:
-        """The next message; None at the good end; else how it ended."""
+        """Return the next message, None if the stream ended with status OK, or the failure."""
         try:
             request, self._request = self._request, None
             if request is not None:
@@ -239,7 +234,7 @@ class ResponseStream:
             return payload if isinstance(payload, bytes) else await self._final_status()
         except grpc.RpcError as error:
             return to_failure(error, endpoint=self._endpoint)
-        except KeyError as status:  # how grpc.aio takes a status that it has no name for
+        except KeyError as status:  # grpc.aio raises this for an unknown status code
             return Failure(Code.UNKNOWN, f"status {status}", self._endpoint)
         except (grpc.aio.BaseError, asyncio.InvalidStateError):  # the call or its channel was closed meanwhile
             return Failure(Code.UNAVAILABLE, "the connection was closed", self._endpoint)
@@ -250,10 +245,9 @@ class ResponseStream:
             if not self._keep_open:
                 await self._call.done_writing()
         except asyncio.InvalidStateError:
-            pass  # the server has ended it already; reading says how
+            pass  # the server already ended the RPC; the next read returns its status
 
     async def _final_status(self) -> Failure | None:
-        """``read`` of grpc.aio says that there is no more, not whether all is well."""
         status = await self._call.code()
         if status is grpc.StatusCode.OK:
             return None

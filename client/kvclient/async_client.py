@@ -1,10 +1,4 @@
-"""The asyncio client: a future for each call, and the engine of its session underneath.
-
-The same methods as the blocking client's, awaited; many may run at once, and those that begin in the same turn of the
-event loop travel in one message. Connections are made when first needed, on the event loop that runs then, and kept:
-one client belongs to one loop. A cancelled call that was not sent yet never will be; a cancelled write that was sent
-may or may not be done, as after an ``UnknownOutcome``.
-"""
+"""The asyncio client. It mirrors `kvclient.sync_client`, which documents each method in full."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
@@ -32,14 +26,18 @@ T = TypeVar("T")
 
 
 class AsyncClient:
-    """Talks to one of ``endpoints``, each ``host:port``, and moves on to the next where that is safe.
+    """An asyncio client with the same methods, arguments, results and errors as `Client`.
 
-    ``timeout`` is how many seconds a call may take, all its attempts and pauses included; each method takes its own.
-    Every method raises a ``KvError`` when it fails. For a write that is an ``UnknownOutcome`` if nobody can tell
-    whether it was done; after any other error it was not.
+        async with AsyncClient("10.0.0.1:2379,10.0.0.2:2379") as client:
+            await client.put("greeting", "hello")
 
-    With ``pipelined`` calls share one stream, and writes are sent again until they are answered. That needs a session,
-    which is a write of its own: a client for a call or two is faster without.
+    The client connects on first use and is then bound to that event loop. Calls started in the same loop iteration
+    share one message. A call cancelled before it is sent is never sent; a write cancelled later may still be applied.
+
+    Args:
+        endpoints: Servers as `host:port`, in a comma-separated string or an iterable.
+        timeout: Default time limit per call in seconds, including retries.
+        pipelined: Whether to batch calls on a session stream. See `Client`.
     """
 
     def __init__(
@@ -54,7 +52,7 @@ class AsyncClient:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The servers, as host:port."""
+        """The configured servers as `host:port`."""
         return self._context.endpoints
 
     async def __aenter__(self) -> Self:
@@ -66,7 +64,7 @@ class AsyncClient:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connections. Calls that are under way end with an error."""
+        """Close all connections and fail the pending calls."""
         await self._connections.close()
 
     # Reads
@@ -74,15 +72,11 @@ class AsyncClient:
     async def get(
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: float | None = None
     ) -> KeyValue | None:
-        """The key as it is now, or as it was at ``revision``; None if it is absent.
-
-        The read is linearizable: it sees every write that was answered before it began. With ``serializable`` the
-        endpoint answers at once from its own copy, which may be old.
-        """
+        """Return one key, or None if it does not exist. See `Client.get`."""
         pipeline = self._connections.pipeline()
         if pipeline is None or revision or serializable or len(key) > REQUEST_BYTES_MAX:
             return await self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
-        loop = pipeline.loop  # to ask which one runs costs more than all the rest
+        loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
         deadline = loop.time() + self._context.timeout(timeout)
         call = PendingCall.get(to_bytes(key), deadline=deadline, future=loop.create_future())
         result: KeyValue | None = await self._run_pipelined(pipeline, call)
@@ -91,25 +85,19 @@ class AsyncClient:
     async def range(
         self, start: Text, end: Text | None, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
-        """All keys k with ``start`` ≤ k < ``end``, in order of their bytes; with ``end`` None all from ``start`` on.
-
-        For ``options`` see ``RangeOptions``.
-        """
+        """Read the keys in [start, end). See `Client.range`."""
         return await self._run(_calls.range_(bounded_range(start, end), **options), timeout)
 
     async def get_prefix(
         self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
-        """All keys that begin with ``prefix``, in order; with an empty one every key. See ``RangeOptions``."""
+        """Read the keys that start with `prefix`. See `Client.get_prefix`."""
         return await self._run(_calls.range_(prefix_range(prefix), **options), timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
     ) -> AsyncIterator[KeyValue]:
-        """All keys that begin with ``prefix``, one by one, however many: read in pages, all at one revision.
-
-        ``timeout`` is for each page. Raises ``Compacted`` if that revision is compacted away meanwhile.
-        """
+        """Iterate over the keys that start with `prefix`, fetching them in pages. See `Client.scan`."""
         return self._scan(prefix_range(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
 
     def watch(
@@ -123,11 +111,7 @@ class AsyncClient:
         deletes: bool = True,
         timeout: float | None = None,
     ) -> AsyncWatch:
-        """The changes of ``key``, or with ``prefix`` of all keys that begin with it: see ``AsyncWatch``.
-
-        They are those from now on, or from ``start_revision`` on, that revision included. ``timeout`` is how many
-        seconds it may take until a server watches.
-        """
+        """Create a watch on a key or prefix, for use with `async with`. See `Client.watch`."""
         key_range = prefix_range(key) if prefix else single_key(key)
         cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
         return AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout(timeout))
@@ -137,7 +121,7 @@ class AsyncClient:
     async def put(
         self, key: Text, value: Text, *, lease: int = 0, ttl: int = 0, timeout: float | None = None
     ) -> PutResult:
-        """Set the key's value. The key is deleted when its ``lease`` ends, or after ``ttl`` seconds; with 0, never."""
+        """Set the value of a key. See `Client.put`."""
         if ttl:
             write = partial(_calls.put, key, value)
             return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
@@ -154,77 +138,67 @@ class AsyncClient:
         return result
 
     async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
-        """Delete one key; ``deleted`` is 0 if it was absent."""
+        """Delete one key. See `Client.delete`."""
         return await self._run(_calls.delete(single_key(key)), timeout)
 
     async def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
-        """Delete all keys that begin with ``prefix``; every key for the empty one."""
+        """Delete the keys that start with `prefix`. See `Client.delete_prefix`."""
         return await self._run(_calls.delete(prefix_range(prefix)), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
-        """Delete all keys k with ``start`` ≤ k < ``end``; from ``start`` on with ``end`` None."""
+        """Delete the keys in [start, end). See `Client.delete_range`."""
         return await self._run(_calls.delete(bounded_range(start, end)), timeout)
 
     async def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
     ) -> bool:
-        """Put ``new`` if the key's value is ``expected``, where None stands for an absent key. True if it was put.
-
-        With a ``ttl`` the key is deleted after so many seconds.
-        """
+        """Set `key` to `new` if its value is `expected`, and return whether it was. See `Client.compare_and_swap`."""
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
             return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
         return await self._run(_calls.compare_and_swap(key, expected, new), timeout)
 
     def txn(self) -> "AsyncTransaction":
-        """A transaction to be built: ``await client.txn().when(...).then(...).commit()``."""
+        """Start building a transaction: `await client.txn().when(...).then(...).commit()`."""
         return AsyncTransaction(self)
 
-    # What is held
+    # Leases, locks and elections
 
     @property
     def leases(self) -> AsyncLeases:
-        """Grant, revoke, renew and look at leases by single calls. ``lease`` does what most programs need."""
+        """The low-level lease API. Use `lease` for automatic renewal."""
         return AsyncLeases(self._connections)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> AsyncLease:
-        """A lease of ``ttl`` seconds that is renewed as long as its block runs: see ``AsyncLease``.
-
-        ``timeout`` is how many seconds it may take to get it.
-        """
+        """Create an automatically renewed lease, for use with `async with`. See `Client.lease`."""
         return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout(timeout))
 
     def lock(
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
     ) -> AsyncLock:
-        """A lock that all programs share, with a lease of ``ttl`` seconds: see ``AsyncLock``.
-
-        ``wait``: how many seconds to wait for it at most; None: as long as it takes. ``timeout`` is for each single
-        call to a server.
-        """
+        """Create a distributed lock, for use with `async with`. See `Client.lock`."""
         return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=self._context.timeout(timeout))
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> AsyncElection:
-        """One leader among many candidates: see ``AsyncElection``. ``timeout`` is for each single call to a server."""
+        """Create a handle for a leader election. See `Client.election`."""
         return AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=self._context.timeout(timeout))
 
-    # The cluster
+    # Cluster
 
     async def status(self, *, timeout: float | None = None) -> tuple[EndpointStatus, ...]:
-        """What each endpoint says about itself, asked all at once; one that does not answer has its ``error`` set."""
+        """Return the status of every endpoint. See `Client.status`."""
         return await self._connections.fetch_statuses(self._context.timeout(timeout))
 
     async def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
-        """The nodes of the cluster, with their addresses."""
+        """Return the cluster members, using a linearizable read."""
         return await self._connections.run_unary(_calls.members(), timeout)
 
     @property
     def maintenance(self) -> AsyncMaintenance:
-        """Compaction, snapshots, alarms: what operators do."""
+        """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
         return AsyncMaintenance(self._connections)
 
-    # On their way
+    # Dispatch
 
     async def _scan(
         self, key_range: KeyRange, *, revision: int, keys_only: bool, timeout: float | None
@@ -246,7 +220,7 @@ class AsyncClient:
         return result
 
     async def _run_pipelined(self, pipeline: Pipeline, call: PendingCall) -> Any:
-        """The call's result, by way of the stream; where the servers know none it travels alone."""
+        """Send `call` on the session stream, falling back to a unary RPC if the server has no session API."""
         pipeline.submit(call)
         try:
             return await call.future
@@ -259,12 +233,12 @@ class AsyncClient:
 
 
 class AsyncTransaction(TransactionBuilder):
-    """A transaction of an ``AsyncClient``, being built; see ``kvclient.transaction``."""
+    """A transaction builder returned by `AsyncClient.txn`."""
 
     def __init__(self, client: AsyncClient) -> None:
         super().__init__()
         self._client = client
 
     async def commit(self, *, timeout: float | None = None) -> TxnResult:
-        """Send it. The server does all that ``then`` has, or all that ``otherwise`` has, at one revision."""
-        return await self._client._run(_calls.transaction(self), timeout)  # noqa: SLF001  # the client's other half
+        """Execute the transaction atomically. See `Transaction.commit`."""
+        return await self._client._run(_calls.transaction(self), timeout)  # noqa: SLF001  # same module

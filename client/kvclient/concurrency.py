@@ -1,15 +1,8 @@
-"""Who holds a lock: whoever has the oldest key below its name. No I/O.
+"""Distributed locks and leader elections, compatible with etcd's `clientv3/concurrency` package.
 
-The recipe is that of etcd's own clients, so that all of them queue together: everyone who wants NAME creates the key
-``NAME/ID`` with his lease, ID being the lease's in hexadecimal. The revision that created the key is his number. He
-waits for the one just before him alone, so that one who goes wakes one who waits; and he holds the lock at a moment
-when his key is there and none before it is. A key ends with its lease: the dead leave the queue.
-
-The number is the lock's **fencing token**: of two holders the later one has the higher one, always.
-
-What callers hold of a lock: one holder at a time, over all programs and machines.
-
-What callers hold of an election: a lock whose holder says something about himself.
+Each contender creates the key `NAME/<lease id in hex>`, attached to its lease, so a crashed contender leaves the queue
+when the lease expires. The key with the lowest create revision holds the lock, and that revision is the fencing token.
+A waiter watches only its predecessor, so a release wakes one waiter. An election is a lock whose key carries a value.
 """
 
 import math
@@ -61,7 +54,7 @@ _TXN_METHOD = "/etcdserverpb.KV/Txn"
 
 @dataclass(frozen=True, slots=True)
 class _QueuePosition:
-    """The queue at ``revision``: one's own ``number``, 0 if the key is gone, and who is before it, if anyone."""
+    """A contender's place in the queue at `revision`. `create_revision` is 0 if its key was deleted."""
 
     create_revision: int
     predecessor: KeyValue | None
@@ -69,9 +62,8 @@ class _QueuePosition:
 
 
 def _queue_range(name: Text) -> KeyRange:
-    """Where the keys of all who want it lie."""
     if not name:
-        raise ValueError("a lock needs a name: without one every key of the store would stand in its queue")
+        raise ValueError("a lock or election needs a non-empty name")
     return prefix_range(to_bytes(name) + b"/")
 
 
@@ -81,7 +73,7 @@ def key_of(name: Text, lease_id: int) -> bytes:
 
 
 def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
-    """Join the queue, unless that was done already; returns the number."""
+    """Build an idempotent call that creates `key` and returns its create revision."""
 
     def parse(response: rpc.TxnResponse) -> int:
         if response.succeeded:
@@ -98,7 +90,7 @@ def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
 
 
 def _position_call(queue: KeyRange, key: bytes, create_revision: int) -> Call[_QueuePosition]:
-    """The queue from one's own place in it, at one revision."""
+    """Build a call that atomically reads a contender's key and its predecessor."""
 
     def parse(response: rpc.TxnResponse) -> _QueuePosition:
         own, predecessor = (result.response_range.kvs for result in response.responses)
@@ -120,7 +112,7 @@ def _position_call(queue: KeyRange, key: bytes, create_revision: int) -> Call[_Q
 
 
 def _holder_call(queue: KeyRange) -> Call[tuple[KeyValue | None, int]]:
-    """Who holds it, if anyone, and at which revision that was so."""
+    """Build a call that returns the holder's key, if any, and the store's revision."""
 
     def parse(response: rpc.RangeResponse) -> tuple[KeyValue | None, int]:
         return (parse_key_value(response.kvs[0]) if response.kvs else None), response.header.revision
@@ -131,7 +123,7 @@ def _holder_call(queue: KeyRange) -> Call[tuple[KeyValue | None, int]]:
 
 
 def _proclaim_call(key: bytes, value: bytes, lease_id: int, create_revision: int) -> Call[bool]:
-    """Another value for one's key, if it is still the same one."""
+    """Build a call that updates `key` if it still has the given create revision."""
 
     def parse(response: rpc.TxnResponse) -> bool:
         return response.succeeded
@@ -154,13 +146,12 @@ def _first_by_create_revision(queue: KeyRange, order: str) -> rpc.RangeRequest:
 
 
 class AsyncLock(AsyncLeaseHolder):
-    """Only one program holds the lock at a time. The ``async with`` block begins as soon as this one does.
+    """The asyncio version of `Lock`, returned by `AsyncClient.lock`.
 
         async with client.lock("nightly-report", ttl=10) as lock:
             await write_report(token=lock.fencing_token)
 
-    Where the lock is lost, because nobody could keep its lease alive, the block is cancelled, and ``LeaseLost`` is
-    raised after it. Entering raises ``NotAcquired`` if ``wait`` seconds were not enough.
+    If the lock's lease is lost, the block is cancelled and `LeaseLost` is raised.
     """
 
     def __init__(
@@ -182,20 +173,18 @@ class AsyncLock(AsyncLeaseHolder):
 
     @property
     def key(self) -> bytes:
-        """The key that stands for the lock: it exists for as long as the lock is held."""
+        """The key that represents this holder in the store."""
         return key_of(self._name, self.lease_id)
 
     @property
     def fencing_token(self) -> int:
-        """Grows from holder to holder. Hand it over with every request to what the lock guards, and have requests
-        refused there whose token is lower than one seen before: they are from somebody who had lost the lock.
-        """
+        """A number that increases with each new holder. See `Lock.fencing_token`."""
         if not self._create_revision:
-            raise RuntimeError("the lock is not held yet: use it in a with block")
+            raise RuntimeError("the lock has not been acquired; use a with block or call acquire()")
         return self._create_revision
 
     async def acquire(self) -> None:
-        """Joins the queue and waits for its end. Raises a ``KvError``."""
+        """Wait until the lock is held. See `Lock.acquire`."""
         keep_alive = await self._start_lease()
         try:
             create_revision = await run_idempotent(
@@ -219,20 +208,18 @@ class AsyncLock(AsyncLeaseHolder):
             except (Unavailable, DeadlineExceeded):
                 if clock() >= deadline:
                     raise
-                continue  # the place in the queue stays for as long as the lease lives
+                continue  # the queue position is safe while the lease is alive
             if not position.create_revision:
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self.key)} was deleted")
             if position.predecessor is None:
                 return
             if clock() >= deadline:
-                message = (
-                    f"after {self._wait_s} s it is held, or waited for, by {to_printable(position.predecessor.key)}"
-                )
+                message = f"not acquired within {self._wait_s} s; blocked by {to_printable(position.predecessor.key)}"
                 raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
             await self._wait_for_delete(position.predecessor.key, since=position.revision, deadline=deadline)
 
     async def _wait_for_delete(self, key: bytes, *, since: int, deadline: float) -> None:
-        """Or until it is time. May come back too early."""
+        """Wait until `key` is deleted or the deadline passes. May return early, so the caller must check again."""
         cursor = WatchCursor(single_key(key), start_revision=since + 1, prev_kv=False, puts=False)
         with suppress(Compacted, Unavailable, DeadlineExceeded):
             async with AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s) as watch:
@@ -247,14 +234,13 @@ class AsyncLock(AsyncLeaseHolder):
 
 
 class Lock(LeaseHolder):
-    """Only one program holds the lock at a time. The ``with`` block begins as soon as this one does.
+    """A fair, non-reentrant distributed lock, returned by `Client.lock`.
 
         with client.lock("nightly-report", ttl=10) as lock:
             write_report(token=lock.fencing_token)
 
-    No thread can be stopped from outside: ask ``is_held`` before each step that counts on it. Where the lock was lost,
-    because nobody could keep its lease alive, ``LeaseLost`` is raised at the block's end. Entering raises
-    ``NotAcquired`` if ``wait`` seconds were not enough.
+    Outside a `with` block, call `acquire` and `release`. Losing the lock's lease does not interrupt the thread: check
+    `is_held` before each step that relies on the lock. Leaving the block raises `LeaseLost` if the lock was lost.
     """
 
     _inner: AsyncLock
@@ -265,24 +251,21 @@ class Lock(LeaseHolder):
 
     @property
     def key(self) -> bytes:
-        """The key that stands for the lock: it exists for as long as the lock is held."""
+        """The key that represents this holder in the store."""
         return self._inner.key
 
     @property
     def fencing_token(self) -> int:
-        """Grows from holder to holder. Hand it over with every request to what the lock guards, and have requests
-        refused there whose token is lower than one seen before: they are from somebody who had lost the lock.
+        """A number that increases with each new holder.
+
+        Send it with every request to the protected resource. The resource should reject a token lower than the
+        highest it has seen, because the sender has lost the lock.
         """
         return self._inner.fencing_token
 
 
 class AsyncElection:
-    """One leader at a time among all who campaign for a name, and everybody can see who it is.
-
-    election = client.election("scheduler", ttl=10)
-    async with election.campaign("10.0.0.7:8080") as leadership:
-        await schedule(token=leadership.fencing_token)
-    """
+    """The asyncio version of `Election`, returned by `AsyncClient.election`."""
 
     def __init__(self, connections: ConnectionManager, name: Text, *, ttl_s: int, timeout_s: float) -> None:
         self._connections = connections
@@ -292,29 +275,26 @@ class AsyncElection:
         self._queue = _queue_range(name)
 
     def campaign(self, value: Text, *, wait: float | None = None) -> "AsyncLeadership":
-        """The leadership, to be entered; ``value`` is what others see of the leader. ``wait``: see ``AsyncLock``."""
+        """Create a candidacy, for use with `async with`. See `Election.campaign`."""
         return AsyncLeadership(
             self._connections, self._name, ttl_s=self._ttl_s, wait_s=wait, timeout_s=self._timeout_s, value=value
         )
 
     async def leader(self) -> KeyValue | None:
-        """The present leader: its key, and the value that it campaigned with. None if nobody campaigns."""
+        """Return the current leader's key and value, or None if there are no candidates."""
         leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
         return leader
 
     def observe(self) -> "AsyncLeaderObserver":
-        """An iterator over the leaders: the present one first, then each new one; None while nobody leads.
-
-        Where the leader changes faster than they are taken, some are left out, but never the last.
-        """
+        """Return an async iterator over the current leader and later ones. See `Election.observe`."""
         return AsyncLeaderObserver(self._connections, self._queue, timeout_s=self._timeout_s)
 
 
 class AsyncLeadership(AsyncLock):
-    """An ``AsyncLock`` with a value that others see."""
+    """An `AsyncLock` that publishes a value, returned by `AsyncElection.campaign`."""
 
     async def proclaim(self, value: Text) -> None:
-        """Change the value that others see of the leader. Raises ``LeaseLost`` if somebody else leads by now."""
+        """Publish a new value without a new election. See `Leadership.proclaim`."""
         call = _proclaim_call(self.key, to_bytes(value), self.lease_id, self.fencing_token)
         keep_alive = self._require_lease()
         with suppress(ClusterChanged):  # reported as the loss of the leadership
@@ -324,7 +304,7 @@ class AsyncLeadership(AsyncLock):
 
 
 class AsyncLeaderObserver:
-    """What ``AsyncElection.observe`` gives: an iterator that goes on until it is closed, or garbage."""
+    """An async iterator over an election's leaders. It runs until closed or garbage collected."""
 
     def __init__(self, connections: ConnectionManager, key_range: KeyRange, *, timeout_s: float) -> None:
         self._connections = connections
@@ -353,28 +333,30 @@ class AsyncLeaderObserver:
                 return leader
 
     async def close(self) -> None:
-        """End the iteration, also in another task that waits for the next leader."""
+        """End the iteration, waking any task that is waiting for the next leader."""
         if self._watch is not None:
             await self._watch.close()
 
     async def _wait_for_change(self, watch: AsyncWatch) -> bool:
-        """Waits for any change of the queue; False if there will be none."""
+        """Wait for a change among the candidates. Return False if the watch was closed."""
         try:
             event = await watch.next()
         except Compacted:
             self._watch = None
             return True
         while watch.next_nowait() is not None:
-            pass  # one look is enough for all of them
+            pass  # one read of the leader covers all buffered events
         return event is not None
 
 
 class Election:
-    """One leader at a time among all who campaign for a name, and everybody can see who it is.
+    """A leader election among clients, returned by `Client.election`.
 
-    election = client.election("scheduler", ttl=10)
-    with election.campaign("10.0.0.7:8080") as leadership:
-        schedule(token=leadership.fencing_token)
+    Example:
+        ```python
+        with client.election("scheduler").campaign("10.0.0.7:8080") as leadership:
+            schedule(token=leadership.fencing_token)
+        ```
     """
 
     def __init__(self, election: AsyncElection, run: Runner) -> None:
@@ -382,23 +364,28 @@ class Election:
         self._run = run
 
     def campaign(self, value: Text, *, wait: float | None = None) -> "Leadership":
-        """The leadership, to be entered; ``value`` is what others see of the leader. ``wait``: see ``Lock``."""
+        """Create a candidacy. Entering it or calling `acquire` blocks until this client is the leader.
+
+        Args:
+            value: The value that observers see while this client leads, such as its address.
+            wait: Maximum seconds to wait for the leadership; None for no limit.
+        """
         return Leadership(self._election.campaign(value, wait=wait), self._run)
 
     def leader(self) -> KeyValue | None:
-        """The present leader: its key, and the value that it campaigned with. None if nobody campaigns."""
+        """Return the current leader's key and value, or None if there are no candidates."""
         return self._run(self._election.leader())
 
     def observe(self) -> "LeaderObserver":
-        """An iterator over the leaders: the present one first, then each new one; None while nobody leads.
+        """Return an iterator that yields the current leader and then each change, with None for no leader.
 
-        Where the leader changes faster than they are taken, some are left out, but never the last.
+        A slow consumer may skip intermediate leaders but always receives the latest.
         """
         return LeaderObserver(self._election.observe(), self._run)
 
 
 class Leadership(Lock):
-    """A ``Lock`` with a value that others see."""
+    """A `Lock` that publishes a value, returned by `Election.campaign`. Releasing it resigns the leadership."""
 
     _inner: AsyncLeadership
 
@@ -407,12 +394,16 @@ class Leadership(Lock):
         self._inner = leadership
 
     def proclaim(self, value: Text) -> None:
-        """Change the value that others see of the leader. Raises ``LeaseLost`` if somebody else leads by now."""
+        """Publish a new value without a new election.
+
+        Raises:
+            LeaseLost: If this client is no longer the leader.
+        """
         self._run(self._inner.proclaim(value))
 
 
 class LeaderObserver:
-    """What ``Election.observe`` gives: an iterator that goes on until it is closed, or garbage."""
+    """An iterator over an election's leaders. It runs until closed or garbage collected."""
 
     def __init__(self, observer: AsyncLeaderObserver, run: Runner) -> None:
         self._observer = observer
@@ -428,7 +419,7 @@ class LeaderObserver:
         return leader
 
     def close(self) -> None:
-        """End the iteration, also in another thread that waits for the next leader."""
+        """End the iteration, waking any thread that is waiting for the next leader."""
         with suppress(ClientClosed):
             self._run(self._observer.close())
 

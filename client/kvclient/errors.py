@@ -1,27 +1,7 @@
-"""What can go wrong, as callers need to tell it apart.
+"""Exceptions raised by the clients, all derived from `KvError`.
 
-    KvError
-        Unavailable             nobody could take the request; a write was certainly not done
-            NoLeader            the cluster has no leader at the moment
-        DeadlineExceeded        a read was not answered in time
-        UnknownOutcome          a write was sent and nobody can say whether it was done
-            SessionExpired      the session that would have told is not known any more
-        Refused                 the server said no and changed nothing
-            InvalidArgument, NotFound, AlreadyExists, FailedPrecondition, ResourceExhausted,
-            PermissionDenied, Unauthenticated, Unsupported
-            OutOfRange
-                Compacted       the revision is no longer kept
-                FutureRevision  the revision does not exist yet
-        ServerFailed            a read failed in a way that has no name above, at every endpoint
-        LeaseLost               a lease, or a lock that hung on it, ended while it was needed
-        ClusterChanged          the cluster was restored from a backup or replaced
-            ClusterChangedLeaseLost         also a LeaseLost
-            ClusterChangedUnknownOutcome    also an UnknownOutcome
-        NotAcquired             somebody else held the lock for longer than one wanted to wait
-        ClientClosed            the client was closed before the call, or during a read
-
-So for a write: ``UnknownOutcome`` leaves a doubt, everything else means that it was not done. No exception of grpc or
-protobuf leaves this package. Arguments of a wrong type or shape raise Python's own TypeError and ValueError.
+A write that raises `UnknownOutcome` may or may not have been applied; after any other error it was not. Exceptions
+from gRPC and protobuf never escape. Invalid arguments raise the built-in TypeError and ValueError.
 """
 
 from functools import partial
@@ -59,7 +39,13 @@ __all__ = [
 
 
 class KvError(Exception):
-    """Base of all. ``text`` is exactly what the server, or the local library, said; ``endpoint`` is who was asked."""
+    """Base class of all client errors.
+
+    Attributes:
+        code: The gRPC status code.
+        message: The error text from the server, from gRPC or from the client itself.
+        endpoint: The server that the failed request was addressed to.
+    """
 
     def __init__(self, *, code: Code, message: str, endpoint: str) -> None:
         super().__init__(message)
@@ -71,67 +57,68 @@ class KvError(Exception):
         return f"{self.endpoint}: {self.message or self.code.phrase}"
 
     def __reduce__(self) -> "tuple[partial[KvError], tuple[()]]":
-        """Keyword-only constructors need this to cross process boundaries (pickle, multiprocessing)."""
+        """Support pickling despite the keyword-only constructor."""
         return partial(type(self), code=self.code, message=self.message, endpoint=self.endpoint), ()
 
 
 class Unavailable(KvError):
-    """Until the deadline nobody could take the request. A write was certainly not done: it may be sent again."""
+    """No server accepted the request before the deadline. A write was not applied and is safe to retry."""
 
 
 class NoLeader(Unavailable):
-    """The server knows no leader; an election is going on, or most of the cluster is out of reach."""
+    """The server has no leader: an election is in progress or a quorum is unreachable."""
 
 
 class DeadlineExceeded(KvError):
-    """A read was not answered in time. (A write that was not answered in time is an ``UnknownOutcome``.)"""
+    """A read timed out. A write that times out after being sent raises `UnknownOutcome` instead."""
 
 
 class UnknownOutcome(KvError):
-    """The write was sent, and no answer tells whether it was, or will be, done.
+    """A write was sent, but the client cannot determine whether it was or will be applied.
 
-    Read the key before you decide what to do, or write so that it may be done twice: put the same value again, or use
-    ``compare_and_swap``. In a session the client has sent the write as often as there was time for, and the servers do
-    it once at most; without one it has sent it once.
+    The write is applied at most once. Read the key to find out, or retry in a form that is safe to repeat, such as
+    `compare_and_swap`.
     """
 
     def __str__(self) -> str:
-        return f"{self.endpoint}: whether the write was done is unknown: {self.message or self.code.phrase}"
+        return f"{self.endpoint}: write outcome is unknown: {self.message or self.code.phrase}"
 
 
 class SessionExpired(UnknownOutcome):
-    """The write was sent more than once, and the servers have forgotten the session that told its copies apart."""
+    """The session that deduplicates retries expired before the outcome of a write was known."""
 
 
 class RequestRejected(KvError):
-    """The server said no, and nothing was changed. The same request will be refused again."""
+    """The server rejected the request and changed nothing. The client does not retry it."""
 
 
 class InvalidArgument(RequestRejected):
-    """The request is malformed: an empty key, a key put twice in one transaction, too large a value."""
+    """The request is invalid, for example an empty key, a duplicate key in a transaction or an oversized value."""
 
 
 class NotFound(RequestRejected):
-    """A lease or a member that the request names does not exist. (An absent key is no error.)"""
+    """The lease or member does not exist. A missing key is not an error."""
 
 
 class AlreadyExists(RequestRejected):
-    """What the request would create is there already."""
+    """The object that the request would create already exists."""
 
 
 class FailedPrecondition(RequestRejected):
-    """The server is not in the state that the request needs."""
+    """The server's state does not allow the request, for example because the lease id is in use."""
 
 
 class OutOfRange(RequestRejected):
-    """A revision outside of what the store keeps."""
+    """A revision or TTL is outside the valid range."""
 
 
 class Compacted(OutOfRange):
-    """The revision asked for has been compacted away.
+    """The requested revision has been compacted.
 
-    ``compact_revision`` is the oldest one that is kept, where a watch learned it, else 0. What happened before is lost:
-    read the keys anew, and watch from the revision after that read's.
+    To recover a watch, read the keys again and watch from that read's revision plus one.
+
+    Attributes:
+        compact_revision: The oldest available revision if a watch raised the error, otherwise 0.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str, compact_revision: int = 0) -> None:
@@ -148,31 +135,31 @@ class Compacted(OutOfRange):
 
 
 class FutureRevision(OutOfRange):
-    """The revision asked for does not exist yet."""
+    """The requested revision is newer than the current revision."""
 
 
 class ResourceExhausted(RequestRejected):
-    """The server is at one of its limits: too many requests, no space, or a request that reads or returns too much."""
+    """A limit was exceeded: too many requests, the storage quota, or the size or cost of one request."""
 
 
 class PermissionDenied(RequestRejected):
-    """This user may not do that."""
+    """The user lacks permission for the request."""
 
 
 class Unauthenticated(RequestRejected):
-    """The server does not know who asks."""
+    """The request has no valid credentials."""
 
 
 class Unsupported(RequestRejected):
-    """The server does not offer this call."""
+    """The server does not implement this RPC."""
 
 
 class ServerFailed(KvError):
-    """A read failed inside the server, or its answer could not be understood."""
+    """A read failed with an internal server error or a malformed response."""
 
 
 class LeaseLost(KvError):
-    """The lease ended while somebody counted on it: whatever it guarded may since have been somebody else's."""
+    """A lease expired or was revoked while in use. Another client may now hold the lock that depended on it."""
 
 
 class ClusterChanged(KvError):
@@ -192,11 +179,11 @@ class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
 
 
 class NotAcquired(KvError):
-    """The lock, or the leadership, was somebody else's for as long as this call was willing to wait."""
+    """A lock or leadership was not acquired within `wait` seconds."""
 
 
 class ClientClosed(KvError):
-    """The client was closed before the call, or during a read. (A write under way then is an ``UnknownOutcome``.)"""
+    """The client was closed before the call finished. An in-flight write raises `UnknownOutcome` instead."""
 
     def __init__(
         self, *, code: Code = Code.CANCELLED, message: str = "the client is closed", endpoint: str = "kvclient"

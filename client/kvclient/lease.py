@@ -1,25 +1,8 @@
-"""The calls of etcd's Lease service. No I/O.
+"""Leases: the RPCs of etcd's Lease service, automatic renewal, and the base classes of locks.
 
-Until when a lease certainly lives, and when to ask for more. No I/O: time is an argument, in seconds.
-
-The block under an ``async with`` that must not go on when something is lost.
-
-Gets a lease, keeps it alive, and says when it is lost. On one event loop.
-
-Writes of keys that end by themselves: each with a lease of its own, which nobody keeps alive.
-
-What callers hold of a lease, and what a lock is too: something that is held for as long as a lease lives.
-
-The single calls about leases, for whoever keeps the books himself. ``client.lease(ttl)`` does it for most.
-
-What is held for as long as its owner lives and is connected: leases, and locks and leaderships that hang on them.
-
-``term`` is what an owner may believe, without I/O; ``keeper`` asks for more time, in time; ``lease`` and ``lock`` are
-what callers hold.
-
-A lease ends by the servers' clocks, and its owner cannot see those. So he counts from before he asked, when it cannot
-have begun yet, and takes it for lost at the latest when the servers may. No clock can do more: whoever guards something
-outside of the store hands over a lock's fencing token with each request, and has older ones refused there.
+A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from the moment
+before it sent the request, and considers the lease lost no later than the server can expire it. A process can still be
+paused right after checking its lease, so resources outside the store must be protected with a fencing token.
 """
 
 import asyncio
@@ -75,7 +58,6 @@ __all__ = [
 
 
 def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
-    """A new lease under an id that is still free; the server picks one for 0. It may grant longer than asked for."""
 
     def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
@@ -108,7 +90,6 @@ def _keep_alive_call(lease_id: int) -> Call[int]:
 
 
 def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
-    """What is left of a lease, with the names of its keys if asked for; None if there is no such lease."""
 
     def parse(response: rpc.LeaseTimeToLiveResponse) -> LeaseStatus | None:
         if response.TTL < 0:
@@ -120,7 +101,6 @@ def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]
 
 
 def _list_call() -> Call[tuple[int, ...]]:
-    """The ids of all leases."""
 
     def parse(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
         return tuple(lease.ID for lease in response.leases)
@@ -136,46 +116,44 @@ RENEWALS_PER_TTL: Final = (
 
 
 class LeaseDeadline:
-    """``ends_at``: nobody may count on the lease from then on."""
+    """The earliest time at which a lease can expire, and the time at which to renew it."""
 
     def __init__(self) -> None:
         self.expires_at = 0.0
         self.renew_at = 0.0
 
     def reset(self, ttl_s: float, *, requested_at: float) -> None:
-        """The servers gave so many seconds, some time after ``asked_at``; 0 if they know the lease no more."""
+        """Restart the TTL from the time the request was sent. A TTL of 0 means that the lease no longer exists."""
         self.expires_at = requested_at + ttl_s
         self.renew_at = requested_at + ttl_s / RENEWALS_PER_TTL
 
 
 class CancelScope:
-    """Cancels the task that made it, and takes its own cancellation back: what ``asyncio.timeout`` does, for another
-    reason than time.
-    """
+    """Cancels a block of the current task on demand, the way `asyncio.timeout` does at a deadline."""
 
     def __init__(self) -> None:
         task = asyncio.current_task()
-        assert task is not None, "a coroutine runs in a task"
+        assert task is not None, "CancelScope must be created inside a task"
         self._task = task
         self._cancelling = task.cancelling()
         self._has_exited = False
         self._was_cancelled = False
 
     def cancel(self) -> None:
-        """Whatever the block waits for is cancelled, unless it is over."""
+        """Cancel the task, unless it has already left the scope."""
         if not self._has_exited:
             self._was_cancelled = True
             self._task.cancel()
 
     async def exit(self, kind: type[BaseException] | None) -> bool:
-        """The block is over, by such an exception; returns whether that was our cancellation and nobody else's."""
+        """Leave the scope, and return whether `exc_type` is a cancellation that only this scope requested."""
         self._has_exited = True
         if not self._was_cancelled:
             return False
         is_ours = self._task.uncancel() <= self._cancelling
         if kind is None or not issubclass(kind, asyncio.CancelledError):
             try:
-                await asyncio.sleep(0)  # the block had nothing more to wait for: the cancellation comes here
+                await asyncio.sleep(0)  # absorb a cancellation that has not been delivered yet
             except asyncio.CancelledError:
                 if not is_ours:
                     raise
@@ -188,12 +166,12 @@ ATTEMPT_MIN_S: Final = 0.5
 
 T = TypeVar("T")
 
-# A machine that slept has lost its leases meanwhile; the monotonic clock of Linux sleeps with it, this one does not.
+# Leases expire while the machine is suspended. Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME counts that time.
 clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
 
 
 async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_s: float, *, cluster_id: int = 0) -> T:
-    """A write that may be done twice: sent again where nobody knows whether it was done. Raises a ``KvError``."""
+    """Execute a write that is safe to repeat, retrying even after an `UnknownOutcome`."""
     deadline = clock() + timeout_s
     share_s = max(ATTEMPT_MIN_S, timeout_s / (len(connections.context.endpoints) + 1))
     cluster_id = cluster_id or connections.context.cluster.id
@@ -217,15 +195,15 @@ async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_
 
 
 async def _grant_idempotent(connections: ConnectionManager, lease_id: int, ttl_s: int, timeout_s: float) -> int:
-    """A lease under an id that nobody else has; returns its seconds. Raises a ``KvError``."""
+    """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
     try:
         return (await run_idempotent(connections, _grant_call(ttl_s, lease_id=lease_id), timeout_s)).granted_ttl_s
-    except FailedPrecondition:  # it exists: a copy of the request was done, and its answer lost
+    except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
         return ttl_s
 
 
 class KeepAlive:
-    """Of one lease."""
+    """Grants one lease, renews it in the background and detects its loss. Bound to one event loop."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int) -> None:
         self.lease_id = connections.context.new_lease_id()
@@ -234,7 +212,7 @@ class KeepAlive:
         self.stopped = asyncio.Event()
         self.when_lost: Callable[[], None] | None = None
         self._was_released = False
-        self._failure = Failure(Code.NOT_FOUND, "its time is over", connections.context.endpoints[0])
+        self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
         self._connections = connections
         self._deadline = LeaseDeadline()
         self._revocation: asyncio.Task[None] | None = None
@@ -242,23 +220,23 @@ class KeepAlive:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease certainly lives at this moment. Any thread may ask."""
+        """Whether the lease is certain to be alive now. Thread-safe."""
         return not self.stopped.is_set() and clock() < self._deadline.expires_at
 
     @property
     def is_lost(self) -> bool:
-        """Whether it ended before its owner gave it back."""
+        """Whether the lease ended without being released."""
         return not self._was_released and not self.is_held
 
     def error(self) -> LeaseLost:
-        """How it was lost."""
+        """Return an exception that explains why the lease was lost."""
         failure = self._failure
-        message = f"lease {self.lease_id:x} of {self.ttl_s} s is lost: {failure.message}"
+        message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
         kind = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
         return kind(code=failure.code, message=message, endpoint=failure.endpoint)
 
     async def start(self, timeout_s: float) -> None:
-        """Gets the lease. Raises a ``KvError``."""
+        """Grant the lease and start renewing it."""
         requested_at = clock()
         self.ttl_s = await _grant_idempotent(self._connections, self.lease_id, self.ttl_s, timeout_s)
         self._deadline.reset(self.ttl_s, requested_at=requested_at)
@@ -305,7 +283,6 @@ class KeepAlive:
         return result
 
     async def _renew_loop(self) -> None:
-        """Until the lease is lost."""
         try:
             while (now := clock()) < self._deadline.expires_at:
                 if now < self._deadline.renew_at:
@@ -313,7 +290,7 @@ class KeepAlive:
                 else:
                     await self._renew(now)
         except asyncio.CancelledError:
-            pass  # kept by the task, its traceback would keep connections alive
+            pass  # a stored traceback would keep connections alive
         finally:
             self._mark_lost()
 
@@ -331,26 +308,26 @@ class KeepAlive:
                 self.when_lost()
 
     async def _renew(self, now: float) -> None:
-        """Asks for more time, for as long as there is some."""
         try:
             call = _keep_alive_call(self.lease_id)
             ttl_s = await self._connections.run_unary(call, self._deadline.expires_at - now, cluster_id=self.cluster_id)
         except ClusterChanged:
-            self._deadline.reset(0, requested_at=now)  # `_cluster_changed` has recorded the reason
+            self._deadline.reset(0, requested_at=now)  # `_on_cluster_changed` has recorded the reason
         except KvError as error:
-            self._failure = Failure(error.code, f"nobody kept it alive in time: {error.message}", error.endpoint)
+            self._failure = Failure(error.code, f"keep-alive failed: {error.message}", error.endpoint)
             await asyncio.sleep(min(RETRY_INTERVAL_S, max(0.0, self._deadline.expires_at - clock())))
         else:
             self._deadline.reset(ttl_s, requested_at=now)
             if not ttl_s:
-                self._failure = Failure(Code.NOT_FOUND, "the servers know it no more", self._failure.endpoint)
+                self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
 
 
 async def write_with_ttl(
     connections: ConnectionManager, ttl_s: int, write: Callable[[int], Call[T]], timeout_s: float
 ) -> T:
-    """The result of ``write`` with such a lease. Where that is False, nothing was written, and the lease goes at once;
-    after an error it ends with its time.
+    """Grant a lease that is never renewed and execute `write(lease_id)`.
+
+    A result of False (a failed compare-and-swap) revokes the unused lease. After an error it is left to expire.
     """
     deadline = clock() + timeout_s
     lease_id = connections.context.new_lease_id()
@@ -362,18 +339,15 @@ async def write_with_ttl(
     return result
 
 
-DEFAULT_TTL_S: Final = 10  # long enough for a change of leader, short enough to wait for after a crash
+DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 
 
 class AsyncLeaseHolder(ABC):
-    """Held from the beginning of an ``async with`` block to its end, which is also where it is given back.
-
-    Where the lease is lost meanwhile, the block is cancelled, and ``LeaseLost`` is raised after it.
-    """
+    """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int, timeout_s: float) -> None:
         if ttl_s < 1:
-            raise ValueError(f"a lease lives for at least 1 second, not for {ttl_s}")
+            raise ValueError(f"ttl must be at least 1 second, got {ttl_s}")
         self._connections = connections
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
@@ -382,16 +356,16 @@ class AsyncLeaseHolder(ABC):
 
     @property
     def is_held(self) -> bool:
-        """Whether it is certainly held at this moment, as far as clocks can tell."""
+        """Whether the lease is still valid according to the local clock. Does not contact a server."""
         return self._keep_alive is not None and self._keep_alive.is_held
 
     @property
     def lease_id(self) -> int:
-        """The lease's id, for ``put(..., lease=...)``."""
+        """The lease id, for `put(..., lease=...)`. Available once acquired."""
         return self._require_lease().lease_id
 
     async def wait_until_lost(self, *, timeout: float | None = None) -> bool:
-        """Returns True as soon as it is not held any more, and False after ``timeout`` seconds."""
+        """Return True when the lease is lost or released, or False after `timeout` seconds (None: no limit)."""
         try:
             async with asyncio.timeout(timeout):
                 return await self._require_lease().stopped.wait()
@@ -428,36 +402,35 @@ class AsyncLeaseHolder(ABC):
         """What the beginning of the block does. Raises a ``KvError``."""
 
     async def release(self) -> None:
-        """What the end of the block does: gives the lease back, and raises nothing."""
+        """Revoke the lease, which deletes its keys and frees a lock. On failure the lease is left to expire."""
         if self._keep_alive is not None:
             await self._keep_alive.stop(self._timeout_s)
 
     def loss_error(self) -> LeaseLost | None:
-        """How it was lost, if it was."""
+        """Return the reason that the lease was lost, or None if it was not."""
         keep_alive = self._require_lease()
         return keep_alive.error() if keep_alive.is_lost else None
 
     async def _start_lease(self) -> KeepAlive:
-        assert self._keep_alive is None or not self._keep_alive.is_held, "not held twice"
+        assert self._keep_alive is None or not self._keep_alive.is_held, "already acquired"
         self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         await keep_alive.start(self._timeout_s)
         return keep_alive
 
     def _require_lease(self) -> KeepAlive:
         if self._keep_alive is None:
-            raise RuntimeError("it has not begun: use it in a with block")
+            raise RuntimeError("not acquired yet; use a with block or call acquire()")
         return self._keep_alive
 
 
 class AsyncLease(AsyncLeaseHolder):
-    """A lease that is renewed as long as its ``async with`` block runs. Keys put with it are deleted when it ends.
+    """The asyncio version of `Lease`, returned by `AsyncClient.lease`.
 
         async with client.lease(ttl=10) as lease:
-            await client.put("worker/7", "here", lease=lease.lease_id)
+            await client.put("worker/7", "alive", lease=lease.lease_id)
             await work()
 
-    It is lost if it cannot be renewed in time, or somebody revokes it. Then the block is cancelled, and ``LeaseLost``
-    is raised after it.
+    If the lease is revoked or cannot be renewed in time, the block is cancelled and `LeaseLost` is raised.
     """
 
     async def acquire(self) -> None:
@@ -466,11 +439,7 @@ class AsyncLease(AsyncLeaseHolder):
 
 
 class LeaseHolder:
-    """Held from the beginning of a ``with`` block to its end, which is also where it is given back.
-
-    No thread can be stopped from outside: whoever works for long asks ``is_held`` before each step that counts on it.
-    Where it was lost before the block's end, ``LeaseLost`` is raised there.
-    """
+    """Base class of `Lease` and `Lock`: a resource that is held while its lease is alive."""
 
     _inner: AsyncLeaseHolder
 
@@ -479,16 +448,16 @@ class LeaseHolder:
 
     @property
     def is_held(self) -> bool:
-        """Whether it is certainly held at this moment, as far as clocks can tell."""
+        """Whether the lease is still valid according to the local clock. Does not contact a server."""
         return self._inner.is_held
 
     @property
     def lease_id(self) -> int:
-        """The lease's id, for ``put(..., lease=...)``."""
+        """The lease id, for `put(..., lease=...)`. Available once acquired."""
         return self._inner.lease_id
 
     def wait_until_lost(self, *, timeout: float | None = None) -> bool:
-        """Returns True as soon as it is not held any more, and False after ``timeout`` seconds."""
+        """Return True when the lease is lost or released, or False after `timeout` seconds (None: no limit)."""
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     def __enter__(self) -> Self:
@@ -508,24 +477,30 @@ class LeaseHolder:
             raise loss_error
 
     def acquire(self) -> None:
-        """What the beginning of the block does. Raises a ``KvError``."""
+        """Grant the lease and start renewing it. For a lock or leadership, also block until it is held.
+
+        Raises:
+            NotAcquired: If a lock or leadership did not become free within `wait` seconds.
+            LeaseLost: If the lease was lost while waiting.
+            KvError: If a request fails.
+        """
         self._run(self._inner.acquire())
 
     def release(self) -> None:
-        """What the end of the block does: gives the lease back, and raises nothing."""
+        """Revoke the lease, which deletes its keys and frees a lock. On failure the lease is left to expire."""
         with suppress(ClientClosed):
             self._run(self._inner.release())
 
 
 class Lease(LeaseHolder):
-    """A lease that is renewed as long as its ``with`` block runs. Keys put with it are deleted when it ends.
+    """An automatically renewed lease, returned by `Client.lease`. Its keys are deleted when it ends.
 
         with client.lease(ttl=10) as lease:
-            client.put("worker/7", "here", lease=lease.lease_id)
+            client.put("worker/7", "alive", lease=lease.lease_id)
             work()
 
-    It is lost if it cannot be renewed in time, or somebody revokes it. Then ``LeaseLost`` is raised at the block's end;
-    ``is_held`` tells before.
+    If the lease is revoked or cannot be renewed in time, `is_held` becomes False and leaving the block raises
+    `LeaseLost`.
     """
 
     def __init__(self, lease: AsyncLease, run: Runner) -> None:
@@ -534,21 +509,21 @@ class Lease(LeaseHolder):
 
 
 class AsyncLeases:
-    """``client.leases``. Every method raises a ``KvError``; a lease that must exist and does not is ``NotFound``."""
+    """The asyncio version of `Leases`, available as `AsyncClient.leases`."""
 
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
 
     async def grant(self, ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> LeaseStatus:
-        """A new lease of at least ``ttl`` seconds that nobody keeps alive; under this id, if one is given."""
+        """Create a lease that is not renewed automatically. See `Leases.grant`."""
         return await self._connections.run_unary(_grant_call(ttl, lease_id=lease_id), timeout)
 
     async def revoke(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """End a lease and delete its keys. Returns the revision at which that happened."""
+        """Revoke a lease and delete its keys. See `Leases.revoke`."""
         return await self._connections.run_unary(_revoke_call(lease_id), timeout)
 
     async def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """Renew the lease once. Returns how many seconds it has left now; 0 if there is no such lease."""
+        """Renew a lease once and return its new TTL in seconds, or 0 if it does not exist."""
         return await self._connections.run_unary(
             _keep_alive_call(lease_id), timeout, cluster_id=self._connections.context.cluster.id
         )
@@ -556,37 +531,50 @@ class AsyncLeases:
     async def time_to_live(
         self, lease_id: int, *, keys: bool = False, timeout: float | None = None
     ) -> LeaseStatus | None:
-        """How long the lease has left, and with ``keys`` which keys end with it; None if there is no such lease."""
+        """Return the status of a lease, or None if it does not exist. See `Leases.time_to_live`."""
         return await self._connections.run_unary(_time_to_live_call(lease_id, keys=keys), timeout)
 
     async def all(self, *, timeout: float | None = None) -> tuple[int, ...]:
-        """The ids of all leases."""
+        """Return the ids of all leases."""
         return await self._connections.run_unary(_list_call(), timeout)
 
 
 class Leases:
-    """``client.leases``. Every method raises a ``KvError``; a lease that must exist and does not is ``NotFound``."""
+    """The RPCs of etcd's Lease service, available as `Client.leases`. Timeouts and errors are as for `Client`."""
 
     def __init__(self, leases: AsyncLeases, run: Runner) -> None:
         self._leases = leases
         self._run = run
 
     def grant(self, ttl: int, *, lease_id: int = 0, timeout: float | None = None) -> LeaseStatus:
-        """A new lease of at least ``ttl`` seconds that nobody keeps alive; under this id, if one is given."""
+        """Create a lease that is not renewed automatically.
+
+        Args:
+            ttl: Requested time to live in seconds. The server may grant more.
+            lease_id: The id to use; 0 lets the server choose.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If `lease_id` is already in use.
+        """
         return self._run(self._leases.grant(ttl, lease_id=lease_id, timeout=timeout))
 
     def revoke(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """End a lease and delete its keys. Returns the revision at which that happened."""
+        """Revoke a lease, delete its keys atomically and return the resulting revision.
+
+        Raises:
+            NotFound: If the lease does not exist.
+        """
         return self._run(self._leases.revoke(lease_id, timeout=timeout))
 
     def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """Renew the lease once. Returns how many seconds it has left now; 0 if there is no such lease."""
+        """Renew a lease once and return its new TTL in seconds, or 0 if it does not exist."""
         return self._run(self._leases.keep_alive(lease_id, timeout=timeout))
 
     def time_to_live(self, lease_id: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus | None:
-        """How long the lease has left, and with ``keys`` which keys end with it; None if there is no such lease."""
+        """Return the status of a lease, or None if it does not exist. With `keys`, include the attached keys."""
         return self._run(self._leases.time_to_live(lease_id, keys=keys, timeout=timeout))
 
     def all(self, *, timeout: float | None = None) -> tuple[int, ...]:
-        """The ids of all leases."""
+        """Return the ids of all leases."""
         return self._run(self._leases.all(timeout=timeout))

@@ -1,11 +1,4 @@
-"""The calls of etcd's Maintenance service, and compaction. No I/O.
-
-Snapshots as files: all data of a store at one moment, and behind them the SHA-256 of that, as etcdctl saves them.
-
-``client.maintenance``, on asyncio and blocking.
-
-What operators do: compaction, snapshots, alarms, and questions that each server answers for itself.
-"""
+"""Operator calls: compaction and etcd's Maintenance service (alarms, hashes, leadership transfer, snapshots)."""
 
 import asyncio
 import hashlib
@@ -117,21 +110,21 @@ Progress: TypeAlias = Callable[[int, int], None]
 
 
 class TrailingDigest:
-    """Reads data that end with their own digest, in pieces of any size."""
+    """Incrementally verifies a snapshot, which ends with the SHA-256 of its contents as in etcd."""
 
     def __init__(self) -> None:
         self._digest = hashlib.sha256()
         self._tail = b""
 
     def update(self, chunk: bytes) -> None:
-        """More of it."""
+        """Add the next chunk, which may have any size."""
         data = self._tail + chunk
         self._digest.update(data[:-DIGEST_BYTES])
         self._tail = data[-DIGEST_BYTES:]
 
     @property
     def is_valid(self) -> bool:
-        """Whether that was all, and as it should be."""
+        """Whether the data so far ends with its correct checksum."""
         return self._digest.digest() == self._tail
 
 
@@ -160,7 +153,7 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
         result = await _download_from(connections, endpoint, file, progress)
         if not isinstance(result, Failure):
             return result
-    assert isinstance(result, Failure), "there is an endpoint"
+    assert isinstance(result, Failure), "a client has at least one endpoint"
     raise to_error(result)
 
 
@@ -174,14 +167,16 @@ async def _download_from(
             try:
                 response = rpc.SnapshotResponse.FromString(result)
             except DecodeError as error:
-                return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
+                return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             digest.update(response.blob)
             await asyncio.to_thread(file.write, response.blob)
             size += len(response.blob)
             if progress is not None:
                 progress(size, response.remaining_bytes)
     if result is None and not digest.is_valid:
-        return Failure(Code.DATA_LOSS, f"the snapshot's last {DIGEST_BYTES} bytes are not its SHA-256", endpoint)
+        return Failure(
+            Code.DATA_LOSS, f"snapshot checksum mismatch: the last {DIGEST_BYTES} bytes are not its SHA-256", endpoint
+        )
     return size if result is None else result
 
 
@@ -196,32 +191,25 @@ T = TypeVar("T")
 
 
 class AsyncMaintenance:
-    """What operators do. Every method raises a ``KvError``."""
+    """The asyncio version of `Maintenance`, available as `AsyncClient.maintenance`."""
 
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
-        """Forget all that was before ``revision``: reads at older ones, and watches from them, are ``Compacted`` then.
-
-        ``physical`` waits until the data are gone too.
-        """
+        """Discard history older than `revision`. See `Maintenance.compact`."""
         await self._connections.run_unary(_compact_call(revision, physical=physical), timeout)
 
     async def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
-        """The alarms that are raised: while there is one, the cluster refuses writes."""
+        """Return the active alarms."""
         return await self._connections.run_unary(_alarms_call(), timeout)
 
     async def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
-        """Take an alarm back, once its cause is gone."""
+        """Clear an alarm returned by `alarms`. Fix its cause first."""
         await self._connections.run_unary(_disarm_call(alarm), timeout)
 
     async def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
-        """The hash of all data up to one revision, by default the newest, as each endpoint has them.
-
-        Hashes at the same revision and compact revision are equal, or data are damaged. An endpoint that does not
-        answer has its ``error`` set.
-        """
+        """Return each endpoint's hash of the key history. See `Maintenance.hash_kv`."""
         timeout_s = self._connections.context.timeout(timeout)
         deadline = asyncio.get_running_loop().time() + timeout_s
         revision = revision or await self._newest_revision(timeout_s)
@@ -234,12 +222,12 @@ class AsyncMaintenance:
                 error = to_error(result)
                 if not isinstance(error, FutureRevision) or asyncio.get_running_loop().time() >= deadline:
                     return EndpointHash(endpoint, error)
-                await asyncio.sleep(_CATCH_UP_POLL_S)  # it is a little behind
+                await asyncio.sleep(_CATCH_UP_POLL_S)  # the endpoint has not applied the revision yet
 
         return tuple(await asyncio.gather(*map(fetch_hash, self._connections.context.endpoints)))
 
     async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
-        """Have this node lead. The present leader must be among the endpoints, because it alone can hand over."""
+        """Transfer leadership to another member. See `Maintenance.move_leader`."""
         timeout_s = self._connections.context.timeout(timeout)
         leaders = [
             status
@@ -247,21 +235,18 @@ class AsyncMaintenance:
             if status.member_id == status.leader != 0
         ]
         if not leaders:
-            text = "none of the endpoints is the leader's"
+            text = "the leader is not among the endpoints"
             raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
         leader = max(leaders, key=lambda status: status.ballot_round)
         await self._call_endpoint(_move_leader_call(member_id), leader.endpoint, timeout_s)
 
     async def defragment(self, *, timeout: float | None = None) -> None:
-        """Have every endpoint give unused space back to the file system, one after the other. etcd stops meanwhile."""
+        """Release unused database space on every endpoint. See `Maintenance.defragment`."""
         for endpoint in self._connections.context.endpoints:
             await self._call_endpoint(_defragment_call(), endpoint, self._connections.context.timeout(timeout))
 
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
-        """Save a consistent copy of all data in a file, which appears when it is whole; returns its size in bytes.
-
-        ``progress`` is called with the bytes that have come and those that are left. Raises OSError too.
-        """
+        """Save a backup to `path` and return its size in bytes. See `Maintenance.snapshot`."""
         return await save(self._connections, path, progress)
 
     async def _newest_revision(self, timeout_s: float) -> int:
@@ -284,46 +269,68 @@ class AsyncMaintenance:
 
 
 class Maintenance:
-    """What operators do. Every method raises a ``KvError``."""
+    """Operator calls, available as `Client.maintenance`. Timeouts and errors are as for `Client`."""
 
     def __init__(self, maintenance: AsyncMaintenance, run: Runner) -> None:
         self._maintenance = maintenance
         self._run = run
 
     def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
-        """Forget all that was before ``revision``: reads at older ones, and watches from them, are ``Compacted`` then.
+        """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
 
-        ``physical`` waits until the data are gone too.
+        Args:
+            revision: Oldest revision that stays readable.
+            physical: Wait until the old versions have been deleted from the database.
+            timeout: Time limit in seconds.
+
+        Raises:
+            Compacted: If `revision` is not newer than the last compaction.
+            FutureRevision: If `revision` is newer than the current revision.
         """
         self._run(self._maintenance.compact(revision, physical=physical, timeout=timeout))
 
     def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
-        """The alarms that are raised: while there is one, the cluster refuses writes."""
+        """Return the active alarms."""
         return self._run(self._maintenance.alarms(timeout=timeout))
 
     def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
-        """Take an alarm back, once its cause is gone."""
+        """Clear an alarm returned by `alarms`. Fix its cause first."""
         self._run(self._maintenance.disarm(alarm, timeout=timeout))
 
     def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
-        """The hash of all data up to one revision, by default the newest, as each endpoint has them.
+        """Return each endpoint's hash of the key history up to `revision` (0: the latest).
 
-        Hashes at the same revision and compact revision are equal, or data are damaged. An endpoint that does not
-        answer has its ``error`` set.
+        Hashes that differ at the same compact revision indicate corruption. A failure of one endpoint sets that entry's
+        `error` instead of raising.
         """
         return self._run(self._maintenance.hash_kv(revision, timeout=timeout))
 
     def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
-        """Have this node lead. The present leader must be among the endpoints, because it alone can hand over."""
+        """Transfer leadership to the member `member_id`.
+
+        Raises:
+            NoLeader: If the current leader is not among the client's endpoints.
+        """
         self._run(self._maintenance.move_leader(member_id, timeout=timeout))
 
     def defragment(self, *, timeout: float | None = None) -> None:
-        """Have every endpoint give unused space back to the file system, one after the other. etcd stops meanwhile."""
+        """Release unused database space on one endpoint at a time, allowing `timeout` seconds for each.
+
+        An etcd server blocks other requests while it defragments.
+        """
         self._run(self._maintenance.defragment(timeout=timeout))
 
     def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
-        """Save a consistent copy of all data in a file, which appears when it is whole; returns its size in bytes.
+        """Save a consistent backup from the first endpoint that can provide one.
 
-        ``progress`` is called with the bytes that have come and those that are left. Raises OSError too.
+        Args:
+            path: The file to write. It appears only after its checksum has been verified.
+            progress: Called on the client's event loop with the bytes received and the bytes remaining.
+
+        Returns:
+            The file size in bytes.
+
+        Raises:
+            OSError: If the file cannot be written.
         """
         return self._run(self._maintenance.snapshot(path, progress=progress))

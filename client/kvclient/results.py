@@ -1,7 +1,6 @@
-"""What the calls return: plain frozen values, so that no protobuf message reaches the caller.
+"""Immutable result types returned by the clients.
 
-Keys and values are bytes, as they are stored. Revisions and versions are etcd's: a revision counts the write
-transactions of the whole store, a version the puts of one key since its creation.
+Keys and values are bytes. As in etcd, the store's revision increases by one with each transaction that changes a key.
 """
 
 from collections.abc import Iterator
@@ -27,7 +26,16 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class KeyValue:
-    """One key as of one revision. ``lease`` is 0 where none is attached."""
+    """A key and its value at one revision.
+
+    Attributes:
+        key: The key.
+        value: The value; empty in a keys-only read.
+        create_revision: The revision that created the key.
+        mod_revision: The revision that last modified the key.
+        version: The number of puts since the key was created, starting at 1.
+        lease: The id of the attached lease, or 0.
+    """
 
     key: bytes
     value: bytes
@@ -39,16 +47,20 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """``revision`` is the store's revision that this put made."""
+    """The result of a put: the `revision` at which it was applied."""
 
     revision: int
 
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """One page. ``count`` is the number of keys in the whole range; ``more`` says that ``limit`` cut some off.
+    """The result of a range read. Iterating over it yields `kvs`.
 
-    ``revision`` is the store's when it was read: pass it on to read further pages of the same state.
+    Attributes:
+        kvs: The keys returned.
+        count: The number of keys in the whole range, regardless of `limit`.
+        more: Whether `limit` truncated the result.
+        revision: The store's revision at the time of the read.
     """
 
     kvs: tuple[KeyValue, ...]
@@ -62,7 +74,7 @@ class RangeResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """How many keys were deleted, and the store's revision after it."""
+    """The result of a delete: the number of keys `deleted` and the store's `revision` afterwards."""
 
     deleted: int
     revision: int
@@ -70,9 +82,13 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One change of one key, made at ``revision``. ``kv`` is what it is since then, None if it was deleted.
+    """A change to one key, delivered by a watch.
 
-    ``prev_kv`` is what it was before: None if it was absent, or if the watch did not ask for it.
+    Attributes:
+        key: The key that changed.
+        revision: The revision of the change.
+        kv: The new state, or None if the key was deleted.
+        prev_kv: The previous state, or None if the key did not exist or `prev_kv` was not requested.
     """
 
     key: bytes
@@ -88,7 +104,14 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class LeaseStatus:
-    """A lease as the servers see it: seconds granted and left, and the keys that end with it, where asked for."""
+    """The server's view of a lease.
+
+    Attributes:
+        lease_id: The lease id.
+        granted_ttl_s: The TTL that was granted, in seconds.
+        ttl_s: The remaining TTL in seconds.
+        keys: The attached keys, if requested.
+    """
 
     lease_id: int
     granted_ttl_s: int
@@ -101,7 +124,13 @@ OperationResult = PutResult | RangeResult | DeleteResult
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """``succeeded``: whether all comparisons held. ``results``: one for each operation that was done, in order."""
+    """The result of a transaction.
+
+    Attributes:
+        succeeded: Whether all comparisons were true.
+        results: One result per operation of the branch that ran, in order.
+        revision: The store's revision after the transaction.
+    """
 
     succeeded: bool
     results: tuple[OperationResult, ...]
@@ -110,7 +139,7 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A node of the cluster, and where its peers and its clients find it."""
+    """A cluster member and its advertised URLs. A learner replicates data but does not vote."""
 
     member_id: int
     name: str
@@ -121,10 +150,20 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class EndpointStatus:
-    """What one endpoint says about itself; or ``error``, and zeros, where it did not answer.
+    """The status of one endpoint.
 
-    ``leader`` is the leader's member id, 0 where it knows none. ``ballot_round``, ``decided`` and ``applied`` travel as
-    etcd's raftTerm, raftIndex and raftAppliedIndex.
+    Attributes:
+        endpoint: The endpoint as `host:port`.
+        error: Why the request failed, or None. If set, the fields below have their defaults.
+        member_id: The node's member id.
+        leader: The leader's member id, or 0 if the node has no leader.
+        ballot_round: The round of the current Paxos ballot (etcd's `raftTerm`).
+        decided: The decided log index (etcd's `raftIndex`).
+        applied: The applied log index (etcd's `raftAppliedIndex`).
+        size_bytes: The database size.
+        version: The server version.
+        is_learner: Whether the node is a non-voting member.
+        revision: The node's current revision.
     """
 
     endpoint: str
@@ -142,8 +181,9 @@ class EndpointStatus:
 
 @dataclass(frozen=True, slots=True)
 class EndpointHash:
-    """The hash of all data up to ``revision`` and from ``compact_revision`` on, as one endpoint has them; or ``error``,
-    and zeros, where it did not answer.
+    """One endpoint's `hash` of the key history from `compact_revision` to `revision`.
+
+    If the request failed, `error` is set and the numbers are 0.
     """
 
     endpoint: str
@@ -155,7 +195,7 @@ class EndpointHash:
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """``name`` is NOSPACE or CORRUPT; ``member_id`` is the node that it is about."""
+    """An active alarm on the member `member_id`. `name` is "NOSPACE" or "CORRUPT"."""
 
     member_id: int
     name: str

@@ -1,10 +1,4 @@
-"""The blocking client: many threads share one, and their calls share batches.
-
-A call's thread waits at a turnstile until the loop in the background has the answer. The stream, the deadlines and
-everything that is decided are the asyncio client's.
-
-One client may be shared by any number of threads, and belongs to the process that made it: see ``background`` on forks.
-"""
+"""The blocking client. Its I/O runs on a background event loop, using the same code as the asyncio client."""
 
 import threading
 import time
@@ -35,14 +29,31 @@ T = TypeVar("T")
 
 
 class Client:
-    """Talks to one of ``endpoints``, each ``host:port``, and moves on to the next where that is safe.
+    """A blocking, thread-safe client with automatic retries and failover.
 
-    ``timeout`` is how many seconds a call may take, all its attempts and pauses included; each method takes its own.
-    Every method raises a ``KvError`` when it fails. For a write that is an ``UnknownOutcome`` if nobody can tell
-    whether it was done; after any other error it was not.
+        with Client("10.0.0.1:2379,10.0.0.2:2379") as client:
+            client.put("greeting", "hello")
 
-    With ``pipelined`` calls share one stream, and writes are sent again until they are answered. That needs a session,
-    which is a write of its own: a client for a call or two is faster without.
+    Keys and values may be bytes or str, which is encoded as UTF-8; results contain bytes. A method's `timeout` is in
+    seconds and defaults to the client's.
+
+    Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
+    out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
+
+    Once a process has created a client, its forked children cannot use or create one. Fork first, or use the "spawn"
+    or "forkserver" start method of `multiprocessing`.
+
+    Args:
+        endpoints: Servers as `host:port`, in a comma-separated string or an iterable. An `http://` prefix is allowed,
+            and the port defaults to 2379.
+        timeout: Default time limit per call in seconds, including retries.
+        pipelined: Whether to batch calls on a session stream, which also lets writes be retried after a lost
+            connection. Opening the session costs one write, so False is faster for only a call or two. Against etcd
+            the client falls back to unary RPCs.
+
+    Raises:
+        ValueError: If an endpoint or the timeout is invalid.
+        RuntimeError: If the process was forked after a client was created.
     """
 
     def __init__(
@@ -59,11 +70,11 @@ class Client:
         self._loop_thread: LoopThread | None = LoopThread.acquire()
         self._bridge = CallBridge(self._connections, self._loop_thread.loop)
         self._finalizer = weakref.finalize(self, _drop, self._connections, self._loop_thread)
-        self._finalizer.atexit = False  # the background has its own way to end then
+        self._finalizer.atexit = False  # the loop thread has its own exit handler
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The servers, as host:port."""
+        """The configured servers as `host:port`."""
         return self._context.endpoints
 
     def __enter__(self) -> Self:
@@ -75,7 +86,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close the connections. Calls in other threads end with an error, before this returns."""
+        """Close all connections and fail the calls pending in other threads."""
         check_not_forked()
         with self._lock:
             self._finalizer.detach()
@@ -91,10 +102,20 @@ class Client:
     def get(
         self, key: Text, *, revision: int = 0, serializable: bool = False, timeout: float | None = None
     ) -> KeyValue | None:
-        """The key as it is now, or as it was at ``revision``; None if it is absent.
+        """Read one key. By default the read is linearizable: it sees every write that completed before it started.
 
-        The read is linearizable: it sees every write that was answered before it began. With ``serializable`` the
-        endpoint answers at once from its own copy, which may be old.
+        Args:
+            key: The key to read.
+            revision: Revision to read at; 0 for the latest.
+            serializable: Read the endpoint's local state, which needs no quorum but may be stale.
+            timeout: Time limit in seconds.
+
+        Returns:
+            The key with its value and metadata, or None if it does not exist.
+
+        Raises:
+            Compacted: If `revision` has been compacted.
+            FutureRevision: If `revision` is newer than the current revision.
         """
         if not self._is_pipelined or revision or serializable or len(key) > REQUEST_BYTES_MAX:
             return self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
@@ -105,22 +126,46 @@ class Client:
     def range(
         self, start: Text, end: Text | None, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
-        """All keys k with ``start`` ≤ k < ``end``, in order of their bytes; with ``end`` None all from ``start`` on.
+        """Read the keys in [start, end), sorted by their bytes.
 
-        For ``options`` see ``RangeOptions``.
+        Args:
+            start: Inclusive lower bound.
+            end: Exclusive upper bound, or None for no bound.
+            timeout: Time limit in seconds.
+            **options: See `RangeOptions`.
+
+        Raises:
+            ValueError: If `end` is empty or a single zero byte.
+            OutOfRange: If the requested revision is compacted or in the future.
         """
         return self._run(_calls.range_(bounded_range(start, end), **options), timeout)
 
     def get_prefix(self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]) -> RangeResult:
-        """All keys that begin with ``prefix``, in order; with an empty one every key. See ``RangeOptions``."""
+        """Read the keys that start with `prefix`, sorted by their bytes. Use `scan` for large results.
+
+        Args:
+            prefix: The key prefix; empty for all keys.
+            timeout: Time limit in seconds.
+            **options: See `RangeOptions`.
+
+        Raises:
+            OutOfRange: If the requested revision is compacted or in the future.
+        """
         return self._run(_calls.range_(prefix_range(prefix), **options), timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
     ) -> Iterator[KeyValue]:
-        """All keys that begin with ``prefix``, one by one, however many: read in pages, all at one revision.
+        """Iterate over the keys that start with `prefix`, fetching them in pages at a single revision.
 
-        ``timeout`` is for each page. Raises ``Compacted`` if that revision is compacted away meanwhile.
+        Args:
+            prefix: The key prefix; empty for all keys.
+            revision: Revision to read at; 0 for the latest when the first page is read.
+            keys_only: Omit the values.
+            timeout: Time limit per page in seconds.
+
+        Raises:
+            Compacted: If the revision is compacted before the iteration ends.
         """
         return self._scan(prefix_range(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
 
@@ -135,10 +180,16 @@ class Client:
         deletes: bool = True,
         timeout: float | None = None,
     ) -> Watch:
-        """The changes of ``key``, or with ``prefix`` of all keys that begin with it: see ``Watch``.
+        """Create a watch on a key or prefix. It starts when entered or first iterated.
 
-        They are those from now on, or from ``start_revision`` on, that revision included. ``timeout`` is how many
-        seconds it may take until a server watches.
+        Args:
+            key: The key to watch.
+            prefix: Watch all keys that start with `key`.
+            start_revision: First revision to deliver; 0 for changes made after the watch starts.
+            prev_kv: Include the key's previous state in each event.
+            puts: Deliver put events.
+            deletes: Deliver delete events.
+            timeout: Time limit for starting the watch, in seconds.
         """
         key_range = prefix_range(key) if prefix else single_key(key)
         cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
@@ -147,7 +198,20 @@ class Client:
     # Writes
 
     def put(self, key: Text, value: Text, *, lease: int = 0, ttl: int = 0, timeout: float | None = None) -> PutResult:
-        """Set the key's value. The key is deleted when its ``lease`` ends, or after ``ttl`` seconds; with 0, never."""
+        """Set the value of a key.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            lease: Id of a lease whose end deletes the key; 0 for none.
+            ttl: Delete the key after this many seconds, using a new lease; 0 for never.
+            timeout: Time limit in seconds.
+
+        Raises:
+            InvalidArgument: If the key is empty or the request is too large.
+            NotFound: If the lease does not exist.
+            UnknownOutcome: If the write may or may not have been applied.
+        """
         if ttl:
             write = partial(_calls.put, key, value)
             return self._await(write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout)))
@@ -161,23 +225,34 @@ class Client:
         return result
 
     def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
-        """Delete one key; ``deleted`` is 0 if it was absent."""
+        """Delete one key. The result's `deleted` is 0 if the key did not exist."""
         return self._run(_calls.delete(single_key(key)), timeout)
 
     def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
-        """Delete all keys that begin with ``prefix``; every key for the empty one."""
+        """Atomically delete the keys that start with `prefix`. An empty prefix deletes all keys."""
         return self._run(_calls.delete(prefix_range(prefix)), timeout)
 
     def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
-        """Delete all keys k with ``start`` ≤ k < ``end``; from ``start`` on with ``end`` None."""
+        """Atomically delete the keys in [start, end). The bounds are as for `range`."""
         return self._run(_calls.delete(bounded_range(start, end)), timeout)
 
     def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
     ) -> bool:
-        """Put ``new`` if the key's value is ``expected``, where None stands for an absent key. True if it was put.
+        """Atomically set a key if it has the expected value.
 
-        With a ``ttl`` the key is deleted after so many seconds.
+        Args:
+            key: The key to write.
+            expected: The required current value, or None if the key must not exist.
+            new: The new value.
+            ttl: Delete the key after this many seconds, using a new lease; 0 for never.
+            timeout: Time limit in seconds.
+
+        Returns:
+            Whether the value matched and was replaced.
+
+        Raises:
+            UnknownOutcome: If the write may or may not have been applied.
         """
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
@@ -185,30 +260,35 @@ class Client:
         return self._run(_calls.compare_and_swap(key, expected, new), timeout)
 
     def txn(self) -> "Transaction":
-        """A transaction to be built: ``client.txn().when(...).then(...).otherwise(...).commit()``."""
+        """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`."""
         return Transaction(self)
 
-    # What is held
+    # Leases, locks and elections
 
     @property
     def leases(self) -> Leases:
-        """Grant, revoke, renew and look at leases by single calls. ``lease`` does what most programs need."""
+        """The low-level lease API. Use `lease` for automatic renewal."""
         return Leases(AsyncLeases(self._connections), self._await)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Lease:
-        """A lease of ``ttl`` seconds that is renewed as long as its block runs: see ``Lease``.
+        """Create an automatically renewed lease. It is granted by `with` or `acquire`.
 
-        ``timeout`` is how many seconds it may take to get it.
+        Args:
+            ttl: Time to live in seconds, at least 1.
+            timeout: Time limit for granting or revoking the lease, in seconds.
         """
         return Lease(AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout(timeout)), self._await)
 
     def lock(
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
     ) -> Lock:
-        """A lock that all programs share, with a lease of ``ttl`` seconds: see ``Lock``.
+        """Create a distributed lock. It is taken by `with` or `acquire`.
 
-        ``wait``: how many seconds to wait for it at most; None: as long as it takes. ``timeout`` is for each single
-        call to a server.
+        Args:
+            name: The non-empty lock name. Keys under `name/` are reserved for the lock.
+            ttl: Seconds until the lock is released if its holder dies, at least 1.
+            wait: Maximum seconds to wait for the lock; None for no limit.
+            timeout: Time limit per request in seconds.
         """
         return Lock(
             AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=self._context.timeout(timeout)),
@@ -216,27 +296,33 @@ class Client:
         )
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Election:
-        """One leader among many candidates: see ``Election``. ``timeout`` is for each single call to a server."""
+        """Create a handle for campaigning in or observing a leader election.
+
+        Args:
+            name: The non-empty election name. Keys under `name/` are reserved for the election.
+            ttl: Seconds until the leadership ends if the leader dies, at least 1.
+            timeout: Time limit per request in seconds.
+        """
         return Election(
             AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=self._context.timeout(timeout)), self._await
         )
 
-    # The cluster
+    # Cluster
 
     def status(self, *, timeout: float | None = None) -> tuple[EndpointStatus, ...]:
-        """What each endpoint says about itself, asked all at once; one that does not answer has its ``error`` set."""
+        """Return the status of every endpoint. A failure sets that entry's `error` instead of raising."""
         return self._await(self._connections.fetch_statuses(self._context.timeout(timeout)))
 
     def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
-        """The nodes of the cluster, with their addresses."""
+        """Return the cluster members, using a linearizable read."""
         return self._run_unary(_calls.members(), time.monotonic() + self._context.timeout(timeout))
 
     @property
     def maintenance(self) -> Maintenance:
-        """Compaction, snapshots, alarms: what operators do."""
+        """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
         return Maintenance(AsyncMaintenance(self._connections), self._await)
 
-    # On their way
+    # Dispatch
 
     def _scan(
         self, key_range: KeyRange, *, revision: int, keys_only: bool, timeout: float | None
@@ -253,7 +339,7 @@ class Client:
         return result
 
     def _run_pipelined(self, call: PendingCall) -> Any:
-        """The call's result, by way of the stream; where the servers know none it travels alone."""
+        """Send `call` on the session stream, falling back to a unary RPC if the server has no session API."""
         check_not_forked()
         try:
             return self._bridge.execute(call)
@@ -286,12 +372,23 @@ def _drop(connections: ConnectionManager, loop_thread: LoopThread) -> None:
 
 
 class Transaction(TransactionBuilder):
-    """A transaction of a ``Client``, being built; see ``kvclient.transaction``."""
+    """A transaction builder returned by `Client.txn`."""
 
     def __init__(self, client: Client) -> None:
         super().__init__()
         self._client = client
 
     def commit(self, *, timeout: float | None = None) -> TxnResult:
-        """Send it. The server does all that ``then`` has, or all that ``otherwise`` has, at one revision."""
-        return self._client._run(_calls.transaction(self), timeout)  # noqa: SLF001  # the client's other half
+        """Evaluate the comparisons and run one branch, atomically and at a single revision.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Returns:
+            Which branch ran, and the results of its operations.
+
+        Raises:
+            InvalidArgument: If a branch writes a key twice or has too many operations.
+            UnknownOutcome: If the transaction contains writes and may or may not have been applied.
+        """
+        return self._client._run(_calls.transaction(self), timeout)  # noqa: SLF001  # same module

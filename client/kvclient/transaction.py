@@ -1,13 +1,9 @@
-"""What a transaction is made of: comparisons, and what to do if they all hold or if one does not.
+"""Comparisons and operations for atomic if/then/else transactions (etcd's `KV.Txn`).
 
-    client.txn().when(Compare.value("lock") == "free", Compare.mod("lock") < 17) \\
-          .then(Put("lock", "mine")) \\
-          .otherwise(Get("lock")) \\
-          .commit()
+    txn = client.txn().when(Compare.value("lock") == "free", Compare.mod("lock") < 17)
+    result = txn.then(Put("lock", "mine")).otherwise(Get("lock")).commit()
 
-Comparing says what is to be compared, later and by the server: ``Compare.value("k") == "v"`` is a ``Comparison``, not a
-bool. The value of an absent key equals nothing, differs from nothing and precedes nothing; its version, revisions and
-lease are 0.
+`Compare.value("k") == "v"` is not a bool but a `Comparison`, which the server evaluates on commit.
 """
 
 from collections.abc import Iterable
@@ -24,7 +20,7 @@ Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """``target`` of ``key`` stands in ``relation`` to ``operand``: bytes for VALUE, else a number."""
+    """A condition on one key, created with `Compare` and passed to `when`."""
 
     key: bytes
     target: Target
@@ -62,7 +58,7 @@ class _ValueTarget:
 
 
 class _NumberTarget:
-    """A key's version, revision or lease, waiting for what to compare it with."""
+    """The left side of a comparison. Its operators return a `Comparison`."""
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -89,47 +85,47 @@ class _NumberTarget:
 
 
 class Compare:
-    """Makes the comparisons of a transaction: ``Compare.version("k") > 3``, also with ``<``, ``==`` and ``!=``."""
+    """Creates comparisons such as `Compare.version("k") > 3`. The operators are `==`, `!=`, `<` and `>`."""
 
     @staticmethod
     def value(key: Text) -> _ValueTarget:
-        """The key's value. For an absent key every comparison with it is false."""
+        """Compare the key's value. If the key does not exist, every comparison is false, even `!=`."""
         return _ValueTarget(key)
 
     @staticmethod
     def version(key: Text) -> _NumberTarget:
-        """How often the key was put since it was created; 0 if absent."""
+        """Compare the number of puts since the key was created, which is 0 for a missing key."""
         return _NumberTarget(key, "VERSION")
 
     @staticmethod
     def create(key: Text) -> _NumberTarget:
-        """The revision that created the key; 0 if absent."""
+        """Compare the revision that created the key, which is 0 for a missing key."""
         return _NumberTarget(key, "CREATE")
 
     @staticmethod
     def mod(key: Text) -> _NumberTarget:
-        """The revision of the key's last put; 0 if absent."""
+        """Compare the revision that last modified the key, which is 0 for a missing key."""
         return _NumberTarget(key, "MOD")
 
     @staticmethod
     def lease(key: Text) -> _NumberTarget:
-        """The lease attached to the key; 0 if none."""
+        """Compare the id of the key's lease, which is 0 if it has none."""
         return _NumberTarget(key, "LEASE")
 
     @staticmethod
     def exists(key: Text) -> Comparison:
-        """Holds if the key exists."""
+        """Require that the key exists."""
         return Compare.version(key) > 0
 
     @staticmethod
     def absent(key: Text) -> Comparison:
-        """Holds if the key does not exist."""
+        """Require that the key does not exist."""
         return Compare.version(key) == 0
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Put one key, with a ``lease`` if it shall end with that. Answered by a ``PutResult``."""
+    """Sets `key` to `value` and attaches it to `lease` unless that is 0. Produces a `PutResult`."""
 
     key: Text
     value: Text
@@ -138,7 +134,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Read a key, or with ``prefix`` all keys that begin with it. Answered by a ``RangeResult``."""
+    """Reads `key`, or with `prefix` all keys that start with it. Produces a `RangeResult`."""
 
     key: Text
     prefix: bool = False
@@ -150,7 +146,7 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete a key, or with ``prefix`` all keys that begin with it. Answered by a ``DeleteResult``."""
+    """Deletes `key`, or with `prefix` all keys that start with it. Produces a `DeleteResult`."""
 
     key: Text
     prefix: bool = False
@@ -164,7 +160,7 @@ Operation = Put | Get | Delete
 
 
 class TransactionBuilder:
-    """The pure half of a transaction; ``commit`` is the client's. Each method adds to what was there before."""
+    """Collects the parts of a transaction. Each method appends and returns `self` for chaining."""
 
     def __init__(self) -> None:
         self.comparisons: list[Comparison] = []
@@ -172,7 +168,7 @@ class TransactionBuilder:
         self.failure: list[Operation] = []
 
     def when(self, *comparisons: Comparison) -> Self:
-        """Adds comparisons. ``then`` is done if all of them hold, also where there is none; else ``otherwise`` is."""
+        """Add comparisons. The `then` branch runs if all are true or there are none."""
         for comparison in comparisons:
             if not isinstance(comparison, Comparison):
                 raise TypeError(f"when() takes comparisons such as Compare.value('k') == 'v', not {comparison!r}")
@@ -180,12 +176,12 @@ class TransactionBuilder:
         return self
 
     def then(self, *operations: Operation) -> Self:
-        """Adds what to do if all comparisons hold."""
+        """Add operations to run if all comparisons are true."""
         self.success.extend(_validate_operations(operations))
         return self
 
     def otherwise(self, *operations: Operation) -> Self:
-        """Adds what to do if a comparison does not hold."""
+        """Add operations to run if any comparison is false."""
         self.failure.extend(_validate_operations(operations))
         return self
 
@@ -194,5 +190,5 @@ def _validate_operations(operations: Iterable[Operation]) -> list[Operation]:
     checked = list(operations)
     for operation in checked:
         if not isinstance(operation, Put | Get | Delete):
-            raise TypeError(f"a transaction is made of Put, Get and Delete, not of {operation!r}")
+            raise TypeError(f"a transaction accepts only Put, Get and Delete, not {operation!r}")
     return checked

@@ -1,27 +1,7 @@
-"""Where a watch stands in the store's history. No I/O.
+"""Watches that deliver each change once and in order, resuming after connection and server failures.
 
-A watch is resumed by asking for everything from the revision after the last one that came whole; the server keeps its
-place for no one. So two things must be exact here: ``next_revision``, which a response moves only past what it proves
-to be complete, and what is dropped because it was there before. A response with events is complete up to its last
-event: its header may already speak of later revisions whose events are still to come. Only a response without events
-says that nothing is missing up to its header's revision.
-
-Keeps a watch going over whatever happens to streams, servers and leaders. On one event loop.
-
-One task reads. It has one response in hand at most, and waits until the caller has taken it: a caller that is slow
-slows down his own stream, and the server knows what to do with that.
-
-To begin takes a call's timeout at most; once begun, a watch is resumed for as long as somebody wants it.
-
-What callers hold of a watch: an iterator of events, on asyncio or blocking.
-
-Watches: the changes of keys, in order, each once, for as long as somebody wants them.
-
-``cursor`` knows where a watch stands in the store's history and what every response means for that, without I/O;
-``watcher`` keeps a stream open to whichever server answers; ``watch`` is what callers hold.
-
-Every watch has a stream of its own. HTTP/2 carries thousands of them over one connection, and each has its own flow
-control: whoever reads slowly holds up the server for himself alone, and nothing piles up here.
+Each watch has its own gRPC stream and reads at most one response ahead. HTTP/2 flow control therefore throttles only
+the stream of a slow consumer, and events do not accumulate in the client.
 """
 
 import asyncio
@@ -52,10 +32,15 @@ COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 
 
 class WatchCursor:
-    """``next_revision``: the first one that may still bring events; 0 while the watch waits to be told what is now.
+    """Tracks the revision from which to resume a watch, without I/O.
 
-    ``has_begun``: a server has agreed once. Those that do not agree later are only the wrong ones.
-    ``cluster_id``: the cluster that the revisions refer to; 0 while unknown.
+    A response with events is complete only up to its last event, because its header may show a later revision whose
+    events are still to come. Only a progress notification (no events) is complete up to its header's revision.
+
+    Attributes:
+        next_revision: The first revision not yet received; 0 until the server reports its current revision.
+        is_created: Whether any server has accepted the watch. Later rejections only cause a failover.
+        cluster_id: The cluster that the revisions refer to; 0 while unknown.
     """
 
     def __init__(
@@ -77,14 +62,16 @@ class WatchCursor:
         )
 
     def request(self) -> bytes:
-        """What begins the watch, or goes on with it, on a new stream."""
+        """Return the serialized request that creates or resumes the watch."""
         self._request.start_revision = self.next_revision
         return rpc.WatchRequest(create_request=self._request).SerializeToString()
 
     def advance(self, response: rpc.WatchResponse, *, endpoint: str) -> tuple[Event, ...] | Failure:
-        """The events that are new; or a failure, after which another stream may go on.
+        """Return the new events in `response`, or a failure after which the watch can resume on another stream.
 
-        Raises the ``KvError`` after which there is nothing to go on with.
+        Raises:
+            Compacted: If the next revision has been compacted.
+            RequestRejected: If the server rejects the initial request.
         """
         if response.compact_revision:
             raise Compacted(
@@ -108,10 +95,7 @@ class WatchCursor:
 
 
 class EventBuffer:
-    """What has come and was not handed out yet, and how far the caller is.
-
-    ``revision``: everything up to it has been handed out; whoever keeps it goes on at the next one.
-    """
+    """Events received but not yet consumed. All events up to `revision` have been consumed."""
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
@@ -119,14 +103,14 @@ class EventBuffer:
         self._complete_revision = revision
 
     def add(self, events: Iterable[Event], *, complete_revision: int) -> None:
-        """More, and the revision up to which nothing is missing now."""
+        """Append `events`, which complete the history up to `complete_revision`."""
         self._events.extend(events)
         self._complete_revision = complete_revision
         if not self._events:
             self.revision = complete_revision
 
     def take(self) -> Event | None:
-        """The next event, or None if there is none yet."""
+        """Remove and return the next event, or None if the buffer is empty."""
         if not self._events:
             return None
         event = self._events.popleft()
@@ -148,11 +132,11 @@ def _parse_event(message: rpc.Event) -> Event:
 
 
 _WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
-_STABLE_STREAM_S: Final = 1.0  # a stream that ends sooner was none: pauses between attempts go on growing
+_STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
 
 
 class _WatchTask:
-    """Make it on the loop that it shall run on. ``timeout_s`` is what it may take to begin."""
+    """The task that reads a watch's stream. Creation is limited to `timeout_s`; reconnection is unlimited."""
 
     def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
         context = connections.context
@@ -164,15 +148,12 @@ class _WatchTask:
         self._batch: tuple[tuple[Event, ...], int] | None = None
         self._error: KvError | None = None
         self._is_stopped = False
-        self._state_changed = asyncio.Event()  # a batch, the beginning, the end
+        self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
         self._task = connections.spawn(self._run())
 
     async def wait_created(self) -> int:
-        """Waits until a server watches; returns the revision after which everything will be handed out.
-
-        Raises a ``KvError`` if that takes too long, or will never be.
-        """
+        """Wait until a server accepts the watch, and return the revision after which events are delivered."""
         while not self._cursor.is_created:
             await self._wait_for_change()
             if self._error is not None:
@@ -180,10 +161,7 @@ class _WatchTask:
         return self._cursor.next_revision - 1
 
     async def fill(self, buffer: EventBuffer) -> bool:
-        """Waits for what comes next, which may be no event but news of the revision; False once it was stopped.
-
-        Raises the ``KvError`` after which nothing more will come.
-        """
+        """Add the next response to `buffer`. Return False if the watch was stopped; raise if it failed."""
         while self._batch is None:
             if self._is_stopped:
                 return False
@@ -196,14 +174,12 @@ class _WatchTask:
         return True
 
     def cancel(self) -> None:
-        """No more events; whoever waits for one is told."""
         self._is_stopped = True
         self._batch = None
         self._task.cancel()
         self._state_changed.set()
 
     async def stop(self) -> None:
-        """The same, and the stream is over."""
         self.cancel()
         await asyncio.wait([self._task])
 
@@ -223,34 +199,32 @@ class _WatchTask:
                 self._raise_if_fatal(failure, backoff_s)
                 await asyncio.sleep(backoff_s)
         except KvError as error:
-            self._error = copy(error)  # without its traceback, which would keep all of this alive
-        except asyncio.CancelledError:  # kept by the task, its traceback too would keep all of this alive
+            self._error = copy(error)  # drops the traceback, which would keep the connections alive
+        except asyncio.CancelledError:  # not re-raised, because the task would store the traceback
             self._error = ClientClosed()
         finally:
             self._state_changed.set()
 
     def _raise_if_fatal(self, failure: Failure, backoff_s: float) -> None:
-        """Raises if it makes no sense to go on."""
         decision = decide_retry(failure, is_read=True)
-        if self._cursor.is_created:  # then even a server that is full, or older than the others, is only the wrong one
+        if self._cursor.is_created:  # fail over even after a rejection: this server may be overloaded or outdated
             return
         if decision.retry is Retry.NEVER or asyncio.get_running_loop().time() + backoff_s >= self._create_deadline:
             raise decision.error
 
     async def _read_stream(self, endpoint: str) -> Failure:
-        """One stream, from its beginning to its end."""
         channel = self._connections.channel(endpoint)
         with ResponseStream(channel, endpoint, _WATCH_METHOD, self._cursor.request(), keep_open=True) as stream:
             try:
                 async with asyncio.timeout(self._stall_timeout_s):
                     payload = await stream.read()
             except TimeoutError:
-                return Failure(Code.UNAVAILABLE, "the watch was not begun in time", endpoint)
+                return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint)
             while isinstance(payload, bytes):
                 try:
                     response = rpc.WatchResponse.FromString(payload)
                 except DecodeError as error:
-                    return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
+                    return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
                 if response.created:
                     cluster_id = response.header.cluster_id
                     self._connections.context.cluster.observe(
@@ -276,16 +250,14 @@ class _WatchTask:
 
 
 class AsyncWatch:
-    """The changes of some keys, in order, each once.
+    """The asyncio version of `Watch`, returned by `AsyncClient.watch`.
 
+    Example:
+        ```python
         async with client.watch("config/", prefix=True) as watch:
             async for event in watch:
                 print(event.key, event.value, event.revision)
-
-    It begins when it is entered, or else with the first event asked for; from then on nothing is missed, whatever
-    happens to servers and connections. It ends with the block, with ``close``, or as garbage. Iterating raises
-    ``Compacted`` where changes that are still due are no longer kept, ``ClusterChanged`` after a restore, and
-    ``ClientClosed``. One reader at a time.
+        ```
     """
 
     def __init__(self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float) -> None:
@@ -300,10 +272,7 @@ class AsyncWatch:
 
     @property
     def revision(self) -> int:
-        """Every change up to this revision has been handed out: to go on later, watch from the next one.
-
-        All changes of a transaction have one revision, which counts as handed out with the last of them.
-        """
+        """The revision up to which all events have been consumed. See `Watch.revision`."""
         return self._buffer.revision
 
     async def __aenter__(self) -> Self:
@@ -325,7 +294,7 @@ class AsyncWatch:
         return event
 
     async def next(self, *, timeout: float | None = None) -> Event | None:
-        """The next event; None if none came within ``timeout`` seconds, or if the watch is closed."""
+        """Return the next event, or None on timeout or if the watch is closed. See `Watch.next`."""
         event = self.next_nowait()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -336,15 +305,13 @@ class AsyncWatch:
         return event
 
     async def close(self) -> None:
-        """End the watch, also for another task that waits for an event."""
+        """Cancel the watch, waking any task that is waiting for an event."""
         self._is_closed = True
         if self._task is not None:
             await self._task.stop()
 
-    # The parts of these, for the blocking one
-
     async def start(self) -> None:
-        """Waits until a server watches. Raises a ``KvError`` if that takes too long."""
+        """Start the watch if necessary and wait until a server accepts it. Entering or iterating also does this."""
         if self._task is None and not self._is_closed:
             self._task = _WatchTask(self._connections, self._cursor, timeout_s=self._timeout_s)
             weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task).atexit = False
@@ -352,21 +319,20 @@ class AsyncWatch:
             self._buffer.add((), complete_revision=await self._task.wait_created())
 
     def next_nowait(self) -> Event | None:
-        """An event that is here already."""
+        """Return the next buffered event, or None if there is none."""
         return None if self._is_closed else self._buffer.take()
 
 
 class Watch:
-    """The changes of some keys, in order, each once.
+    """An iterator over changes in revision order, returned by `Client.watch`.
 
         with client.watch("config/", prefix=True) as watch:
             for event in watch:
                 print(event.key, event.value, event.revision)
 
-    It begins when it is entered, or else with the first event asked for; from then on nothing is missed, whatever
-    happens to servers and connections. It ends with the block, with ``close``, or as garbage. Iterating raises
-    ``Compacted`` where changes that are still due are no longer kept, ``ClusterChanged`` after a restore, and
-    ``ClientClosed``. One reader at a time.
+    The watch starts when entered or first iterated. It then reconnects automatically, without losing or repeating
+    events, until it is closed or garbage collected. Iteration raises the same errors as `next`. Only one thread may
+    read at a time.
     """
 
     def __init__(self, watch: AsyncWatch, run: Runner) -> None:
@@ -375,9 +341,9 @@ class Watch:
 
     @property
     def revision(self) -> int:
-        """Every change up to this revision has been handed out: to go on later, watch from the next one.
+        """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
 
-        All changes of a transaction have one revision, which counts as handed out with the last of them.
+        The events of a transaction share one revision, which counts only once the last of them has been consumed.
         """
         return self._watch.revision
 
@@ -400,16 +366,25 @@ class Watch:
         return event
 
     def next(self, *, timeout: float | None = None) -> Event | None:
-        """The next event; None if none came within ``timeout`` seconds, or if the watch is closed."""
+        """Return the next event, or None on timeout or if the watch is closed.
+
+        Args:
+            timeout: Maximum seconds to wait; None for no limit.
+
+        Raises:
+            Compacted: If undelivered events have been compacted.
+            ClusterChanged: If the cluster was restored from a backup or replaced.
+            ClientClosed: If the client was closed.
+        """
         return self._watch.next_nowait() or self._run(self._watch.next(timeout=timeout))
 
     def close(self) -> None:
-        """End the watch, also for another thread that waits for an event."""
+        """Cancel the watch, waking any thread that is waiting for an event."""
         with suppress(ClientClosed):
             self._run(self._watch.close())
 
 
 def _cancel_threadsafe(loop: asyncio.AbstractEventLoop, task: _WatchTask) -> None:
-    """Nobody has closed it, and nobody can any more. Garbage is found in any thread."""
-    with suppress(RuntimeError):  # the loop is over
+    """Cancel the task of a garbage-collected watch. Finalizers can run on any thread."""
+    with suppress(RuntimeError):  # the loop is already closed
         loop.call_soon_threadsafe(task.cancel)

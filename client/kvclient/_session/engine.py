@@ -1,16 +1,12 @@
-"""A session's rules, without I/O: time is an argument, and so is whatever the stream brings.
+"""The client side of the session protocol, as a state machine without I/O.
 
-Calls come in and wait. ``take_batch`` puts everything that waits into one message, as far as the server's window has
-room (``window.py``), and only there a write gets its sequence (``writes.py``). Answers come in any order. A lost stream
-loses nothing: what is not answered goes out again on the next one, a write in the same session under the same sequence,
-a read is asked anew.
+Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
+arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session
+and sequence number so that the server can deduplicate them.
 
-**How a write ends** that has no result: one that was certainly not done is ``Unavailable`` at its deadline; one that is
-on the stream, or doubted, is an ``UnknownOutcome``. ``writes.py`` has what is certain and why.
-
-**Leaving a stream** is decided here as well: when a server keeps silent with requests before it, when it refuses for
-want of a leader for too long, when the session has to be renewed. Before a renewal or a move to another server the
-engine holds new batches back until the stream is drained, so that no copy is doubted for it.
+At its deadline, a write that is in flight or in doubt fails with `UnknownOutcome`, and any other write with
+`Unavailable` (see `InFlightWrites`). Before renewing the session or switching servers, the engine pauses and drains
+the stream so that the switch leaves no write in doubt.
 """
 
 import enum
@@ -33,78 +29,82 @@ from kvclient.results import PutResult
 
 __all__ = ["BATCH_BYTES_MAX", "QUEUED_CALLS_MAX", "DisconnectReason", "SessionEngine"]
 
-QUEUED_CALLS_MAX: Final = 100_000  # calls that wait to be sent
-BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # gRPC servers refuse messages above 2 MiB or so
+QUEUED_CALLS_MAX: Final = 100_000
+BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # servers reject messages above about 2 MiB
 DEADLINE_RESOLUTION_S: Final = 0.01
 
 _SENT, _DONE, _QUEUED, _RETRY = State.SENT, State.DONE, State.QUEUED, State.RETRY
 
 
 class DisconnectReason(enum.Enum):
-    """Why the present stream had better be left."""
+    """Why the current stream should be closed."""
 
-    STALLED = "the server does not answer"
-    NO_LEADER = "the server refuses for want of a leader"
-    RENEW_SESSION = "the session has expired or was idle for long"
+    STALLED = "the server is not responding"
+    NO_LEADER = "the server has no leader"
+    RENEW_SESSION = "the session has expired or is about to"
 
 
 class SessionEngine:
-    """``silence_s``: how long a server may keep silent with requests before it. ``alone``: it is the only one known.
+    """Tracks the calls of one client across streams and sessions.
 
-    ``endpoint`` is who serves the stream, or did last: for errors' sake.
+    Args:
+        endpoint: The initial server, used in error messages.
+        stall_timeout_s: How long a server with requests in flight may send nothing.
+        single_endpoint: Whether there is no other server to fail over to.
+        rng: Source of backoff jitter.
     """
 
     def __init__(self, *, endpoint: str, stall_timeout_s: float, single_endpoint: bool, rng: Random) -> None:
         self.endpoint = endpoint
         self._window = SendWindow(stall_timeout_s=stall_timeout_s)
         self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
-        self._failure: Failure | None = None  # of the last stream, while none is open
-        self._queue: deque[PendingCall] = deque()  # some may be done: they are passed over when their turn comes
+        self._failure: Failure | None = None  # why the last stream failed; None while one is open
+        self._queue: deque[PendingCall] = deque()  # finished calls are removed lazily
         self._writes = InFlightWrites()
         self._token = b""  # required to resume the session
         self._reads = InFlightReads()
-        self._deadline = math.inf  # not later than any call's
+        self._deadline = math.inf  # lower bound on the deadlines of all calls
         self._results: list[tuple[PendingCall, Any]] = []
         self._errors: list[tuple[PendingCall, KvError]] = []
 
     # Calls
 
     def submit(self, call: PendingCall) -> None:
-        """A call begins. Raises ``ResourceExhausted`` if too many wait already."""
+        """Queue a call, or raise `ResourceExhausted` if the queue is full."""
         if len(self._queue) >= QUEUED_CALLS_MAX:
             raise errors.ResourceExhausted(
-                code=Code.RESOURCE_EXHAUSTED, message=f"{QUEUED_CALLS_MAX} calls wait already", endpoint=self.endpoint
+                code=Code.RESOURCE_EXHAUSTED, message=f"{QUEUED_CALLS_MAX} calls are queued", endpoint=self.endpoint
             )
         self._queue.append(call)
-        if call.deadline < self._deadline:  # noqa: PLR1730  # half the price of min()
+        if call.deadline < self._deadline:  # noqa: PLR1730  # twice as fast as min()
             self._deadline = call.deadline
 
     def abandon(self, call: PendingCall) -> None:
-        """Nobody waits for it any more. If it was not sent, it will not be."""
+        """Cancel a call. If it has not been sent, it never will be."""
         if call.state is _RETRY:
             self._writes.remove(call)
         call.state = _DONE
 
-    # The stream
+    # Stream events
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a stream."""
+        """Whether a stream is open."""
         return self._window.is_open
 
     @property
     def is_idle(self) -> bool:
-        """There is a stream, and nothing before the server."""
+        """Whether a stream is open with no requests in flight."""
         return self._window.is_open and not self._window.requests
 
     @property
     def needs_stream(self) -> bool:
-        """There is something to send, or to wait for."""
+        """Whether any call is waiting to be sent or resent."""
         queues = (self._writes.retries, self._backoff.calls, self._queue)
         return any(call.state is not _DONE for calls in queues for call in calls)
 
     def open_request(self, now: float) -> ClientBatch:
-        """What a new stream begins with."""
+        """Return the first message of a new stream, which opens or resumes the session."""
         if not self._window.is_open and self._writes.is_idle(now):
             self._reset_session("the session was idle")
         batch = ClientBatch()
@@ -114,10 +114,10 @@ class SessionEngine:
         return batch
 
     def on_opened(self, opened: Opened, *, endpoint: str, now: float) -> None:
-        """A stream serves this session; if it is another one than was asked for, the old one is gone."""
+        """Start using a stream. If the server opened a different session, discard the old one."""
         self._window.open(opened, now)
         if opened.session != self._writes.session:
-            self._reset_session("the session is not known any more")
+            self._reset_session("the server no longer knows the session")
             self._writes.session = opened.session
             self._token = opened.token
             self._writes.last_write_at = now
@@ -126,7 +126,7 @@ class SessionEngine:
         self._backoff.reset()
 
     def on_batch(self, batch: ServerBatch, now: float) -> None:
-        """Answers."""
+        """Process a batch of responses."""
         self._window.last_activity_at = now
         for put_batch in zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=False):
             self._on_put_results(*put_batch)
@@ -143,7 +143,7 @@ class SessionEngine:
                 self._on_response(call, read, now)
 
     def on_stream_lost(self, failure: Failure | None, now: float) -> None:
-        """The stream has ended, or none could be had. What was before the server goes out again."""
+        """Requeue the outstanding calls after a stream ended or failed to open."""
         self._failure = failure or self._failure
         self._window.close()
         self._writes.on_stream_lost()
@@ -169,23 +169,23 @@ class SessionEngine:
         self._reset_session(failure.message)
 
     def pause(self, now: float) -> None:
-        """Before a move: sends nothing new, until the stream is drained or time is up; see ``is_drained``."""
+        """Stop sending so that the stream drains before a switch to another server."""
         self._window.pause(now)
 
     def resume(self) -> None:
-        """There will be no move after all."""
+        """Undo `pause`, unless the stream is also draining for a session renewal."""
         if not self._writes.needs_renewal:
             self._window.resume()
 
     def is_drained(self, now: float) -> bool:
-        """Held back long enough: nothing that somebody waits for is before the server, or that took too long."""
+        """Return whether a paused stream has no active call in flight or has exceeded the drain timeout."""
         if self._window.is_drain_finished(now):
             return True
         in_flight = (*self._writes.by_sequence.values(), *self._reads.by_number.values())
         return self._window.is_paused and not any(call.state is _SENT for call in in_flight)
 
     def disconnect_reason(self, now: float) -> DisconnectReason | None:
-        """Whether to leave the stream; if so, end it and say so to ``lost``."""
+        """Return a reason to close the stream, if any. The caller must then close it and call `on_stream_lost`."""
         if not self._window.is_open:
             return None
         if self._writes.needs_renewal:
@@ -199,7 +199,7 @@ class SessionEngine:
     # Outputs
 
     def take_batch(self, now: float) -> ClientBatch | None:
-        """All that waits and has room, in one message; None if that is nothing."""
+        """Return a message with the queued calls that fit the send window, or None if there are none."""
         window, writes = self._window, self._writes
         if now >= self._backoff.retry_at:
             for call in self._backoff.take():
@@ -227,17 +227,17 @@ class SessionEngine:
         return message
 
     def take_results(self) -> list[tuple[PendingCall, Any]]:
-        """Calls that have a result."""
+        """Remove and return the calls that succeeded, with their results."""
         results, self._results = self._results, []
         return results
 
     def take_errors(self) -> list[tuple[PendingCall, KvError]]:
-        """Calls that have an error."""
+        """Remove and return the calls that failed, with their errors."""
         failures, self._errors = self._errors, []
         return failures
 
     def tick(self, now: float) -> None:
-        """Ends the calls whose time is up."""
+        """Fail the calls whose deadline has passed."""
         if now < self._deadline:
             return
         next_deadline = math.inf
@@ -252,12 +252,12 @@ class SessionEngine:
             self._queue = deque(call for call in self._queue if call.state is not _DONE)
 
     def next_deadline(self) -> float:
-        """When something changes without an input; infinity for never."""
+        """Return the time of the next timer event, or infinity if there is none."""
         deadline = min(self._deadline, self._backoff.retry_at, self._window.next_deadline())
         return min(deadline, self._backoff.failover_at) if self._window.is_open else deadline
 
     def fail_all(self, failure: Failure, error: KvError | None = None) -> None:
-        """Ends every call: with ``error``, or what the failure means; a write that may be done, as unknown."""
+        """Fail every call with `error` or `failure`; writes that may have been applied get `UnknownOutcome`."""
         for call in list(self._active_calls()):
             self._fail(call, pending.abort_error(call, failure, error))
         self._window.close()
@@ -269,7 +269,7 @@ class SessionEngine:
     # Sending
 
     def _fill(self, batch: BatchBuilder, source: deque[PendingCall]) -> None:
-        """Moves calls from the front of ``source`` into the batch, up to the first that has no room."""
+        """Move calls from the front of `source` into `batch` until one does not fit."""
         window, writes, reads = self._window, self._writes, self._reads
         by_sequence, next_sequence = writes.by_sequence, writes.next_sequence
         requests, size, requests_max = window.requests, window.size, window.requests_max
@@ -312,21 +312,20 @@ class SessionEngine:
         window.requests, window.size = requests, size
 
     def _renew_if_idle(self, now: float) -> None:
-        """A session that may soon be forgotten is not for another write."""
+        """Avoid sending a write in a session that the server may be about to expire."""
         if self._writes.is_idle(now) and any(not call.is_read and call.state is not _DONE for call in self._queue):
             self._schedule_renewal(now)
 
     def _schedule_renewal(self, now: float) -> None:
-        """It is renewed as soon as the stream is drained."""
         self._writes.needs_renewal = True
         self._window.pause(now)
 
     def _reset_session(self, message: str) -> None:
-        """The session is left for the next; ``text`` says why."""
+        """Discard the session and fail its in-doubt writes with `message`."""
         in_doubt = self._writes.reset_session()
         self._errors += [(call, pending.session_expired_error(message, self.endpoint)) for call in in_doubt]
 
-    # Answers
+    # Responses
 
     def _on_put_results(self, first_sequence: int, first_revision: int, count: int) -> None:
         window, pop, results = self._window, self._writes.by_sequence.pop, self._results
@@ -336,20 +335,20 @@ class SessionEngine:
             if call is None:
                 continue
             state = call.state
-            if state is not _RETRY:  # else the answer is as good, and this stream has no copy
+            if state is not _RETRY:  # a call awaiting retry accepts the result but is not counted in the window
                 requests -= 1
                 size -= call.size
             if state is not _DONE:
-                if call.parse is parse_put:  # with a lease it is no Kind.PUT, and answered like one
+                if call.parse is parse_put:  # not `kind`: a put with a lease is a Kind.WRITE
                     call.state = _DONE
                     results.append((call, PutResult(revision)))
                 else:
-                    self._fail_malformed(call, "a put was answered that was none")
+                    self._fail_malformed(call, "got a put result for a request that is not a put")
         window.requests, window.size = requests, size
         self._backoff.reset()
 
     def _release_window(self, call: PendingCall) -> bool:
-        """An answer to a call that is before the server gives its room back; whether somebody waits for it."""
+        """Remove an in-flight call from the send window and return whether its caller is still waiting."""
         if call.state not in (_SENT, _DONE):
             return False
         self._window.remove(call)
@@ -374,7 +373,7 @@ class SessionEngine:
         self._results.append((call, result))
 
     def _fail_malformed(self, call: PendingCall, message: str) -> None:
-        failure = Failure(Code.INTERNAL, f"unreadable answer: {message}", self.endpoint)
+        failure = Failure(Code.INTERNAL, f"malformed response: {message}", self.endpoint)
         self._fail(call, pending.call_error(failure, maybe_applied=not call.is_read, is_read=call.is_read))
 
     def _on_rejection(self, call: PendingCall, rejection: Error, now: float) -> None:
@@ -382,30 +381,30 @@ class SessionEngine:
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)
         elif failure.code is Code.UNAVAILABLE:
-            call.in_doubt = call.in_doubt or rejection.outcome_unknown  # another copy will tell
+            call.in_doubt = call.in_doubt or rejection.outcome_unknown  # a retry will resolve it
             call.failure = failure
             call.state = _QUEUED if call.is_read else _RETRY
             self._backoff.add(call, now)
         elif rejection.outcome_unknown and not call.is_read:
             self._fail(call, pending.call_error(failure, maybe_applied=True, is_read=False))
         else:
-            # These verdicts hold for every copy of the request.
+            # These rejections also apply to every earlier attempt of the request.
             is_final = failure.code is Code.INVALID_ARGUMENT or failure.message.startswith(TOO_EXPENSIVE)
             maybe_applied = call.in_doubt and not is_final
             self._fail(call, pending.call_error(failure, maybe_applied=maybe_applied, is_read=call.is_read))
 
     def _on_session_expired(self, call: PendingCall, message: str, now: float) -> None:
-        """This copy was not applied: without another one it may go into the next session."""
+        """Keep the write for the next session, unless an earlier attempt may have been applied."""
         self._schedule_renewal(now)
         if call.in_doubt:
             self._fail(call, pending.session_expired_error(message, self.endpoint))
         else:
-            call.state = _RETRY  # until the renewal
+            call.state = _RETRY  # resent after the renewal
 
-    # Ends
+    # Completion
 
     def _active_calls(self) -> Iterable[PendingCall]:
-        """All calls that somebody waits for, each once."""
+        """Yield each unfinished call once."""
         rejected_reads = [call for call in self._backoff.calls if call.is_read]
         for calls in (self._writes.by_sequence.values(), self._reads.by_number.values(), rejected_reads, self._queue):
             for call in list(calls):
@@ -413,7 +412,7 @@ class SessionEngine:
                     yield call
 
     def _fail(self, call: PendingCall, error: KvError, *, in_flight: bool = False) -> None:
-        """``sent``: the server has it still, and its room is taken."""
+        """Fail a call. An `in_flight` call stays in the send window until the server responds."""
         if not in_flight:
             self._finish(call)
         call.state = _DONE

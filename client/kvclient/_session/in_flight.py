@@ -1,32 +1,6 @@
-"""The server's window on one stream: what is before it, in number and bytes, and how much of either it takes.
+"""Bookkeeping for `SessionEngine`: the send window, outstanding reads and writes, and retry backoff.
 
-An answer gives its request's room back, also where nobody waits for it any more; the end of the stream gives back all.
-A server that keeps silent with requests before it is one to leave; one with nothing before it has nothing to say.
-While the window is held nothing new goes out, so that what is before the server drains: before a renewal of the
-session or a move to another server, lest copies are doubted for it. That does not last: see ``is_held_long_enough``.
-
-The reads that are before the server, by their numbers. A number is never used twice.
-
-The numbered writes of a session, and what a lost stream or the end of the session makes of them.
-
-A write gets its sequence when it is first sent, and keeps it as long as the session lasts: every copy carries it, so
-that the write is applied once (L12) whatever became of the copies before.
-
-**What is certain.** A write that is on the stream, or was on one that was lost (``doubted``), may be applied at any
-moment; every other write is not and will not be. A refusal speaks of the copy that was sent on this stream. So a
-refused write of which no other copy exists was certainly not done: it may go out again, or into the next session where
-its own has expired. Close to its deadline it is kept back instead, for a copy whose answer comes too late would turn
-that certainty into doubt. Of a doubted one another copy is sent until its deadline: the answer tells.
-
-**The floor.** ``unanswered_from`` tells the servers which answers need not be kept. A call that nobody waits for any
-more counts as answered there, yet it is here, and has its room in the window, until the server has answered it.
-
-**The next session** begins with those writes of the last that were certainly not done, numbered anew in their order.
-Of the doubted ones nobody can tell any more.
-
-Calls that the server refused for the moment: when they are sent again, and when it is enough.
-
-They go out together after one pause, which doubles with each round and begins anew once something succeeds.
+For speed, the engine updates the public counters of these classes directly in its per-batch loops.
 """
 
 import math
@@ -52,15 +26,18 @@ __all__ = [
     "SendWindow",
 ]
 
-REQUESTS_MAX: Final = 4096  # never more between the lowest unanswered sequence and the newest, whatever the server says
-DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # where the server says nothing
+REQUESTS_MAX: Final = 4096  # caps the server's window, and thus the span of unacknowledged sequence numbers
+DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
 DRAIN_TIMEOUT_S: Final = 0.5
 
 
 class SendWindow:
-    """``silence_s``: how long a server may keep silent with requests before it.
+    """Flow control for one stream: the number and total size of the requests in flight.
 
-    Whoever sends and receives many keeps ``requests`` and ``size``, what is before the server, and ``quiet_since``.
+    A request counts until its response arrives or the stream ends, even if the call was abandoned.
+
+    Args:
+        stall_timeout_s: How long a server with requests in flight may send nothing.
     """
 
     __slots__ = (
@@ -85,49 +62,49 @@ class SendWindow:
         self.last_activity_at = 0.0
 
     def open(self, opened: Opened, now: float) -> None:
-        """A stream serves."""
-        assert not self.is_open, "one stream at a time"
-        assert not self.requests, "nothing was sent on it"
+        """Adopt the limits that the server announced for a new stream."""
+        assert not self.is_open, "a stream is already open"
+        assert not self.requests, "requests are in flight without a stream"
         self.is_open = True
         self.requests_max = min(opened.requests_max or REQUESTS_MAX, REQUESTS_MAX)
         self.bytes_max = opened.bytes_max or DEFAULT_WINDOW_BYTES
         self.last_activity_at = now
 
     def close(self) -> None:
-        """The stream is over, and nothing is before a server."""
+        """Reset the window after the stream has ended."""
         self.is_open = False
         self.requests = self.size = 0
         self._drain_deadline = math.inf
 
     def remove(self, call: PendingCall) -> None:
-        """A call that was before the server is answered."""
+        """Stop counting a call whose response has arrived."""
         self.requests -= 1
         self.size -= call.size
 
     def pause(self, now: float) -> None:
-        """Nothing new goes out from now on."""
+        """Block new requests and start the drain timeout, unless already paused."""
         if self._drain_deadline == math.inf:
             self._drain_deadline = now + DRAIN_TIMEOUT_S
 
     def resume(self) -> None:
-        """It does again."""
+        """Allow new requests again."""
         self._drain_deadline = math.inf
 
     @property
     def is_paused(self) -> bool:
-        """Whether nothing new goes out."""
+        """Whether new requests are blocked."""
         return self._drain_deadline < math.inf
 
     def is_drain_finished(self, now: float) -> bool:
-        """It is held, and the server has answered everything, or takes too long."""
+        """Return whether the window is paused and is either empty or past the drain timeout."""
         return self.is_paused and (not self.requests or now >= self._drain_deadline)
 
     def is_stalled(self, now: float) -> bool:
-        """The server keeps silent for too long."""
+        """Return whether requests are in flight and the stall timeout has passed."""
         return self.requests > 0 and now >= self.last_activity_at + self._stall_timeout_s
 
     def next_deadline(self) -> float:
-        """When the two above change without an input; infinity for never."""
+        """Return the earlier of the stall and drain deadlines, or infinity if neither applies."""
         if not self.is_open:
             return math.inf
         stall_at = self.last_activity_at + self._stall_timeout_s if self.requests else math.inf
@@ -135,7 +112,7 @@ class SendWindow:
 
 
 class InFlightReads:
-    """``by_number`` may contain some that are done. Whoever sends many keeps ``next_number``."""
+    """Reads awaiting a response, including abandoned ones, by request number. Numbers are never reused."""
 
     __slots__ = ("by_number", "next_number")
 
@@ -144,7 +121,7 @@ class InFlightReads:
         self.next_number = 1
 
     def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
-        """Answers to gets, in columns: gives their room back, and adds those that somebody waits for to ``done``."""
+        """Remove completed gets from `window` and append those not abandoned to `results`."""
         reads = self.by_number
         numbers, values, versions, leases = response.numbers, response.values, response.versions, response.leases
         columns = (numbers, values, response.create_revisions, response.mod_revisions, versions, leases)
@@ -166,7 +143,7 @@ class InFlightReads:
         window.requests, window.size = requests, size
 
     def on_stream_lost(self) -> list[PendingCall]:
-        """Those that somebody waits for: they are asked anew, under other numbers."""
+        """Clear the table and return the reads to resend."""
         calls = [call for call in self.by_number.values() if call.state is not State.DONE]
         self.by_number.clear()
         return calls
@@ -179,10 +156,20 @@ WRITE_RETRY_MARGIN_S: Final = (
 
 
 class InFlightWrites:
-    """``session`` is 0 until a server has opened one.
+    """The unacknowledged writes of a session.
 
-    ``by_sequence`` is in the order of the sequences; a write there that is done is still before the server. ``again``
-    are those to send once more, and may contain some that are done. Whoever sends many keeps ``next_sequence``.
+    A write gets its sequence number when first sent and keeps it for the whole session, so the server applies it at
+    most once (the Exactly once invariant).
+
+    A write that is in flight, or in doubt because its stream was lost, may be applied at any moment; no other write
+    can be. A rejection covers only the attempt on the current stream. A rejected write that is not in doubt was
+    therefore not applied, and may be retried even in a new session. An in-doubt write is retried in its own session
+    until a response reveals the outcome or its deadline passes.
+
+    Attributes:
+        session: The session id, or 0 until a server has opened one.
+        by_sequence: The writes in sequence order, including abandoned ones that are still in flight.
+        retries: The writes to resend. Finished ones are removed lazily.
     """
 
     __slots__ = ("by_sequence", "last_write_at", "needs_renewal", "next_sequence", "retries", "session")
@@ -192,31 +179,31 @@ class InFlightWrites:
         self.by_sequence: dict[int, PendingCall] = {}
         self.retries: deque[PendingCall] = deque()
         self.next_sequence = 1
-        self.last_write_at = 0.0  # when the servers heard of it last
+        self.last_write_at = 0.0
         self.needs_renewal = False  # the session has expired, or is about to
 
     def first_unacknowledged(self) -> int:
-        """The lowest sequence whose answer somebody waits for; the next one, if there is none."""
+        """Return the lowest sequence number still awaited. Servers may discard cached responses below it."""
         for sequence, call in self.by_sequence.items():
             if call.state is not State.DONE:
                 return sequence
         return self.next_sequence
 
     def is_idle(self, now: float) -> bool:
-        """Servers may be about to forget a session that has nothing to remember."""
+        """Return whether the session has been unused for so long that servers may soon expire it."""
         return now >= self.last_write_at + IDLE_MAX_S and not self.by_sequence
 
     def remove(self, call: PendingCall) -> None:
-        """It is answered, or ends where no server has it."""
+        """Remove a finished write that is no longer in flight."""
         self.by_sequence.pop(call.number, None)
 
     def clear(self) -> None:
-        """Forgets all."""
+        """Remove all writes."""
         self.by_sequence.clear()
         self.retries.clear()
 
     def on_stream_lost(self) -> None:
-        """All that somebody waits for goes out again; what was on the stream is doubted."""
+        """Mark in-flight writes as in doubt and queue all unfinished writes for retry."""
         self.by_sequence = {number: call for number, call in self.by_sequence.items() if call.state is not State.DONE}
         for call in self.by_sequence.values():
             if call.state is State.SENT:
@@ -225,20 +212,20 @@ class InFlightWrites:
         self.retries = deque(self.by_sequence.values())
 
     def drop_late_retries(self, now: float) -> None:
-        """Those that are certainly not done, and had better end like that: they wait for their deadline here."""
+        """Stop retrying unapplied writes near their deadline, so that they fail with a known outcome."""
         if self.retries:
             min_deadline = now + WRITE_RETRY_MARGIN_S
             self.retries = deque(call for call in self.retries if call.in_doubt or call.deadline >= min_deadline)
 
     def reset_session(self) -> list[PendingCall]:
-        """Without a stream: leaves the session for the next. Returns the doubted writes: they end here."""
+        """Renumber the unapplied writes for a new session, and return the in-doubt ones, which must fail."""
         calls = [call for call in self.by_sequence.values() if call.state is not State.DONE]
         in_doubt = [call for call in calls if call.in_doubt]
         unapplied = [call for call in calls if not call.in_doubt]
         for call in in_doubt:
             call.state = State.DONE
         for number, call in enumerate(unapplied, start=1):
-            assert call.state is State.RETRY, f"on no stream: {call.state}"
+            assert call.state is State.RETRY, f"session reset with a write in state {call.state}"
             call.number = number
         self.by_sequence = {call.number: call for call in unapplied}
         self.retries = deque(unapplied)
@@ -253,18 +240,23 @@ REJECTION_BACKOFF_MAX_S: Final = 0.25
 
 
 class BackoffQueue:
-    """``alone``: there is no other server to go to, and patience does not end."""
+    """Calls rejected as UNAVAILABLE, which are retried together after an exponential backoff.
+
+    Args:
+        single_endpoint: Whether there is no other server to fail over to if rejections continue.
+        rng: Source of backoff jitter.
+    """
 
     def __init__(self, *, single_endpoint: bool, rng: Random) -> None:
         self._failover_after_s = math.inf if single_endpoint else FAILOVER_AFTER_S
         self._rng = rng
         self._rounds = 0
         self.calls: list[PendingCall] = []
-        self.retry_at = math.inf  # when they go out
-        self.failover_at = math.inf  # when the server is left
+        self.retry_at = math.inf
+        self.failover_at = math.inf
 
     def add(self, call: PendingCall, now: float) -> None:
-        """One more."""
+        """Queue a rejected call, starting the retry and failover timers if necessary."""
         if self.failover_at == math.inf and not self._rounds:
             self.failover_at = now + self._failover_after_s
         if not self.calls:
@@ -274,12 +266,12 @@ class BackoffQueue:
         self.calls.append(call)
 
     def reset(self) -> None:
-        """The server takes requests."""
+        """Reset the backoff and the failover timer after a successful response."""
         self.failover_at = math.inf
         self._rounds = 0
 
     def take(self) -> list[PendingCall]:
-        """Those that somebody still waits for; they are refused no more."""
+        """Empty the queue and return its unfinished calls."""
         calls, self.calls = self.calls, []
         self.retry_at = math.inf
         return [call for call in calls if call.state is not State.DONE]

@@ -1,17 +1,7 @@
-"""One call on its way through a session, and what the messages of the stream mean for it.
+"""A call on the session stream: its state, its encoding in a batch, and the errors that it can end with.
 
-A put and a get of one key, the commonest calls by far, are kept as their bytes and written straight into a batch.
-Everything else brings its ``Call``.
-
-``handle`` is whoever waits: anything with ``done``, ``set_result`` and ``set_exception``, as a future has them. It must
-be there before the call goes on its way.
-
-A message to the server in the making.
-
-Plain puts whose sequences follow each other share an entry, in columns, and so do gets: that costs a fraction, here, on
-the wire and on every node.
-
-What a call is told where it ends without a result: the truth about whether it may have been done.
+Plain puts and single-key gets are the hot path. They are stored as bytes and encoded in columns, without a protobuf
+message per call. Every other request carries a `Call`.
 """
 
 import enum
@@ -47,12 +37,12 @@ __all__ = [
     "too_large_error",
 ]
 
-OVERHEAD_BYTES: Final = 64  # of a request in a batch: numbers, tags and lengths, generously
-REQUEST_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES  # fits into a batch; a larger one goes by itself
+OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
+REQUEST_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES  # larger requests are sent as unary RPCs
 
 
 class Kind(enum.Enum):
-    """What is asked, as the engine tells it apart."""
+    """The type of request, which determines its encoding."""
 
     PUT = "put"
     GET = "get"
@@ -61,7 +51,7 @@ class Kind(enum.Enum):
 
 
 class State(enum.Enum):
-    """Where the call is."""
+    """The lifecycle state of a call."""
 
     QUEUED = "waiting"  # a write without a sequence, or a read
     SENT = "sent"  # on the stream that is open now
@@ -70,9 +60,13 @@ class State(enum.Enum):
 
 
 class PendingCall:
-    """``doubted``: a copy was sent on a stream that was lost. ``failure``: the last refusal that was not the end.
+    """A call submitted to the session engine.
 
-    ``number`` is a write's sequence or a read's number; 0 before the first sending.
+    Attributes:
+        future: Receives the outcome through `set_result` or `set_exception`. Must be set before submission.
+        number: A write's sequence number or a read's request number; 0 until first sent.
+        in_doubt: Whether an earlier attempt may have been applied.
+        failure: The latest retryable rejection.
     """
 
     __slots__ = (
@@ -119,28 +113,28 @@ class PendingCall:
 
     @classmethod
     def put(cls, key: bytes, value: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
-        """A plain put."""
+        """Create a put without a lease."""
         return cls(Kind.PUT, key, value, None, parse_put, size=len(key) + len(value), deadline=deadline, future=future)
 
     @classmethod
     def get(cls, key: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
-        """A linearizable read of one key, now."""
+        """Create a linearizable read of one key at the latest revision."""
         return cls(Kind.GET, key, b"", None, parse_get, size=len(key), deadline=deadline, future=future)
 
     @classmethod
     def from_call(cls, call: Call[Any], *, deadline: float, future: Any = None) -> "PendingCall":
-        """Any other call that a session carries: delete, txn, range."""
+        """Wrap a Range, Put, DeleteRange or Txn call."""
         kind = Kind.READ if call.is_read else Kind.WRITE
         size = call.request.ByteSize()
         return cls(kind, b"", b"", call, call.parse, size=size, deadline=deadline, future=future)
 
     @property
     def request(self) -> Message | None:
-        """What is asked; None for those kept as bytes."""
+        """The request message, or None for a plain put or get."""
         return None if self.call is None else self.call.request
 
     def to_unary(self) -> Call[Any]:
-        """The same, to travel by itself."""
+        """Return the equivalent unary call."""
         if self.call is not None:
             return self.call
         if self.kind is Kind.GET:
@@ -149,12 +143,11 @@ class PendingCall:
 
 
 def can_pipeline(call: Call[Any], *, is_open: bool) -> bool:
-    """Whether a stream is for this call. One that needs no leader does not wait for a session: that would need one."""
+    """Return whether `call` may use the stream. Serializable reads never open one, because that needs a leader."""
     return (is_open or call.needs_leader) and call.request.ByteSize() <= REQUEST_BYTES_MAX
 
 
 def _encode_write(call: PendingCall, entry: Entry) -> None:
-    """A write's request into its place in a batch."""
     match call.request:
         case None:
             put = entry.put
@@ -167,25 +160,24 @@ def _encode_write(call: PendingCall, entry: Entry) -> None:
         case PutRequest() as request:
             entry.put.CopyFrom(request)
         case request:
-            raise AssertionError(f"no write: {request}")
+            raise AssertionError(f"not a write request: {request}")
 
 
 def _encode_read(call: PendingCall, read: Read) -> None:
-    """A read's request into its place in a batch."""
     match call.request:
         case RangeRequest() as request:
             read.range.CopyFrom(request)
         case TxnRequest() as request:
             read.txn.CopyFrom(request)
         case request:
-            raise AssertionError(f"no read: {request}")
+            raise AssertionError(f"not a read request: {request}")
 
 
 def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, kind: str | None) -> Any:
-    """The result in an answer whose set field is ``kind``; raises ValueError if it answers something else."""
+    """Parse a response whose oneof field is `kind`, raising ValueError if it does not match the request."""
     expected = _response_field(call)
     if kind != expected:
-        raise ValueError(f"a {expected} was answered with a {kind}")
+        raise ValueError(f"expected a {expected} response, got {kind}")
     return call.parse(getattr(response, expected))
 
 
@@ -205,11 +197,11 @@ def _response_field(call: PendingCall) -> str:
             return "range"
 
 
-PUT_BATCH_MAX: Final = 512  # servers take no longer ones
+PUT_BATCH_MAX: Final = 512  # the server's limit
 
 
 class BatchBuilder:
-    """Calls go in in the order of their numbers; ``message`` is whole after ``end``."""
+    """Builds a `ClientBatch` from calls added in order. `message` is complete after `finish`."""
 
     __slots__ = (
         "_get_keys",
@@ -225,14 +217,14 @@ class BatchBuilder:
     def __init__(self, session: int) -> None:
         self.message = ClientBatch()
         self._session = session
-        self._put_start = self._put_end = 0  # of the run of puts that is not in the message yet
+        self._put_start = self._put_end = 0  # sequence range of the buffered puts
         self._put_keys: list[bytes] = []
         self._put_values: list[bytes] = []
-        self._get_numbers: list[int] = []  # of the gets that are not in the message yet
+        self._get_numbers: list[int] = []
         self._get_keys: list[bytes] = []
 
     def add_put(self, call: PendingCall) -> None:
-        """A plain put."""
+        """Add a plain put. Puts with consecutive sequence numbers share one entry."""
         number = call.number
         if number != self._put_end or number - self._put_start >= PUT_BATCH_MAX:
             self._flush_puts()
@@ -242,7 +234,7 @@ class BatchBuilder:
         self._put_end = number + 1
 
     def add_write(self, call: PendingCall) -> None:
-        """Any other write."""
+        """Add a write other than a plain put."""
         self._flush_puts()
         entry = self.message.entries.add()
         entry.session = self._session
@@ -250,18 +242,18 @@ class BatchBuilder:
         _encode_write(call, entry)
 
     def add_get(self, call: PendingCall) -> None:
-        """A linearizable read of one key."""
+        """Add a linearizable single-key get."""
         self._get_numbers.append(call.number)
         self._get_keys.append(call.key)
 
     def add_read(self, call: PendingCall) -> None:
-        """Any other read."""
+        """Add a read other than a plain get."""
         read = self.message.reads.add()
         read.number = call.number
         _encode_read(call, read)
 
     def finish(self) -> None:
-        """Nothing more comes."""
+        """Flush the buffered puts and gets into `message`."""
         self._flush_puts()
         if self._get_numbers:
             gets = self.message.gets
@@ -283,7 +275,7 @@ class BatchBuilder:
 
 
 def call_error(failure: Failure, *, maybe_applied: bool, is_read: bool) -> KvError:
-    """A write that may be done is an ``UnknownOutcome``; any other error of a write means that it was not done."""
+    """Map a failure to an exception whose type shows whether a write may have been applied."""
     if maybe_applied:
         return errors.UnknownOutcome(code=failure.code, message=failure.message, endpoint=failure.endpoint)
     mapped_error = to_error(failure)
@@ -293,33 +285,33 @@ def call_error(failure: Failure, *, maybe_applied: bool, is_read: bool) -> KvErr
 
 
 def may_be_applied(call: PendingCall) -> bool:
-    """A write that is on a stream, or was on one that was lost."""
+    """Return whether `call` is a write that is in flight or in doubt."""
     return not call.is_read and (call.in_doubt or call.state is State.SENT)
 
 
 def timeout_error(call: PendingCall, *, stream_failure: Failure | None, endpoint: str) -> KvError:
-    """Its time is up. ``stream`` is what became of the last one, if there is none now."""
-    timeout = Failure(Code.DEADLINE_EXCEEDED, "not answered in time", endpoint)
+    """Return the error for a call past its deadline. `stream_failure` is set if no stream is open."""
+    timeout = Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
     if call.state is State.SENT or may_be_applied(call):
         return call_error(timeout, maybe_applied=not call.is_read, is_read=call.is_read)
-    unsent = timeout if call.is_read else Failure(Code.UNAVAILABLE, "not sent in time", endpoint)
+    unsent = timeout if call.is_read else Failure(Code.UNAVAILABLE, "timed out before sending", endpoint)
     return call_error(call.failure or stream_failure or unsent, maybe_applied=False, is_read=call.is_read)
 
 
 def abort_error(call: PendingCall, failure: Failure, override: KvError | None) -> KvError:
-    """All calls end with this failure; with ``instead`` where nothing is in doubt."""
+    """Return the error for a call at shutdown. `override` is used unless the call may have been applied."""
     in_doubt = may_be_applied(call)
     return override if override and not in_doubt else call_error(failure, maybe_applied=in_doubt, is_read=call.is_read)
 
 
 def session_expired_error(message: str, endpoint: str) -> KvError:
-    """More than one copy was sent, and nobody can tell what became of the first."""
+    """Return the error for an in-doubt write whose session no longer exists."""
     return errors.SessionExpired(code=Code.NOT_FOUND, message=message, endpoint=endpoint)
 
 
 def too_large_error(call: PendingCall, *, endpoint: str, bytes_max: int) -> KvError:
-    """It does not fit into the server's window, even alone. That of another server may have taken it before."""
-    message = f"a request of {call.size} bytes: the server takes {bytes_max} at a time"
+    """Return the error for a call larger than the whole send window. A previous server may have accepted it."""
+    message = f"request of {call.size} bytes exceeds the server's window of {bytes_max} bytes"
     if may_be_applied(call):
         return errors.UnknownOutcome(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)
     return errors.ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)

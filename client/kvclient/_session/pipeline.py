@@ -1,19 +1,11 @@
-"""Whom to connect to next, and when. No I/O: time is an argument, chance an injected ``Random``.
+"""The asyncio driver that connects a `SessionEngine` to gRPC streams.
 
-A client goes round its endpoints, at first without a pause; after each full round the pauses double, jittered, lest
-clients that lost a server together come back together. A connected client is told who leads and goes there, to save
-each request a hop, by the address that the leader gives to clients. That address may not work from here (another
-network, a container's own name) or may lead somewhere else: whatever did not lead to the leader is not tried again for
-a while, and the client stays where it is served.
+The writer task runs after the other tasks of the current loop iteration, so their calls share a batch; more calls
+accumulate while a batch is being written. Calls have no task or timer of their own: one timer tracks the earliest
+deadline.
 
-The asyncio half of a session: one stream of grpc.aio at a time, or two while a client moves to the leader.
-
-Everything here runs on one event loop. Calls are submitted and wait for the turn to end: the writer's task wakes after
-all tasks that were ready with the submitter, so that their calls share a batch. While a batch is being written more
-calls gather for the next. No call has a task or a timer of its own: one timer serves the earliest deadline.
-
-A client connects when there is something to send, and stays. It moves to the leader by opening a stream there beside
-the old one, and leaves that only once it is drained; where the leader cannot be reached it stays.
+The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first and then
+closes it. If the leader is unreachable, it keeps the current stream.
 """
 
 import asyncio
@@ -44,13 +36,18 @@ __all__ = [
     "StreamUnsupported",
 ]
 
-BAD_HINT_TTL_S: Final = 30.0  # for how long an address that did not lead to the leader is left alone
-BAD_HINT_ENDPOINT_TTL_S: Final = 2.0  # the same for an endpoint, whose node may only just have gone
+BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address that did not work
+BAD_HINT_ENDPOINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
 BAD_HINTS_MAX: Final = 64
 
 
 class EndpointSelector:
-    """``endpoint`` is where the next stream goes, unless somebody moves it."""
+    """Chooses the endpoint for the next stream, starting at index `first`.
+
+    Endpoints are tried round-robin, with exponential backoff once all have failed. Servers also send the leader's
+    advertised address as a hint, because connecting there saves a hop. That address may be unreachable from the
+    client's network or belong to another node, so a hint that did not work is ignored for a while.
+    """
 
     def __init__(self, endpoints: Sequence[str], *, first: int, rng: Random) -> None:
         self._endpoints = endpoints
@@ -61,7 +58,7 @@ class EndpointSelector:
 
     @property
     def endpoint(self) -> str:
-        """Whom to connect to."""
+        """The endpoint to connect to next."""
         return self._endpoints[self._index]
 
     @property
@@ -70,13 +67,13 @@ class EndpointSelector:
         return self._index
 
     def on_connected(self, endpoint: str) -> None:
-        """A stream is served there."""
+        """Prefer `endpoint` and reset the backoff."""
         self._failures = 0
         if endpoint in self._endpoints:
             self._index = self._endpoints.index(endpoint)
 
     def on_failure(self, endpoint: str) -> float:
-        """A stream to it was lost, or none could be had; returns how long to wait before the next one."""
+        """Advance past a failed endpoint and return the seconds to wait before reconnecting."""
         self._failures += 1
         if endpoint == self.endpoint:
             self._index = (self._index + 1) % len(self._endpoints)
@@ -86,7 +83,7 @@ class EndpointSelector:
         return self._rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(rounds - 1, 10))
 
     def leader_address(self, urls: Iterable[str], *, connected: str, now: float) -> str | None:
-        """Where the leader's clients connect, if it is worth trying from here."""
+        """Return a usable address among the leader's `urls`, preferring configured endpoints, or None."""
         addresses = [address for url in urls if (address := _parse_address(url)) is not None]
         known = [address for address in addresses if address in self._endpoints]
         for address in known or addresses:
@@ -95,7 +92,7 @@ class EndpointSelector:
         return None
 
     def mark_bad_hint(self, endpoint: str, now: float) -> None:
-        """It was said to be the leader's, and cannot be reached or belongs to another node."""
+        """Temporarily ignore a leader address that was unreachable or belonged to another node."""
         if len(self._bad_hints) >= BAD_HINTS_MAX:
             self._bad_hints.clear()
         self._bad_hints[endpoint] = now + (BAD_HINT_ENDPOINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)
@@ -118,11 +115,16 @@ _Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
 class StreamUnsupported(KvError):
-    """The servers know no sessions: the call was not sent, and has to travel alone. Never leaves the clients."""
+    """Internal signal that the server has no session API: the call was not sent and must use a unary RPC."""
 
 
 class Pipeline:
-    """``channel`` gives the connection to an endpoint, for as long as the client is open."""
+    """Sends a client's calls over the session stream, reconnecting as needed. Bound to one event loop.
+
+    Args:
+        context: The client's settings.
+        channel: Returns the gRPC channel to an endpoint.
+    """
 
     def __init__(self, context: ClientContext, channel: "Callable[[str], grpc.aio.Channel]") -> None:
         self.loop = asyncio.get_running_loop()
@@ -135,8 +137,8 @@ class Pipeline:
             single_endpoint=len(context.endpoints) == 1,
             rng=context.rng,
         )
-        self._stream: _Stream | None = None  # that serves, or is the first to be opened
-        self._leader_stream: _Stream | None = None  # to the leader
+        self._stream: _Stream | None = None  # active, or still opening
+        self._leader_stream: _Stream | None = None  # replaces `_stream` once that has drained
         self._reconnect: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
@@ -153,7 +155,7 @@ class Pipeline:
     # Calls
 
     def submit(self, call: PendingCall) -> None:
-        """A call begins; its handle gets a result or a ``KvError``. Raises ``ResourceExhausted``."""
+        """Queue a call whose future will receive the outcome, or raise `ResourceExhausted` if the queue is full."""
         self._engine.submit(call)
         if call.deadline < self._timer_at:
             self._set_timer(call.deadline)
@@ -164,11 +166,11 @@ class Pipeline:
             stream.wake()
 
     def abandon(self, call: PendingCall) -> None:
-        """Nobody waits for it any more."""
+        """Cancel a call. If it has not been sent, it never will be."""
         self._engine.abandon(call)
 
     async def close(self) -> None:
-        """Ends the streams, and every call with an error."""
+        """Close the streams and fail all pending calls."""
         if self._stream is not None and self._engine.is_idle:
             await self._stream.finish()
         self._shut_down(closed_failure(self._engine.endpoint), None)
@@ -187,10 +189,10 @@ class Pipeline:
         self._stream = self._leader_stream = self._timer = self._reconnect = None
         self._resolve_futures()
 
-    # What the streams report
+    # Stream events
 
     def on_opened(self, stream: "_Stream", batch: ServerBatch) -> None:
-        """Its first batch has come."""
+        """Handle the first message of a stream."""
         if stream is self._leader_stream:
             if not (batch.HasField("leader") and batch.leader.is_this_node):
                 self._abort_switch(stream)
@@ -203,7 +205,7 @@ class Pipeline:
         self._advance()
 
     def on_batch(self, stream: "_Stream", batch: ServerBatch) -> None:
-        """Another batch has come."""
+        """Handle a batch of responses and any leader hint in it."""
         if stream is not self._stream:
             return
         self._engine.on_batch(batch, self.loop.time())
@@ -212,7 +214,7 @@ class Pipeline:
         self._advance()
 
     def on_failure(self, stream: "_Stream", failure: Failure) -> None:
-        """It is over, not by our wish."""
+        """Handle the unexpected end of a stream."""
         if stream is self._leader_stream:
             self._abort_switch(stream)
         elif stream is self._stream:
@@ -240,7 +242,7 @@ class Pipeline:
         self._advance()
 
     def next_batch(self, stream: "_Stream") -> bytes | None:
-        """What it shall write, if it serves."""
+        """Return the next message for `stream` to write, or None if there is none."""
         if stream is not self._stream:
             return None
         batch = self._engine.take_batch(self.loop.time())
@@ -251,7 +253,7 @@ class Pipeline:
             self._set_timer(deadline)
         return batch.SerializeToString()
 
-    # Connecting, moving, leaving
+    # Connecting and failover
 
     def _connect(self) -> None:
         if self._stream is None and self._reconnect is None:
@@ -289,22 +291,22 @@ class Pipeline:
         self._advance()
 
     def _drop_leader_stream(self) -> None:
-        """Its session may be forgotten by now, and the hint is old."""
+        """Cancel a switch to the leader, because its session and the leader hint may be stale."""
         if self._leader_stream is not None:
             self._drop(self._leader_stream)
             self._leader_stream = None
 
     def _switch_to(self, stream: "_Stream") -> None:
         old, self._leader_stream = self._stream, None
-        assert old is not None, "from a stream"
-        assert stream.first_batch is not None, "to an open one"
+        assert old is not None, "no stream to switch from"
+        assert stream.first_batch is not None, "the new stream is not open"
         self._drop(old)
         self._engine.on_stream_lost(None, self.loop.time())
         self._activate(stream, stream.first_batch)
 
     def _fail_over(self, failure: Failure) -> None:
         stream, self._stream = self._stream, None
-        assert stream is not None, "it was there"
+        assert stream is not None, "no stream to fail over from"
         self._drop(stream)
         backoff_s = self._selector.on_failure(stream.endpoint)
         self._engine.on_stream_lost(failure, self.loop.time())
@@ -322,16 +324,16 @@ class Pipeline:
             self._closing_tasks.add(task)
             task.add_done_callback(self._closing_tasks.discard)
 
-    # After every input
+    # Engine outputs
 
     def _advance(self) -> None:
-        """Hands out what is done, and does what the engine wants done."""
+        """Act on the engine's state after an event: switch streams, resolve futures and rearm the timer."""
         engine, now = self._engine, self.loop.time()
         match engine.disconnect_reason(now):
             case None:
                 pass
             case DisconnectReason.RENEW_SESSION:
-                assert self._stream is not None, "the engine is open"
+                assert self._stream is not None, "the engine is open without a stream"
                 self._drop(self._stream)
                 self._stream = None
                 self._drop_leader_stream()
@@ -374,7 +376,7 @@ class Pipeline:
 
 
 class _Stream:
-    """One stream: a task that opens it and reads, and one that writes. Reports to its pipeline until it is stopped."""
+    """One session RPC with a reader task and a writer task. Reports events to the pipeline until stopped."""
 
     def __init__(
         self,
@@ -388,7 +390,7 @@ class _Stream:
         self._open_timeout_s = open_timeout_s
         self.endpoint = endpoint
         self.first_batch: ServerBatch | None = None
-        self.wakeup: asyncio.Future[None] | None = None  # the writer waits on it
+        self.wakeup: asyncio.Future[None] | None = None  # set while the writer is idle
         self._pipeline = pipeline
         self._channel = channel
         self._stopped = False
@@ -397,22 +399,18 @@ class _Stream:
         self._reader = asyncio.create_task(self._run(open_request.SerializeToString()))
 
     def wake(self) -> None:
-        """There may be something to write."""
         wakeup, self.wakeup = self.wakeup, None
         if wakeup is not None and not wakeup.done():
             wakeup.set_result(None)
 
     def start_writing(self) -> None:
-        """It serves from now on."""
         call = self._call
-        assert call is not None, "it is open"
-        assert self._writer is None, "only once"
+        assert call is not None, "the stream is not open"
+        assert self._writer is None, "the writer is already running"
         self._writer = asyncio.create_task(self._write(call))
 
     async def finish(self) -> None:
-        """Ends in peace, with nothing under way. What is cancelled instead may leave events of gRPC for later, which
-        find the loop closed.
-        """
+        """Close an idle stream gracefully. Cancelling it could leave gRPC events that fire after the loop closes."""
         self._stopped = True
         if self._writer is not None:
             self._writer.cancel()
@@ -422,7 +420,7 @@ class _Stream:
             await asyncio.wait([self._reader], timeout=FINISH_TIMEOUT_S)
 
     def stop(self) -> "asyncio.Task[None]":
-        """No more reports; returns the task that ends soon."""
+        """Cancel the RPC and return the reader task, which will finish shortly."""
         self._stopped = True
         for task in (self._writer, self._reader):
             if task is not None and task is not asyncio.current_task():
@@ -439,12 +437,12 @@ class _Stream:
                 return
             raise
         except TimeoutError:
-            failure = Failure(Code.UNAVAILABLE, "no session was opened in time", self.endpoint)
+            failure = Failure(Code.UNAVAILABLE, "timed out opening a session", self.endpoint)
         except grpc.RpcError as error:
             failure = to_failure(error, endpoint=self.endpoint)
         except DecodeError as error:
-            failure = Failure(Code.INTERNAL, f"unreadable answer: {error}", self.endpoint)
-        except KeyError as status:  # how grpc.aio takes a status that it has no name for
+            failure = Failure(Code.INTERNAL, f"malformed response: {error}", self.endpoint)
+        except KeyError as status:  # grpc.aio raises this for an unknown status code
             failure = Failure(Code.UNKNOWN, f"status {status}", self.endpoint)
         except (grpc.aio.BaseError, asyncio.InvalidStateError):  # the call or its channel was closed meanwhile
             failure = Failure(Code.UNAVAILABLE, "the connection was closed", self.endpoint)
@@ -455,14 +453,14 @@ class _Stream:
             self._pipeline.on_failure(self, failure)
 
     async def _read(self, open_request: bytes) -> Failure:
-        """Until the stream ends; returns how, unless that is an exception."""
+        """Open the session and read until the stream ends."""
         async with asyncio.timeout(self._open_timeout_s):
             call: _Call = self._channel.stream_stream(STREAM_METHOD, None, None)(None, wait_for_ready=False)
             self._call = call
-            with suppress(asyncio.InvalidStateError):  # the server has ended it already; reading says how
+            with suppress(asyncio.InvalidStateError):  # the RPC already ended; the read returns its status
                 await call.write(open_request)
             payload = await call.read()
-        while isinstance(payload, bytes):  # else it is the end of the stream
+        while isinstance(payload, bytes):  # anything else is EOF
             batch = ServerBatch.FromString(payload)
             if self.first_batch is None:
                 if not batch.HasField("opened"):
@@ -485,4 +483,4 @@ class _Stream:
                 else:
                     await call.write(payload)
         except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError):
-            return  # the reader learns why
+            return  # the reader reports the failure

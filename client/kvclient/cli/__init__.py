@@ -1,4 +1,4 @@
-"""``kv-client``: the client library at the command line. Keys and values are bytes: whatever goes in comes out."""
+"""The `kv-client` command line."""
 
 from kvclient.cli.commands import main
 

@@ -1,4 +1,4 @@
-"""``python -m kvclient.cli``."""
+"""Entry point for `python -m kvclient.cli`."""
 
 from kvclient.cli.commands import main
 

@@ -1,11 +1,4 @@
-"""A load on the store: so many calls in flight, for so long, and how long each took.
-
-The workers share the clients; each has one call in flight and makes the next one when it is answered. Times go into a
-histogram whose buckets grow by a fixed factor: its memory does not grow with the load, its percentiles are right to a
-hundredth or so.
-
-``kv-client bench``: puts a load on the store and prints what it bore.
-"""
+"""`kv-client bench`: a closed-loop load generator that reports throughput and latency."""
 
 import asyncio
 import json
@@ -31,7 +24,7 @@ __all__ = ["KEY_PREFIX", "KINDS", "Histogram", "Report", "Workload", "bench"]
 
 KINDS: Final = ("put", "get", "mixed", "txn")
 KEY_PREFIX: Final = "bench/"
-ERROR_PAUSE_S: Final = 0.02  # lest an error that comes at once makes a worker spin
+ERROR_PAUSE_S: Final = 0.02  # keeps a worker from spinning on immediate errors
 
 _FACTOR: Final = 1.02
 _LOG_FACTOR: Final = math.log(_FACTOR)
@@ -39,7 +32,7 @@ _SMALLEST_S: Final = 1e-6
 
 
 class Histogram:
-    """Durations in seconds, from a microsecond up."""
+    """A latency histogram with logarithmic buckets, 2% wide, starting at one microsecond."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -48,14 +41,14 @@ class Histogram:
         self._buckets: Counter[int] = Counter()
 
     def add(self, duration_s: float) -> None:
-        """One more."""
+        """Record one sample."""
         self.count += 1
         self.total_s += duration_s
         self.max_s = max(self.max_s, duration_s)
         self._buckets[int(math.log(max(duration_s, _SMALLEST_S) / _SMALLEST_S) / _LOG_FACTOR)] += 1
 
     def percentile(self, percent: float) -> float:
-        """The duration that so many percent do not exceed; 0 if there are none."""
+        """Return the given percentile in seconds, or 0 without samples."""
         rank = self.count * percent / 100
         cumulative = 0
         for bucket in sorted(self._buckets):
@@ -66,11 +59,11 @@ class Histogram:
 
     @property
     def mean_s(self) -> float:
-        """0 if there are none."""
+        """The mean in seconds, or 0 without samples."""
         return self.total_s / self.count if self.count else 0.0
 
     def rows(self) -> Iterator[tuple[float, int]]:
-        """For people: (upper bound, how many), each bound twice the one before, without the empty ends."""
+        """Yield (upper bound in seconds, count) for display, with bounds that double from row to row."""
         coarse: Counter[int] = Counter()
         for bucket, count in self._buckets.items():
             coarse[math.ceil((bucket + 1) * _LOG_FACTOR / math.log(2))] += count
@@ -81,7 +74,7 @@ class Histogram:
 
 @dataclass(slots=True)
 class Report:
-    """What a load did: calls that succeeded, their times, and errors by name."""
+    """The latencies of successful calls, and error counts by exception name."""
 
     elapsed_s: float = 0.0
     latencies: Histogram = field(default_factory=Histogram)
@@ -90,13 +83,13 @@ class Report:
 
     @property
     def per_second(self) -> float:
-        """Calls that succeeded."""
+        """Successful calls per second."""
         return self.latencies.count / self.elapsed_s if self.elapsed_s else 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """``kind`` is one of KINDS. ``inflight`` calls are under way at any time, over ``conns`` clients."""
+    """A benchmark in which `inflight` workers share `conns` clients, each making one call at a time."""
 
     kind: str
     conns: int
@@ -107,7 +100,7 @@ class Workload:
     make_client: Callable[[], AsyncClient]
 
     async def run(self, report: Report, *, on_preload: Callable[[int], None] | None = None) -> None:
-        """Adds to the report while it runs. ``fill_first``: the keys are put before, and each one is told there."""
+        """Run the workload, updating `report`. With `on_preload`, first write all keys and report progress to it."""
         value = os.urandom(self.value_size)
         async with AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(self.make_client()) for _ in range(self.conns)]
@@ -122,7 +115,6 @@ class Workload:
             report.elapsed_s = time.perf_counter() - started_at
 
     async def _preload(self, clients: list[AsyncClient], value: bytes, on_progress: Callable[[int], None]) -> None:
-        """Raises the first KvError: a store that cannot be filled is not measured."""
         indexes = iter(range(self.keys))
 
         async def put(client: AsyncClient) -> None:
@@ -135,11 +127,11 @@ class Workload:
     async def _run_worker(
         self, client: AsyncClient, value: bytes, number: int, started_at: float, report: Report
     ) -> None:
-        rng = random.Random(number)  # noqa: S311  # spreads the load
+        rng = random.Random(number)  # noqa: S311  # not used for security
         operation = self._make_operation(client, value, rng)
         end = started_at + self.duration_s
         call_start = time.perf_counter()
-        while True:  # one call at least, so that there is something to tell however short the time was
+        while True:  # make at least one call, however short the duration
             try:
                 await operation(_key(int(rng.random() * self.keys)))
             except KvError as error:
@@ -184,20 +176,32 @@ REFRESH_INTERVAL_S = 0.1
 
 @click.command()
 @click.argument("kind", type=click.Choice(KINDS))
-@click.option("--conns", type=click.IntRange(1, 1024), default=1, show_default=True, metavar="N", help="Connections.")
+@click.option(
+    "--conns",
+    type=click.IntRange(1, 1024),
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Number of client connections.",
+)
 @click.option(
     "--inflight",
     type=click.IntRange(1, 100_000),
     default=64,
     show_default=True,
     metavar="N",
-    help="Calls under way at any time, over all connections.",
+    help="Number of concurrent calls across all connections.",
 )
 @click.option(
-    "--value-size", type=click.IntRange(0, 1 << 20), default=256, show_default=True, metavar="N", help="Bytes."
+    "--value-size",
+    type=click.IntRange(0, 1 << 20),
+    default=256,
+    show_default=True,
+    metavar="N",
+    help="Value size in bytes.",
 )
 @click.option(
-    "--keys", type=click.IntRange(1, 100_000_000), default=1000, show_default=True, metavar="N", help="How many keys."
+    "--keys", type=click.IntRange(1, 100_000_000), default=1000, show_default=True, metavar="N", help="Number of keys."
 )
 @click.option(
     "--duration",
@@ -205,16 +209,17 @@ REFRESH_INTERVAL_S = 0.1
     default=5.0,
     show_default=True,
     metavar="S",
-    help="Seconds.",
+    help="Duration in seconds.",
 )
 @click.pass_context
 def bench(
     ctx: click.Context, kind: str, *, conns: int, inflight: int, value_size: int, keys: int, duration: float
 ) -> None:
-    """Measure how many calls a second the store bears, and how long each takes.
+    """Measure throughput and latency.
 
-    put overwrites random keys below bench/; get reads them, linearizably; mixed is half of each; txn puts a key on
-    condition that it exists. For get, mixed and txn all keys are put first. They stay: kv-client del --prefix bench/
+    Each workload uses random keys under bench/: put overwrites them, get reads them linearizably, mixed does half of
+    each, and txn does a conditional put. All workloads except put write every key first. To remove the keys afterwards,
+    run: kv-client del --prefix bench/
 
     \b
     Examples:
@@ -240,7 +245,7 @@ def bench(
     else:
         _print(report)
     if report.errors:
-        print_error(f"errors: {_format_errors(report)}; the last one: {report.last_error}")
+        print_error(f"errors: {_format_errors(report)}; last error: {report.last_error}")
         ctx.exit(ExitCode.FAILED)
 
 
@@ -268,7 +273,7 @@ async def _run(workload: Workload, report: Report) -> None:
 
 def _print(report: Report) -> None:
     latencies = report.latencies
-    click.echo(f"{latencies.count} calls in {report.elapsed_s:.2f} s: {report.per_second:,.0f} a second")
+    click.echo(f"{latencies.count} calls in {report.elapsed_s:.2f} s: {report.per_second:,.0f} per second")
     columns = ("mean", *(f"p{percent:g}" for percent in PERCENTILES), "max")
     durations = (latencies.mean_s, *map(latencies.percentile, PERCENTILES), latencies.max_s)
     print_table(columns, [tuple(map(_format_ms, durations))])

@@ -1,7 +1,4 @@
-"""``kv-client watch``.
-
-The commands. Each reads its arguments, makes one call, and hands the result to ``render``.
-"""
+"""The `kv-client` command group, with its key-value, watch and status commands."""
 
 import sys
 from typing import BinaryIO
@@ -46,16 +43,17 @@ __all__ = ["main", "watch"]
     callback=check_non_negative,
     help="From this revision on; 0 is from now on.",
 )
-@click.option("--prev-kv", is_flag=True, help="Print what was there before too.")
+@click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
 @click.pass_context
 def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: int, prev_kv: bool) -> None:
-    """Print every change of KEY, until interrupted. Nothing is missed while servers come and go.
+    """Print changes to KEY until interrupted.
 
-    A change is three lines: PUT or DELETE, the key, and its value, empty after DELETE; with --prev-kv a fourth one, the
-    value before. In json each is an object on a line of its own.
+    The watch survives server failures without losing events. Each event is printed as three lines: PUT or DELETE, the
+    key, and the value (empty for DELETE). --prev-kv adds the previous value as a fourth line. JSON output has one
+    object per line.
 
-    With a COMMAND, runs it for each change instead: the new value on its standard input, the rest in KV_EVENT (PUT or
-    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION. Where it fails, the watch ends with its exit code.
+    If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
+    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, kv-client exits with its exit code.
 
     \b
     Examples:
@@ -64,7 +62,7 @@ def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix:
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
     """
     if not key and not prefix:
-        raise click.UsageError("KEY is empty; every key there is: watch --prefix ''", ctx)
+        raise click.UsageError("KEY is empty; to watch all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj
     with settings.client() as client, client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events:
         try:
@@ -74,20 +72,20 @@ def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix:
                 elif code := run_command(command, _environment(event), stdin=event.value or b""):
                     ctx.exit(code)
         except KeyboardInterrupt:
-            ctx.exit(ExitCode.INTERRUPTED)  # how one ends it: nothing to complain about
+            ctx.exit(ExitCode.INTERRUPTED)  # the normal way to stop, so print no error
 
 
 def _environment(event: Event) -> dict[str, bytes]:
     return {
         "KV_EVENT": render.event_type(event).encode(),
-        "KV_EVENT_KEY": event.key.replace(b"\0", b"\\x00"),  # which no environment can hold
+        "KV_EVENT_KEY": event.key.replace(b"\0", b"\\x00"),  # environment variables cannot contain NUL
         "KV_EVENT_REVISION": b"%d" % event.revision,
     }
 
 
 @click.group(
     cls=ErrorHandlingGroup,
-    no_args_is_help=False,  # one line, as for any other mistake
+    no_args_is_help=False,  # report a missing command like any other usage error
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
     Exit codes:
@@ -118,7 +116,7 @@ def _environment(event: Event) -> dict[str, bytes]:
     show_envvar=True,
     metavar="A,B,C",
     callback=parse_endpoints_option,
-    help="The servers, host:port, in the order in which to try them.",
+    help="Comma-separated server addresses (host:port), tried in order.",
 )
 @click.option(
     "--timeout",
@@ -129,7 +127,7 @@ def _environment(event: Event) -> dict[str, bytes]:
     show_envvar=True,
     metavar="S",
     callback=parse_timeout_option,
-    help="Seconds for the whole call, over all endpoints.",
+    help="Time limit per request in seconds, including retries.",
 )
 @click.option(
     "-o",
@@ -139,7 +137,7 @@ def _environment(event: Event) -> dict[str, bytes]:
 )
 @click.pass_context
 def main(ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output: str | None) -> None:
-    """Talk to a replicated key-value store that speaks the etcd v3 API.
+    """Command-line client for kvstore and other etcd v3 servers.
 
     \b
     Examples:
@@ -154,11 +152,13 @@ def main(ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output:
 @main.command()
 @click.argument("key", type=BYTES)
 @click.argument("value", type=BYTES)
-@click.option("--lease", "lease_id", type=parse_lease_id, metavar="ID", help="Delete it when this lease ends.")
-@click.option("--ttl", type=click.IntRange(min=1), metavar="S", help="Delete it after so many seconds.")
+@click.option("--lease", "lease_id", type=parse_lease_id, metavar="ID", help="Attach the key to this lease (hex id).")
+@click.option("--ttl", type=click.IntRange(min=1), metavar="S", help="Delete the key after this many seconds.")
 @click.pass_obj
 def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, ttl: int | None) -> None:
-    """Set KEY to VALUE, or to all that standard input holds if VALUE is "-". Prints OK.
+    """Set KEY to VALUE.
+
+    If VALUE is "-", the value is read from standard input. Prints OK.
 
     \b
     Examples:
@@ -177,20 +177,21 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
 @click.argument("key", type=BYTES)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY; all keys at all if KEY is ''.")
 @click.option(
-    "--limit", type=int, default=0, metavar="N", callback=check_non_negative, help="At most this many keys; 0 is all."
+    "--limit", type=int, default=0, metavar="N", callback=check_non_negative, help="Maximum keys; 0 for no limit."
 )
 @click.option(
     "--rev", type=int, default=0, metavar="N", callback=check_non_negative, help="As of this revision; 0 is now."
 )
-@click.option("--keys-only", is_flag=True, help="No values.")
-@click.option("--serializable", is_flag=True, help="What the endpoint has, without asking the others: maybe old.")
+@click.option("--keys-only", is_flag=True, help="Print keys without their values.")
+@click.option("--serializable", is_flag=True, help="Read the endpoint's local state, which may be stale.")
 @click.pass_context
 def get(
     ctx: click.Context, key: bytes, *, prefix: bool, limit: int, rev: int, keys_only: bool, serializable: bool
 ) -> None:
-    """Print the value of KEY: its bytes and a newline. Exits with 1 if KEY is absent.
+    """Print the value of KEY.
 
-    With --prefix, prints keys and values in turn, a line each.
+    The value is followed by a newline. Exits with 1 if KEY does not exist. With --prefix, prints keys and values on
+    alternating lines.
 
     \b
     Examples:
@@ -200,18 +201,18 @@ def get(
       kv-client get greeting --rev 17
     """
     if not key and not prefix:
-        raise click.UsageError("KEY is empty; every key there is: get --prefix ''", ctx)
+        raise click.UsageError("KEY is empty; to get all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj
     with settings.client() as client:
         if prefix:
             result = client.get_prefix(key, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
         else:
-            result = client.range(  # of just this key: the shape is that of --prefix
+            result = client.range(  # unlike get(), returns a RangeResult
                 key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
             )
     render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
-        print_error(f"{preview(key)} is absent")
+        print_error(f"key not found: {preview(key)}")
         ctx.exit(ExitCode.NEGATIVE)
 
 
@@ -220,7 +221,7 @@ def get(
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY; all keys at all if KEY is ''.")
 @click.pass_obj
 def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
-    """Delete KEY. Prints how many keys were deleted: 0 or 1, more with --prefix.
+    """Delete KEY and print the number of deleted keys.
 
     \b
     Examples:
@@ -235,12 +236,12 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
 @main.command()
 @click.argument("key", type=BYTES)
 @click.argument("values", type=BYTES, nargs=-1, required=True, metavar="[OLD] NEW")
-@click.option("--absent", is_flag=True, help="KEY must be absent; give no OLD then.")
+@click.option("--absent", is_flag=True, help="Require that KEY does not exist. Omit OLD.")
 @click.pass_context
 def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bool) -> None:
-    """Compare and swap: set KEY to NEW if its value is OLD. Prints OK.
+    """Compare and swap: set KEY to NEW if its value is OLD.
 
-    If its value is another, or KEY is absent, says so on stderr and exits with 1.
+    Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
 
     \b
     Examples:
@@ -259,9 +260,9 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
     if not result.succeeded:
         match result.results:
             case (RangeResult(kvs=(current, *_)),):
-                print_error(f"{preview(key)} is {preview(current.value)}")
+                print_error(f"comparison failed: {preview(key)} is {preview(current.value)}")
             case _:
-                print_error(f"{preview(key)} is absent")
+                print_error(f"key not found: {preview(key)}")
         ctx.exit(ExitCode.NEGATIVE)
 
 
@@ -269,11 +270,11 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
 @click.argument("file", type=click.File("rb"), default="-")
 @click.pass_obj
 def txn(settings: Settings, file: BinaryIO) -> None:
-    """Do the transaction in FILE, or on stdin. All of it happens at one revision.
+    """Run a transaction from FILE or standard input.
 
-    Three blocks, separated by blank lines: comparisons that must all hold, what to do then, what to do otherwise.
-    An empty block is just its blank line. Prints SUCCESS or FAILURE, by which branch ran, and then its results; both
-    exit with 0.
+    The input has three blocks, each ended by a blank line: the comparisons, the operations to run if all are true, and
+    the operations to run otherwise. Blocks may be empty. Prints SUCCESS or FAILURE, followed by the results of the
+    branch that ran. Exits with 0 in both cases.
 
     \b
     Comparisons:  value("K") = "V"    with = != < >; false if K is absent
@@ -307,7 +308,9 @@ def txn(settings: Settings, file: BinaryIO) -> None:
 @main.command()
 @click.pass_context
 def status(ctx: click.Context) -> None:
-    """What each endpoint says about itself. Exits with 3 if one does not answer.
+    """Print the status of each endpoint.
+
+    Exits with 3 if any endpoint does not respond.
 
     \b
     Examples:
@@ -328,7 +331,7 @@ def status(ctx: click.Context) -> None:
 @main.command()
 @click.pass_obj
 def members(settings: Settings) -> None:
-    """The nodes of the cluster and their addresses.
+    """List the cluster members and their addresses.
 
     \b
     Examples:
@@ -346,10 +349,9 @@ for command in (
 
 
 def _read(file: BinaryIO | None) -> bytes:
-    """All of it; what cannot be read is wrong usage, and nothing is sent."""
     if file is None:
         raise click.UsageError("standard input is closed")
     try:
         return file.read()
     except OSError as error:
-        raise click.UsageError(f"the input cannot be read: {error.strerror}") from None
+        raise click.UsageError(f"cannot read the input: {error.strerror}") from None

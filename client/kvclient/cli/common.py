@@ -1,12 +1,4 @@
-"""What all commands share: the options before the command, exit codes, and errors in one line.
-
-A script must be able to tell "no" from "could not ask", and both from "nobody knows": hence the exit codes. Whatever
-goes wrong ends here in one line on stderr, never in a traceback.
-
-What arguments mean, where several commands take the same.
-
-Commands that ours start: for each event, or while a lock is held.
-"""
+"""Code shared by the `kv-client` commands: option parsing, error reporting and child processes."""
 
 import enum
 import os
@@ -48,19 +40,19 @@ __all__ = [
 
 
 class ExitCode(enum.IntEnum):
-    """0 is done. The help of ``kv-client`` lists them."""
+    """Non-zero exit codes, which let scripts distinguish a negative result, a failure and an unknown outcome."""
 
-    NEGATIVE = 1  # the answer: an absent key, a value that is not the one to swap
+    NEGATIVE = 1  # for example, key not found or comparison failed
     USAGE = 2
     FAILED = 3  # nothing was written
-    UNKNOWN_OUTCOME = 4  # whether something was written is unknown
-    INTERRUPTED = 130  # as shells have it: 128 + SIGINT
+    UNKNOWN_OUTCOME = 4  # the write may have been applied
+    INTERRUPTED = 130  # 128 + SIGINT
     BROKEN_PIPE = 141  # 128 + SIGPIPE
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The options before the command. ``output`` is None where the command's own default applies."""
+    """The global options. An `output` of None selects the command's default format."""
 
     endpoints: tuple[str, ...]
     timeout_s: float
@@ -74,7 +66,7 @@ class Settings:
 
 
 class ErrorHandlingGroup(click.Group):
-    """A group whose commands end with one line on stderr and an ``ExitCode`` where something goes wrong."""
+    """A command group that reports each error as one line on stderr and an `ExitCode`, without a traceback."""
 
     def main(
         self,
@@ -86,14 +78,14 @@ class ErrorHandlingGroup(click.Group):
     ) -> Any:
         if not standalone_mode:
             return super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
-        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own lines about connections are nobody's answer
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep gRPC's connection logs off stderr
         if sys.stdout is not None and hasattr(sys.stdout, "reconfigure"):
-            sys.stdout.reconfigure(errors="backslashreplace")  # a table in a locale without its letters
+            sys.stdout.reconfigure(errors="backslashreplace")  # the locale may be unable to encode table contents
         try:
             code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
         except click.UsageError as error:
             if isinstance(error, click.NoSuchOption) and self._has_option(error.option_name):
-                _fail(ExitCode.USAGE, f"{error.option_name} goes before the command (see kv-client --help)")
+                _fail(ExitCode.USAGE, f"{error.option_name} must come before the command (see kv-client --help)")
             command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
             _fail(ExitCode.USAGE, f"{error.format_message()} (see {command_path} --help)")
         except click.ClickException as error:
@@ -111,26 +103,26 @@ class ErrorHandlingGroup(click.Group):
             _fail(ExitCode.FAILED, str(error))
         except KeyboardInterrupt:
             if sys.stderr.isatty():
-                click.echo(err=True)  # the terminal has written ^C there
-            _fail(ExitCode.INTERRUPTED, "interrupted; whether a write that was under way is done is unknown")
+                click.echo(err=True)  # start a new line after the terminal's ^C
+            _fail(ExitCode.INTERRUPTED, "interrupted; the outcome of any in-flight write is unknown")
         except BrokenPipeError:
             _silence_stdout()
             sys.exit(ExitCode.BROKEN_PIPE)
-        except OSError as error:  # input is read with care for these: what is left is the output
+        except OSError as error:  # commands handle input errors themselves, so this is an output error
             _silence_stdout()
-            _fail(ExitCode.FAILED, f"the answer could not be written to standard output: {error.strerror}")
+            _fail(ExitCode.FAILED, f"cannot write to standard output: {error.strerror}")
 
     def _has_option(self, option: str) -> bool:
         return any(option in param.opts for param in self.params)
 
 
 def print_error(text: str) -> None:
-    """One line on stderr."""
+    """Print `text` as a single line on stderr."""
     click.echo(f"kv-client: {' '.join(text.split())}", err=True)
 
 
 def parse_endpoints_option(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, ...]:
-    """``--endpoints``; a wrong one is wrong usage."""
+    """Parse `--endpoints` (a click callback)."""
     try:
         return parse_endpoints(value)
     except ValueError as error:
@@ -138,7 +130,7 @@ def parse_endpoints_option(ctx: click.Context, param: click.Parameter, value: st
 
 
 def parse_timeout_option(ctx: click.Context, param: click.Parameter, value: float) -> float:
-    """``--timeout``; a wrong one is wrong usage."""
+    """Validate `--timeout` (a click callback)."""
     try:
         return validate_timeout(value)
     except ValueError as error:
@@ -151,52 +143,51 @@ def _fail(code: ExitCode, text: str) -> NoReturn:
 
 
 def _silence_stdout() -> None:
-    """What is still in its buffer cannot be written either: lest the interpreter try, and complain, at its end."""
+    """Redirect stdout to /dev/null so that flushing it at exit does not fail again."""
     devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, sys.stdout.fileno())
     os.close(devnull)
 
 
-BYTES = os.fsencode  # arguments as the bytes that the shell passed, UTF-8 or not
-INT64_MAX = 2**63 - 1  # what the wire can carry
+BYTES = os.fsencode  # click type that recovers an argument's raw bytes
+INT64_MAX = 2**63 - 1
 PREVIEW_BYTES_MAX = 200
 
 
 def parse_lease_id(value: str) -> int:
-    """In hexadecimal, as etcdctl has them and as they stand in the keys of locks."""
+    """Parse a lease id, which is hexadecimal as in etcdctl."""
     try:
         number = int(value, 16)
     except ValueError:
         number = 0
     if not 0 < number <= INT64_MAX:
-        raise click.BadParameter(f"{value!r} is no lease's id, which is a hexadecimal number such as 694d8a1f0c3e")
+        raise click.BadParameter(f"invalid lease id {value!r}; expected a hexadecimal number such as 694d8a1f0c3e")
     return number
 
 
 def check_non_negative(ctx: click.Context, param: click.Parameter, value: int) -> int:
-    """A number from 0 on."""
+    """Validate that an option is a non-negative int64 (a click callback)."""
     if not 0 <= value <= INT64_MAX:
         raise click.BadParameter(f"{value} is not between 0 and {INT64_MAX}", ctx=ctx, param=param)
     return value
 
 
 def preview(raw: bytes) -> str:
-    """For messages: at most ``SHOWN_BYTES_MAX`` of a value that may be a photo."""
+    """Format a key or value for an error message, truncating it if it is long."""
     text = to_printable(raw[:PREVIEW_BYTES_MAX])
     return text if len(raw) <= PREVIEW_BYTES_MAX else f"{text}... ({len(raw)} bytes)"
 
 
 SIGNAL_EXIT_BASE: Final = 128
-"""Shells add it to the number of the signal that ended a command."""
 
 
 class Terminated(KeyboardInterrupt):
-    """SIGTERM came: whatever is held has to be given back, as after an interrupt."""
+    """Raised on SIGTERM so that locks are released just as after Ctrl-C."""
 
 
 @contextmanager
 def raise_on_sigterm() -> Iterator[None]:
-    """Within it SIGTERM raises ``Terminated`` instead of ending the process on the spot."""
+    """Raise `Terminated` on SIGTERM within the block."""
 
     def terminate(_number: int, _frame: FrameType | None) -> NoReturn:
         raise Terminated
@@ -215,13 +206,13 @@ def run_command(
     stdin: bytes | None = None,
     lock: LeaseHolder | None = None,
 ) -> int:
-    """Runs it to its end; returns its exit code as a shell would. It is terminated when ``held`` is lost, or we are."""
+    """Run a child process and return its shell-style exit code. It gets SIGTERM on `Terminated` or loss of `lock`."""
     variables = {**os.environb, **{os.fsencode(name): value for name, value in environment.items()}}
     try:
         stdin_pipe = None if stdin is None else subprocess.PIPE
-        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe)  # noqa: S603  # what the caller asked for
+        child = subprocess.Popen(command, env=variables, stdin=stdin_pipe)  # noqa: S603  # the user's own command
     except OSError as error:
-        raise click.UsageError(f"{os.fsdecode(command[0])} cannot be run: {error.strerror}") from None
+        raise click.UsageError(f"cannot run {os.fsdecode(command[0])}: {error.strerror}") from None
     if lock is not None:
         threading.Thread(target=_terminate_when_lost, args=(lock, child), daemon=True).start()
     try:
@@ -231,7 +222,7 @@ def run_command(
         child.wait()
         raise
     except KeyboardInterrupt:
-        child.wait()  # the terminal interrupted it too
+        child.wait()  # the terminal also sent SIGINT to the child
         raise
     return child.returncode if child.returncode >= 0 else SIGNAL_EXIT_BASE - child.returncode
 

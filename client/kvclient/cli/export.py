@@ -1,4 +1,4 @@
-"""``kv-client export`` and ``import``: keys as lines of JSON, to look at, to change, to take elsewhere."""
+"""`kv-client export` and `kv-client import`: copy keys to and from JSON Lines."""
 
 import base64
 import json
@@ -17,12 +17,12 @@ from kvclient.transaction import Put
 
 __all__ = ["LineError", "batch_puts", "encode_line", "export", "import_", "parse_lines"]
 
-OPERATIONS_MAX: Final = 128  # of a transaction, as etcd has it
+OPERATIONS_MAX: Final = 128  # etcd's default --max-txn-ops
 TRANSACTION_BYTES_MAX: Final = 1 << 20
 
 
 class LineError(ValueError):
-    """What is wrong, and in which line."""
+    """An input line is malformed. The message includes its line number."""
 
 
 @click.command()
@@ -33,10 +33,11 @@ class LineError(ValueError):
 )
 @click.pass_obj
 def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> None:
-    """Write all keys that begin with PREFIX to FILE, or to standard output: all as of one revision.
+    """Export the keys under PREFIX as JSON Lines.
 
-    Each is a line such as {"key": "user/1", "value": "Ada"}. What is no text stands in base64 under "key_base64" or
-    "value_base64". Leases are not written.
+    Reads at a single revision and writes to FILE or standard output, one line per key, such as
+    {"key": "user/1", "value": "Ada"}. Data that is not valid UTF-8 is written as "key_base64" or "value_base64".
+    Leases are not exported.
 
     \b
     Examples:
@@ -51,17 +52,17 @@ def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> No
             progress.advance(task)
         file.flush()
     if prefix and not summary.count:
-        print_error(f"no key begins with {preview(prefix)}")  # which may have been meant for FILE
+        print_error(f"no key begins with {preview(prefix)}")  # the user may have meant it as FILE
 
 
 @click.command(name="import")
 @click.argument("file", type=click.Path(), default="-")
 @click.pass_obj
 def import_(settings: Settings, file: str) -> None:
-    """Put all keys in FILE, or on standard input, that export has written. Prints how many.
+    """Import exported keys from FILE or standard input.
 
-    Keys that exist are overwritten, others are left alone. If it ends early, whatever its exit code, some keys may have
-    been put; it may be done again from the beginning.
+    Overwrites keys that already exist and prints the number imported. The import is not atomic: after a failure some
+    keys may have been written, whatever the exit code. It is safe to run again.
 
     \b
     Examples:
@@ -78,18 +79,18 @@ def import_(settings: Settings, file: str) -> None:
                 if progress.tasks[task].total is not None:
                     progress.update(task, completed=lines.tell(), note=f"{count} keys")
         except LineError as error:
-            raise click.UsageError(f"{error}; {count} keys were put before it") from None
+            raise click.UsageError(f"{error}; {count} keys were already imported") from None
     click.echo(count)
 
 
 def encode_line(kv: KeyValue) -> bytes:
-    """One key as a line of JSON."""
+    """Encode a key and its value as one line of JSON."""
     document = dict((_encode_field("key", kv.key), _encode_field("value", kv.value)))
     return json.dumps(document, ensure_ascii=False).encode() + b"\n"
 
 
 def parse_lines(lines: Iterable[bytes]) -> Iterator[Put]:
-    """What those lines say; raises LineError."""
+    """Yield a `Put` for each non-blank line, raising `LineError` for a malformed one."""
     for number, line in enumerate(lines, start=1):
         if line.strip():
             try:
@@ -100,7 +101,7 @@ def parse_lines(lines: Iterable[bytes]) -> Iterator[Put]:
 
 
 def batch_puts(puts: Iterable[Put]) -> Iterator[list[Put]]:
-    """As few as servers take: none has a key twice."""
+    """Group puts into transactions that stay within the server's limits and contain no key twice."""
     batch: dict[bytes, Put] = {}
     size = 0
     for put in puts:
@@ -136,11 +137,11 @@ def _open_input(path: str) -> AbstractContextManager[BinaryIO]:
     try:
         return cast("AbstractContextManager[BinaryIO]", click.open_file(path, "rb"))
     except OSError as error:
-        raise click.UsageError(f"{path} cannot be read: {error.strerror}") from None
+        raise click.UsageError(f"cannot read {path}: {error.strerror}") from None
 
 
 def _file_size(file: BinaryIO) -> int | None:
-    """Of a file; a pipe has none."""
+    """Return the size in bytes, or None for a pipe."""
     try:
         return os.fstat(file.fileno()).st_size if file.seekable() else None
     except OSError:

@@ -1,7 +1,4 @@
-"""``kv-client lease``: leases one by one. The ids are hexadecimal, as etcdctl's.
-
-``kv-client lock`` and ``kv-client elect``: one at a time, for programs that know nothing of the store.
-"""
+"""The `kv-client lease`, `lock` and `elect` commands."""
 
 import time
 from typing import Final
@@ -19,7 +16,9 @@ __all__ = ["elect", "lease", "lock"]
 
 @click.group(no_args_is_help=False)
 def lease() -> None:
-    """Leases: time to live for keys. See put --lease.
+    """Manage leases, which give keys a time to live.
+
+    Lease ids are hexadecimal, as in etcdctl.
 
     \b
     Example: a key for as long as a program lives.
@@ -33,7 +32,7 @@ def lease() -> None:
 @click.argument("ttl", type=click.IntRange(min=1), metavar="SECONDS")
 @click.pass_obj
 def grant(settings: Settings, ttl: int) -> None:
-    """Make a lease that ends after SECONDS unless it is kept alive. Prints its id.
+    """Create a lease with a TTL of SECONDS and print its id.
 
     \b
     Example:
@@ -47,7 +46,7 @@ def grant(settings: Settings, ttl: int) -> None:
 @click.argument("lease_id", type=parse_lease_id, metavar="ID")
 @click.pass_obj
 def revoke(settings: Settings, lease_id: int) -> None:
-    """End a lease now, and delete its keys. Prints OK.
+    """Revoke a lease and delete its keys.
 
     \b
     Example:
@@ -59,10 +58,12 @@ def revoke(settings: Settings, lease_id: int) -> None:
 
 @lease.command()
 @click.argument("lease_id", type=parse_lease_id, metavar="ID")
-@click.option("--keys", is_flag=True, help="The names of its keys too.")
+@click.option("--keys", is_flag=True, help="Also print the attached keys.")
 @click.pass_context
 def timetolive(ctx: click.Context, lease_id: int, *, keys: bool) -> None:
-    """Print how many seconds a lease has left, then its keys if asked for. Exits with 1 if there is no such lease.
+    """Print the remaining TTL of a lease in seconds.
+
+    Exits with 1 if the lease does not exist.
 
     \b
     Example:
@@ -80,7 +81,7 @@ def timetolive(ctx: click.Context, lease_id: int, *, keys: bool) -> None:
 @lease.command(name="list")
 @click.pass_obj
 def list_(settings: Settings) -> None:
-    """Print the ids of all leases, a line each.
+    """List the ids of all leases.
 
     \b
     Example:
@@ -92,10 +93,12 @@ def list_(settings: Settings) -> None:
 
 @lease.command(name="keep-alive")
 @click.argument("lease_id", type=parse_lease_id, metavar="ID")
-@click.option("--once", is_flag=True, help="Once, and that is it.")
+@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
 @click.pass_context
 def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
-    """Keep a lease alive until interrupted. Exits with 1 when there is no such lease, or no more.
+    """Renew a lease until interrupted.
+
+    Exits with 1 if the lease does not exist, expires or is revoked.
 
     \b
     Examples:
@@ -117,7 +120,7 @@ def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
 
 
 def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
-    print_error(f"there is no lease {lease_id:x}")
+    print_error(f"lease not found: {lease_id:x}")
     ctx.exit(ExitCode.NEGATIVE)
 
 
@@ -127,10 +130,10 @@ TTL_OPTION: Final = click.option(
     default=DEFAULT_TTL_S,
     show_default=True,
     metavar="S",
-    help="Seconds after which others get it if this program or machine dies.",
+    help="Lease TTL in seconds: the delay before another client takes over if this process dies.",
 )
 WAIT_OPTION: Final = click.option(
-    "--wait", type=click.FloatRange(min=0), metavar="S", help="Seconds to wait for it at most.  [default: for ever]"
+    "--wait", type=click.FloatRange(min=0), metavar="S", help="Maximum time to wait in seconds.  [default: no limit]"
 )
 
 
@@ -141,14 +144,15 @@ WAIT_OPTION: Final = click.option(
 @WAIT_OPTION
 @click.pass_context
 def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: int, wait: float | None) -> None:
-    """Run COMMAND while holding the lock NAME, and exit with its exit code.
+    """Run COMMAND while holding the lock NAME.
 
-    Whoever else wants the lock waits, etcdctl lock included. KV_FENCING_TOKEN is a number that grows from holder to
-    holder: hand it to what the lock guards, and have lower ones refused there. KV_LOCK_KEY is the key that exists while
-    the lock is held. If the lock is lost, because no server can be reached, COMMAND is sent SIGTERM, and the exit code
-    is 3. It is 1 if the lock was not free within --wait.
+    Without COMMAND, prints the lock's key and holds the lock until interrupted. The lock is compatible with etcdctl.
 
-    Without a COMMAND, prints that key and holds the lock until interrupted.
+    COMMAND receives the key in KV_LOCK_KEY and a number that increases with each holder in KV_FENCING_TOKEN. Pass the
+    token to the protected resource, which should reject tokens lower than the highest it has seen.
+
+    Exits with COMMAND's exit code, or with 1 if the lock is not acquired within --wait. If the lock is lost, COMMAND
+    receives SIGTERM and the exit code is 3.
 
     \b
     Examples:
@@ -167,7 +171,7 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
 @click.option(
     "--listen",
     is_flag=True,
-    help="Take no part: print the leader's VALUE, and every later one's; an empty line while nobody leads.",
+    help="Observe instead of campaigning: print each leader's VALUE, or an empty line when there is no leader.",
 )
 @TTL_OPTION
 @WAIT_OPTION
@@ -182,9 +186,10 @@ def elect(
     ttl: int,
     wait: float | None,
 ) -> None:
-    """Become the leader in the election NAME, and lead until interrupted, or until COMMAND ends.
+    """Campaign in or observe the leader election NAME.
 
-    Others see VALUE. All else is as with kv-client lock.
+    Waits to become the leader, then publishes VALUE until COMMAND ends or the process is interrupted. The environment
+    variables and exit codes are the same as for kv-client lock.
 
     \b
     Examples:

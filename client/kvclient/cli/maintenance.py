@@ -1,7 +1,4 @@
-"""What operators type: compaction, alarms, hashes, another leader. Snapshots have their own module.
-
-``kv-client snapshot``: all data in a file, and back.
-"""
+"""The operator commands of `kv-client`: compaction, alarm, hashkv, move-leader and snapshot."""
 
 import os
 import shutil
@@ -23,10 +20,10 @@ __all__ = ["alarm", "compaction", "hashkv", "move_leader", "snapshot"]
 
 @click.command()
 @click.argument("revision", type=click.IntRange(1, INT64_MAX))
-@click.option("--physical", is_flag=True, help="Wait until the data are gone from the disk's files too.")
+@click.option("--physical", is_flag=True, help="Wait until the old versions are deleted from the database.")
 @click.pass_obj
 def compaction(settings: Settings, revision: int, *, physical: bool) -> None:
-    """Forget what was before REVISION: how keys were then can no longer be read. Prints OK.
+    """Discard the key history older than REVISION.
 
     \b
     Example:
@@ -39,7 +36,7 @@ def compaction(settings: Settings, revision: int, *, physical: bool) -> None:
 
 @click.group(no_args_is_help=False)
 def alarm() -> None:
-    """Alarms. While one is raised, writes are refused.
+    """List or clear NOSPACE and CORRUPT alarms.
 
     \b
     Example:
@@ -50,7 +47,7 @@ def alarm() -> None:
 @alarm.command(name="list")
 @click.pass_obj
 def list_(settings: Settings) -> None:
-    """Print the alarms that are raised: the node's id, and NOSPACE or CORRUPT.
+    """Print the member id and type of each active alarm.
 
     \b
     Example:
@@ -63,7 +60,7 @@ def list_(settings: Settings) -> None:
 @alarm.command()
 @click.pass_obj
 def disarm(settings: Settings) -> None:
-    """Take all alarms back, once their cause is gone. Prints them.
+    """Clear all alarms and print them. Fix their cause first.
 
     \b
     Example:
@@ -82,7 +79,9 @@ def disarm(settings: Settings) -> None:
 )
 @click.pass_context
 def hashkv(ctx: click.Context, *, rev: int) -> None:
-    """Print the hash of all data as each endpoint has them, at one revision. Exits with 1 if two differ.
+    """Print and compare each endpoint's key history hash.
+
+    Exits with 1 if hashes with the same compact revision differ, or with 3 if an endpoint fails.
 
     \b
     Example:
@@ -99,7 +98,7 @@ def hashkv(ctx: click.Context, *, rev: int) -> None:
         ctx.exit(ExitCode.FAILED)
     by_compaction: dict[int, int] = {}
     if any(by_compaction.setdefault(item.compact_revision, item.hash) != item.hash for item in hashes):
-        print_error("the hashes differ: a node's data are damaged")
+        print_error("the hashes differ: at least one node has corrupt data")
         ctx.exit(ExitCode.NEGATIVE)
 
 
@@ -107,7 +106,9 @@ def hashkv(ctx: click.Context, *, rev: int) -> None:
 @click.argument("member_id", type=click.IntRange(1, 2**64 - 1), metavar="ID")
 @click.pass_obj
 def move_leader(settings: Settings, member_id: int) -> None:
-    """Have the node with this ID lead: see kv-client status. The leader must be among the endpoints. Prints OK.
+    """Transfer leadership to the member ID.
+
+    ID is decimal, as shown by kv-client status. The current leader must be among the endpoints.
 
     \b
     Example:
@@ -125,7 +126,7 @@ FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 @click.group(no_args_is_help=False)
 def snapshot() -> None:
-    """Copies of all data in a file.
+    """Save, verify and restore backups.
 
     \b
     Example:
@@ -137,7 +138,7 @@ def snapshot() -> None:
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.pass_obj
 def save(settings: Settings, file: Path) -> None:
-    """Save all data in FILE, as of one moment. Prints its size in bytes.
+    """Save a consistent backup to FILE and print its size in bytes.
 
     \b
     Example:
@@ -150,7 +151,7 @@ def save(settings: Settings, file: Path) -> None:
                 file, progress=lambda done, left: progress.update(task, completed=done, total=done + left)
             )
         except OSError as error:
-            raise click.UsageError(f"{file} cannot be written: {error.strerror}") from None
+            raise click.UsageError(f"cannot write {file}: {error.strerror}") from None
     render.print_size(size, settings.output)
 
 
@@ -158,9 +159,9 @@ def save(settings: Settings, file: Path) -> None:
 @click.argument("file", type=FILE)
 @click.pass_context
 def status(ctx: click.Context, file: Path) -> None:
-    """Print what is in FILE: bytes, revision, number of keys. Exits with 1 if FILE is damaged or not whole.
+    """Verify a backup and print its size, revision and key count.
 
-    Revision and keys are those of this store's snapshots; etcd's can be checked, and not looked into.
+    Exits with 1 if FILE is corrupt or truncated. For an etcd snapshot, only the checksum and size are available.
 
     \b
     Example:
@@ -168,7 +169,7 @@ def status(ctx: click.Context, file: Path) -> None:
     """
     settings: Settings = ctx.obj
     if not _has_valid_checksum(file):
-        print_error(f"{file} is damaged or not whole: its last {DIGEST_BYTES} bytes are not the SHA-256 of the rest")
+        print_error(f"{file} is corrupt or truncated: SHA-256 checksum mismatch")
         ctx.exit(ExitCode.NEGATIVE)
     revision, keys = _read_summary(file)
     render.print_snapshot_status({"size": file.stat().st_size, "revision": revision, "keys": keys}, settings.output)
@@ -176,7 +177,7 @@ def status(ctx: click.Context, file: Path) -> None:
 
 @snapshot.command()
 @click.argument("file", type=FILE)
-@click.option("--data-dir", type=click.Path(), required=True, metavar="DIR", help="The node's, which is created.")
+@click.option("--data-dir", type=click.Path(), required=True, metavar="DIR", help="Data directory to create.")
 @click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
@@ -186,9 +187,9 @@ def status(ctx: click.Context, file: Path) -> None:
 @click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
 @click.pass_context
 def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int | None, mark_compacted: bool) -> None:
-    """Make a node's data directory from FILE, for a new cluster: once for each of its nodes.
+    """Create a data directory for a new cluster from a backup.
 
-    kv-admin, which comes with the server, does the work.
+    Run this once for each node. It calls kv-admin restore, which is installed with the server.
 
     \b
     Example:
@@ -197,14 +198,14 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
     sibling = Path(sys.executable).with_name("kv-admin")
     admin = str(sibling) if sibling.exists() else shutil.which("kv-admin")
     if admin is None:
-        raise click.UsageError("kv-admin is not installed here: it comes with the server", ctx)
+        raise click.UsageError("kv-admin not found; it is installed with the server", ctx)
     options = [] if bump_revision is None else [f"--bump-revision={bump_revision}"]
     if mark_compacted:
         options.append("--mark-compacted")
     code = run_command(
         [os.fsencode(item) for item in (admin, "restore", str(file), "--data-dir", data_dir, *options)], {}
     )
-    ctx.exit(ExitCode.FAILED if code == 1 else code)  # 1 is kv-admin's for whatever went wrong
+    ctx.exit(ExitCode.FAILED if code == 1 else code)  # kv-admin exits with 1 on any failure
 
 
 def _has_valid_checksum(file: Path) -> bool:
@@ -216,7 +217,7 @@ def _has_valid_checksum(file: Path) -> bool:
 
 
 def _read_summary(file: Path) -> tuple[int | None, int | None]:
-    """Revision and number of keys. SQLite does not mind what stands behind its last page."""
+    """Return the revision and key count of a kvstore snapshot. SQLite ignores the trailing checksum."""
     with file.open("rb") as data:
         if data.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
             return None, None

@@ -1,10 +1,7 @@
-"""Progress bars: on stderr, and only where somebody looks.
+"""Output formatting for `kv-client`.
 
-Tables, by rich. In a pipe they are as wide as they need to be: what is cut off there is lost.
-
-Results on stdout: plain for people and pipes, json for programs, table for looking at.
-
-Plain output is bytes, exactly as stored. json is one line, with etcdctl's names and base64 for keys and values.
+The `output` argument is "plain", "json", "table", or None for the command's default. Plain output contains the stored
+bytes unchanged. JSON is one line with etcdctl's field names and base64-encoded keys and values.
 """
 
 import base64
@@ -61,8 +58,8 @@ if TYPE_CHECKING:
 
 @contextmanager
 def progress_bars() -> "Iterator[Progress]":
-    """Tasks have a description, a total and a ``note``."""
-    # Commands that show none start a fifth faster without it.
+    """Show progress bars on stderr if it is a terminal. Each task needs a `note` field."""
+    # Importing rich lazily cuts the start-up time of other commands by a fifth.
     from rich.console import Console  # noqa: PLC0415
     from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
 
@@ -76,8 +73,7 @@ PIPE_WIDTH = 10_000
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print it on stdout. Cells are text, never markup."""
-    # Commands that print no table start a fifth faster without it.
+    """Print a table on stdout, without interpreting rich markup in the cells."""
     from rich.console import Console  # noqa: PLC0415
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415
@@ -101,17 +97,17 @@ MEMBER_COLUMNS = ("id", "name", "peers", "clients", "learner")
 
 
 def print_put(result: PutResult, output: str | None) -> None:
-    """``OK``."""
+    """Print OK for a put."""
     _print_result(output, _result_json(result), b"OK")
 
 
 def print_delete(result: DeleteResult, output: str | None) -> None:
-    """How many."""
+    """Print the number of deleted keys."""
     _print_result(output, _result_json(result), b"%d" % result.deleted)
 
 
 def print_swap(result: TxnResult, output: str | None) -> None:
-    """``OK``, or nothing: why not is said on stderr."""
+    """Print OK if a compare-and-swap succeeded. The caller reports a mismatch on stderr."""
     if output == "json":
         _print_json(_txn_json(result))
     elif result.succeeded:
@@ -119,7 +115,7 @@ def print_swap(result: TxnResult, output: str | None) -> None:
 
 
 def print_range(result: RangeResult, output: str | None, *, keys: bool, values: bool) -> None:
-    """Keys and values, a line each; only those asked for."""
+    """Print a range. `keys` and `values` select the lines of plain output."""
     if output == "json":
         _print_json(_result_json(result))
     elif output == "table":
@@ -129,7 +125,7 @@ def print_range(result: RangeResult, output: str | None, *, keys: bool, values: 
 
 
 def print_txn(result: TxnResult, output: str | None) -> None:
-    """Which branch, and what each of its operations answered."""
+    """Print which branch ran, followed by the result of each operation."""
     if output == "json":
         _print_json(_txn_json(result))
         return
@@ -147,7 +143,7 @@ def print_txn(result: TxnResult, output: str | None) -> None:
 
 
 def print_statuses(results: Sequence[EndpointStatus], output: str | None) -> None:
-    """One row per endpoint; an endpoint that did not answer has an empty one."""
+    """Print one status row per endpoint, with dashes for an endpoint that failed."""
     if output == "json":
         _print_json([_status_json(status) for status in results])
     else:
@@ -155,7 +151,7 @@ def print_statuses(results: Sequence[EndpointStatus], output: str | None) -> Non
 
 
 def print_members(results: Sequence[Member], output: str | None) -> None:
-    """One row per node."""
+    """Print one row per member."""
     if output == "json":
         _print_json({"members": [_member_json(member) for member in results]})
     else:
@@ -163,17 +159,17 @@ def print_members(results: Sequence[Member], output: str | None) -> None:
 
 
 def print_ok(revision: int | None, output: str | None) -> None:
-    """``OK``; in json the revision, where there is one."""
+    """Print OK, or in JSON the revision if there is one."""
     _print_result(output, {} if revision is None else {"header": {"revision": revision}}, b"OK")
 
 
 def event_type(event: Event) -> str:
-    """As etcd names it."""
+    """Return etcd's name for the event type."""
     return "DELETE" if event.kv is None else "PUT"
 
 
 def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
-    """One change, at once: whoever reads may be waiting for it."""
+    """Print a watch event and flush, so that a pipe's reader sees it immediately."""
     if output == "json":
         kv = {"key": _base64(event.key), "mod_revision": event.revision} if event.kv is None else _kv_json(event.kv)
         previous = {} if event.prev_kv is None else {"prev_kv": _kv_json(event.prev_kv)}
@@ -187,7 +183,7 @@ def print_event(event: Event, output: str | None, *, prev_kv: bool) -> None:
 
 
 def print_leader(leader: KeyValue | None, output: str | None) -> None:
-    """What the leader says of himself; an empty line for none."""
+    """Print an election leader's value, or an empty line if there is no leader."""
     if output == "json":
         _print_json(None if leader is None else _kv_json(leader))
     else:
@@ -196,12 +192,12 @@ def print_leader(leader: KeyValue | None, output: str | None) -> None:
 
 
 def print_grant(status: LeaseStatus, output: str | None) -> None:
-    """Its id."""
+    """Print the id of a new lease."""
     _print_result(output, _lease_json(status), b"%x" % status.lease_id)
 
 
 def print_lease_ids(ids: Sequence[int], output: str | None) -> None:
-    """One a line."""
+    """Print one lease id per line."""
     if output == "json":
         _print_json({"leases": [{"ID": lease_id} for lease_id in ids]})
     else:
@@ -210,12 +206,12 @@ def print_lease_ids(ids: Sequence[int], output: str | None) -> None:
 
 
 def print_time_to_live(status: LeaseStatus, output: str | None) -> None:
-    """The seconds that are left, then its keys."""
+    """Print a lease's remaining seconds, followed by its keys."""
     _print_result(output, _lease_json(status), b"\n".join([b"%d" % status.ttl_s, *status.keys]))
 
 
 def print_alarms(active: Sequence[Alarm], output: str | None) -> None:
-    """One row each."""
+    """Print one row per alarm."""
     if output == "json":
         _print_json({"alarms": [{"memberID": alarm.member_id, "alarm": alarm.name} for alarm in active]})
     else:
@@ -223,7 +219,7 @@ def print_alarms(active: Sequence[Alarm], output: str | None) -> None:
 
 
 def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
-    """One row per endpoint; an endpoint that did not answer has an empty one."""
+    """Print one hash row per endpoint, with dashes for an endpoint that failed."""
     if output == "json":
         _print_json([_hash_json(result) for result in results])
     else:
@@ -231,12 +227,12 @@ def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
 
 
 def print_size(size_bytes: int, output: str | None) -> None:
-    """In bytes."""
+    """Print a size in bytes."""
     _print_result(output, {"size": size_bytes}, b"%d" % size_bytes)
 
 
 def print_snapshot_status(summary: Mapping[str, int | str | None], output: str | None) -> None:
-    """One row: what is known of it."""
+    """Print a snapshot summary, with dashes for unknown values."""
     if output == "json":
         _print_json(dict(summary))
     else:
@@ -262,7 +258,7 @@ def _print_kvs(kvs: Iterable[KeyValue], *, keys: bool, values: bool) -> None:
 
 
 def _print_rows(columns: Sequence[str], rows: Sequence[Sequence[str]], output: str | None) -> None:
-    """In plain, tab-separated without a heading."""
+    """Print a table, or for plain output tab-separated rows without a header."""
     if output == "plain":
         for row in rows:
             click.echo("\t".join(row))

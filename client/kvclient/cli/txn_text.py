@@ -1,15 +1,14 @@
-"""The text form of a transaction: three blocks, separated by blank lines, in the manner of etcdctl's.
+"""Parser for the input of `kv-client txn`, modelled on `etcdctl txn`.
 
-    value("k") = "v"        comparisons that must all hold
+    value("k") = "v"        comparisons
     mod("k") > 3
 
-    put k v                 what to do then
+    put k v                 operations on success
 
-    get k                   what to do otherwise
+    get k                   operations on failure
 
-A blank line ends a block, so an empty block is just a blank line; blocks that are left out at the end are empty. Words
-are quoted as in a POSIX shell; between quotes a line may break. A line that begins with ``#`` is a comment. Bytes that
-are no UTF-8 pass unharmed.
+A blank line ends a block, and missing blocks are empty. Quoting follows POSIX shell rules and may span lines. Lines
+starting with `#` are comments. Bytes that are not valid UTF-8 are preserved.
 """
 
 import re
@@ -21,7 +20,7 @@ __all__ = ["TxnSyntaxError", "parse_transaction"]
 
 
 class TxnSyntaxError(ValueError):
-    """The text is no transaction; says which line and why."""
+    """The transaction text is invalid. The message includes the line number."""
 
 
 INT64_MAX = 2**63 - 1  # what the wire can carry
@@ -34,15 +33,15 @@ _COMPARISON = re.compile(
     re.DOTALL,
 )
 _COMPARISON_FORM = 'a comparison is TARGET("KEY") = "OPERAND"; TARGET: value, version, create, mod, lease; or != < >'
-_OPERATION_FORM = "an operation is: put KEY VALUE, get [--prefix] KEY, del [--prefix] KEY"
+_OPERATION_FORM = "expected put KEY VALUE, get [--prefix] KEY or del [--prefix] KEY"
 
 
 def parse_transaction(text: bytes) -> TransactionBuilder:
-    """The transaction that the text describes; raises ``TxnTextError``."""
+    """Parse a transaction, raising `TxnSyntaxError` if the text is invalid."""
     blocks = [*_split_blocks(text), [], []]
     for surplus in blocks[3:]:
         for number, line in surplus:
-            raise TxnSyntaxError(f"line {number}: {line!r} comes after the third block; there are three")
+            raise TxnSyntaxError(f"line {number}: unexpected {line!r} after the third block")
     parts = TransactionBuilder()
     parts.when(*(_parse_comparison(number, line) for number, line in blocks[0]))
     parts.then(*(_parse_operation(number, line) for number, line in blocks[1]))
@@ -51,9 +50,9 @@ def parse_transaction(text: bytes) -> TransactionBuilder:
 
 
 def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
-    """Of each block its lines, with their numbers; a line that breaks between quotes is one."""
+    """Split the text into blocks of (line number, statement), joining lines that break inside quotes."""
     blocks: list[list[tuple[int, str]]] = [[]]
-    pieces: list[str] = []  # of the line that has begun
+    pieces: list[str] = []  # the lines of the current statement
     start_line, quote = 0, ""
     for number, line in enumerate(text.decode("utf-8", "surrogateescape").split("\n"), start=1):
         if not pieces:
@@ -69,12 +68,12 @@ def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
             blocks[-1].append((start_line, "\n".join(pieces).strip(" \t\r")))
             pieces = []
     if pieces:
-        raise TxnSyntaxError(f"line {start_line}: the quotation that begins here with {quote} has no end")
+        raise TxnSyntaxError(f"line {start_line}: unterminated {quote} quote")
     return blocks
 
 
 def _quote_after(line: str, quote: str) -> str:
-    """The quotation mark that is open at the end of the line, given the one that is open at its beginning; or ""."""
+    """Return the quote character still open after `line`, or "", given the one open before it."""
     escaped = False
     for character in line:
         if escaped:

@@ -21,15 +21,14 @@ from typing import Any, Final, Protocol, TypeVar
 
 import uvloop
 
-from kvclient._connection import ConnectionManager, StreamUnsupported
+from kvclient._connection import ConnectionManager
 from kvclient._session.pending import PendingCall
+from kvclient._session.pipeline import StreamUnsupported
 from kvclient.errors import ClientClosed, Code, KvError
-
-__all__ = ["CallBridge", "LoopThread", "Runner", "check_not_forked", "is_forked"]
 
 T = TypeVar("T")
 
-_SIGNAL_POLL_S: Final = 1.0
+_SIGNAL_POLL_S: Final = 1.0  # a signal that arrives just as the main thread blocks is handled only when it wakes
 
 _lock = threading.Lock()
 _current: "LoopThread | None" = None
@@ -131,7 +130,8 @@ class LoopThread:
 class Runner(Protocol):
     """A function that runs a coroutine on a client's event loop."""
 
-    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
+    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T:
+        """Block until `coroutine` finishes and return its result, or raise `ClientClosed`."""
 
 
 def is_forked() -> bool:
@@ -150,13 +150,13 @@ def _new_loop() -> asyncio.AbstractEventLoop:
     loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
     add_reader = loop.add_reader
 
-    def share_and_add(fd: Any, *callback: Any) -> None:
-        """Only grpc.aio comes with a socket: the one by which it wakes all loops of the process."""
+    def add_shared_reader(fd: Any, *callback: Any) -> None:
+        # Only grpc.aio passes a socket object: the wakeup socket that it shares between all loops.
         if type(fd) is socket.socket:
             fd.__class__ = _SharedSocket
         add_reader(fd, *callback)
 
-    loop.add_reader = share_and_add  # type: ignore[method-assign, assignment]
+    loop.add_reader = add_shared_reader  # type: ignore[method-assign, assignment]
     return loop
 
 

@@ -23,24 +23,14 @@ from kvclient.results import (
 )
 from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
-__all__ = [
-    "Call",
-    "RangeOptions",
-    "Scan",
-    "compare_and_swap",
-    "delete",
-    "get",
-    "members",
-    "parse_get",
-    "parse_key_value",
-    "parse_put",
-    "put",
-    "range_",
-    "status",
-    "transaction",
-]
-
 T = TypeVar("T")
+
+# Makes a node without a leader reject the request immediately, before proposing it.
+REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
+
+PAGE_BYTES: Final = 1 << 20
+FIRST_PAGE_KEYS: Final = 100
+PAGE_KEYS_MAX: Final = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +51,6 @@ class Call(Generic[T]):
     is_read: bool
     needs_leader: bool = True
 
-    @property
-    def payload(self) -> bytes:
-        """The request as bytes."""
-        return self.request.SerializeToString()
-
     def decode(self, payload: bytes) -> T:
         """Parse a serialized response, raising ValueError if it is malformed."""
         try:
@@ -73,11 +58,6 @@ class Call(Generic[T]):
         except DecodeError as error:
             raise ValueError(str(error)) from None
         return self.parse(message)
-
-    @property
-    def metadata(self) -> tuple[tuple[str, str], ...]:
-        """A node that knows no leader then says so at once, before it does anything, instead of waiting for one."""
-        return (("hasleader", "true"), ("kvstore-fail-fast", "true")) if self.needs_leader else ()
 
 
 # Reads
@@ -141,14 +121,8 @@ def status(endpoint: str) -> Call[EndpointStatus]:
             revision=response.header.revision,
         )
 
-    return Call(
-        "/etcdserverpb.Maintenance/Status",
-        rpc.StatusRequest(),
-        rpc.StatusResponse,
-        parse,
-        is_read=True,
-        needs_leader=False,
-    )
+    method = "/etcdserverpb.Maintenance/Status"
+    return Call(method, rpc.StatusRequest(), rpc.StatusResponse, parse, is_read=True, needs_leader=False)
 
 
 def members() -> Call[tuple[Member, ...]]:
@@ -166,13 +140,8 @@ def members() -> Call[tuple[Member, ...]]:
             for member in response.members
         )
 
-    return Call(
-        "/etcdserverpb.Cluster/MemberList",
-        rpc.MemberListRequest(linearizable=True),
-        rpc.MemberListResponse,
-        parse,
-        is_read=True,
-    )
+    request = rpc.MemberListRequest(linearizable=True)
+    return Call("/etcdserverpb.Cluster/MemberList", request, rpc.MemberListResponse, parse, is_read=True)
 
 
 # Writes
@@ -190,14 +159,14 @@ def delete(key_range: KeyRange) -> Call[DeleteResult]:
     return Call("/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse, _parse_delete, is_read=False)
 
 
-def transaction(parts: TransactionBuilder) -> Call[TxnResult]:
+def transaction(builder: TransactionBuilder) -> Call[TxnResult]:
     """Build a Txn call, which counts as a read if both branches contain only `Get`."""
     request = rpc.TxnRequest(
-        compare=map(_encode_comparison, parts.comparisons),
-        success=map(_encode_operation, parts.success),
-        failure=map(_encode_operation, parts.failure),
+        compare=map(_encode_comparison, builder.comparisons),
+        success=map(_encode_operation, builder.success),
+        failure=map(_encode_operation, builder.failure),
     )
-    is_read = all(isinstance(operation, Get) for operation in (*parts.success, *parts.failure))
+    is_read = all(isinstance(operation, Get) for operation in (*builder.success, *builder.failure))
     return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, _parse_txn, is_read=is_read)
 
 
@@ -216,14 +185,8 @@ def _range_request(key_range: KeyRange) -> rpc.RangeRequest:
 
 
 def _range_call(request: rpc.RangeRequest, parse: Callable[[rpc.RangeResponse], T]) -> Call[T]:
-    return Call(
-        "/etcdserverpb.KV/Range",
-        request,
-        rpc.RangeResponse,
-        parse,
-        is_read=True,
-        needs_leader=not request.serializable,
-    )
+    needs_leader = not request.serializable
+    return Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, parse, is_read=True, needs_leader=needs_leader)
 
 
 def _encode_comparison(comparison: Comparison) -> rpc.Compare:
@@ -313,11 +276,6 @@ def parse_key_value(message: rpc.KeyValue) -> KeyValue:
     )
 
 
-PAGE_BYTES: Final = 1 << 20
-FIRST_PAGE_KEYS: Final = 100
-PAGE_KEYS_MAX: Final = 10_000
-
-
 class Scan:
     """Paginates a range at the revision of its first page, aiming at `PAGE_BYTES` per page.
 
@@ -343,9 +301,4 @@ class Scan:
         return page.kvs
 
     def _next_call(self) -> Call[RangeResult]:
-        return range_(
-            self._key_range,
-            limit=self._limit,
-            revision=self._revision,
-            keys_only=self._keys_only,
-        )
+        return range_(self._key_range, limit=self._limit, revision=self._revision, keys_only=self._keys_only)

@@ -16,12 +16,10 @@ from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
 from kvclient import _calls
 from kvclient._calls import Call
 from kvclient._retry import Attempt, Failure, parse_new_cluster_id, to_error
-from kvclient._session.pipeline import Pipeline, StreamUnsupported
-from kvclient._transport import ClientContext, answer_of, closed_failure, to_failure
+from kvclient._session.pipeline import Pipeline
+from kvclient._transport import ClientContext, closed_failure, to_failure
 from kvclient.errors import ClientClosed, Code
 from kvclient.results import EndpointStatus
-
-__all__ = ["ConnectionManager", "StreamUnsupported"]
 
 T = TypeVar("T")
 
@@ -66,7 +64,7 @@ class ConnectionManager:
             call: The request.
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
-                the client last heard from and a read is unrestricted.
+                the client saw last and a read is unrestricted.
 
         Returns:
             The call's result.
@@ -76,14 +74,14 @@ class ConnectionManager:
         """
         cluster = self.context.cluster
         required_id = cluster_id or (0 if call.is_read else cluster.id)
-        retries = self.context.new_retry_state(call, timeout_s=timeout_s)
+        retries = self.context.new_retry_state(is_read=call.is_read, timeout_s=timeout_s)
         attempt = retries.first()
         try:
             while True:
                 if attempt.backoff_s:
                     await asyncio.sleep(attempt.backoff_s)
-                response = await self.send(call, attempt, cluster_id=required_id)
-                result = response if isinstance(response, Failure) else retries.decode(response)
+                response = await self._send(call, attempt, cluster_id=required_id)
+                result = _decode(call, response, attempt.endpoint)
                 if not isinstance(result, Failure):
                     if call.needs_leader and isinstance(response, bytes):
                         # etcd ignores the restriction. A write that it has applied must not be reported as failed.
@@ -106,21 +104,23 @@ class ConnectionManager:
 
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
         """Send `call` to one specific endpoint, without retries."""
-        response = await self.send(call, Attempt(endpoint, backoff_s=0.0, timeout_s=timeout_s))
-        if isinstance(response, Failure):
-            return response
-        try:
-            return call.decode(response)
-        except ValueError as error:
-            return Failure(Code.INTERNAL, f"unreadable answer: {error}", endpoint)
+        response = await self._send(call, Attempt(endpoint, backoff_s=0.0, timeout_s=timeout_s))
+        return _decode(call, response, endpoint)
 
-    async def send(self, call: Call[T], attempt: Attempt, *, cluster_id: int = 0) -> bytes | Failure:
+    async def _send(self, call: Call[T], attempt: Attempt, *, cluster_id: int = 0) -> bytes | Failure:
         """Make one attempt. Failures are returned, so that no gRPC exception is chained to a `KvError`."""
-        metadata = (*call.metadata, ("kvstore-cluster-id", f"{cluster_id:x}")) if cluster_id else call.metadata
+        metadata: tuple[tuple[str, str], ...] = _calls.REQUIRE_LEADER if call.needs_leader else ()
+        if cluster_id:
+            metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
         try:
             method = self.channel(attempt.endpoint).unary_unary(call.method, None, None)  # no serializers: raw bytes
-            rpc = method(call.payload, timeout=attempt.timeout_s, metadata=metadata, wait_for_ready=False)
-            return answer_of(await rpc, endpoint=attempt.endpoint)
+            request = call.request.SerializeToString()
+            response: bytes | None = await method(
+                request, timeout=attempt.timeout_s, metadata=metadata, wait_for_ready=False
+            )
+            if response is None:  # contrary to grpc's type hints
+                return Failure(Code.INTERNAL, "status OK without a response message", attempt.endpoint)
+            return response
         except grpc.RpcError as error:
             return to_failure(error, endpoint=attempt.endpoint)
         except asyncio.CancelledError:
@@ -169,6 +169,16 @@ class ConnectionManager:
         channels = list(self._channels.values())
         self._channels.clear()
         await asyncio.gather(*(channel.close(grace=None) for channel in channels))
+
+
+def _decode(call: Call[T], response: bytes | Failure, endpoint: str) -> T | Failure:
+    """Parse a response. A malformed one becomes an INTERNAL failure, which leaves a write's outcome unknown."""
+    if isinstance(response, Failure):
+        return response
+    try:
+        return call.decode(response)
+    except ValueError as error:
+        return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
 
 
 def _parse_cluster_id(response: bytes) -> int:

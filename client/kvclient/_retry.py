@@ -14,60 +14,15 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Generic, TypeVar
 
 from kvclient import errors
-from kvclient._calls import Call
 from kvclient.errors import Code, DeadlineExceeded, KvError
 
-__all__ = [
-    "CLOSED_DURING_CALL",
-    "TIMEOUT_MAX_S",
-    "TOO_EXPENSIVE",
-    "Attempt",
-    "Failure",
-    "Retry",
-    "RetryDecision",
-    "RetryState",
-    "cluster_change_failure",
-    "decide_retry",
-    "parse_new_cluster_id",
-    "to_error",
-    "to_error_code",
-    "validate_timeout",
-]
+TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
 
-
-@dataclass(frozen=True, slots=True)
-class Failure:
-    """The gRPC status of a failed attempt."""
-
-    code: Code
-    message: str
-    endpoint: str
-
-
-def to_error_code(number: int) -> Code:
-    """Convert a numeric gRPC status to a `Code`, mapping OK and unrecognized values to UNKNOWN."""
-    return Code(number) if Code.OK < number <= max(Code) else Code.UNKNOWN
-
-
-class Retry(enum.Enum):
-    """Where a failed request may be retried."""
-
-    NEVER = "never"
-    UNTRIED_ENDPOINT = "elsewhere"  # at endpoints that have not been tried
-    ANY_ENDPOINT = "anywhere"
-
-
-@dataclass(frozen=True, slots=True)
-class RetryDecision:
-    """How to handle a failed attempt. `error` is raised if no retry is allowed or no time is left."""
-
-    retry: Retry
-    switch_endpoint: bool
-    error: KvError
-
+BACKOFF_INITIAL_S = 0.02
+BACKOFF_MAX_S = 1.0
+WRITE_RETRY_MARGIN_S = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
 
 CLOSED_DURING_CALL = "the client was closed during the call"  # generated locally, unlike the messages below
 
@@ -101,6 +56,41 @@ _CONNECTION_FAILURES: dict[Code, type[KvError]] = {
 }
 
 
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The gRPC status of a failed attempt."""
+
+    code: Code
+    message: str
+    endpoint: str
+
+    def as_error(self, error_type: type[KvError]) -> KvError:
+        """Return an exception of the given type that carries this status."""
+        return error_type(code=self.code, message=self.message, endpoint=self.endpoint)
+
+
+def to_error_code(number: int) -> Code:
+    """Convert a numeric gRPC status to a `Code`, mapping OK and unrecognized values to UNKNOWN."""
+    return Code(number) if Code.OK < number <= max(Code) else Code.UNKNOWN
+
+
+class Retry(enum.Enum):
+    """Where a failed request may be retried."""
+
+    NEVER = enum.auto()
+    UNTRIED_ENDPOINT = enum.auto()
+    ANY_ENDPOINT = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class RetryDecision:
+    """How to handle a failed attempt. `error` is raised if no retry is allowed or no time is left."""
+
+    retry: Retry
+    switch_endpoint: bool
+    error: KvError
+
+
 def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
     """Apply the retry policy to a failed attempt."""
     error = to_error(failure)
@@ -109,19 +99,16 @@ def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
     if is_read:
         if _was_closed(failure):
             return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
-        is_transient = failure.code in _CONNECTION_FAILURES
-        return RetryDecision(
-            Retry.ANY_ENDPOINT if is_transient else Retry.UNTRIED_ENDPOINT, switch_endpoint=True, error=error
-        )
+        retry = Retry.ANY_ENDPOINT if failure.code in _CONNECTION_FAILURES else Retry.UNTRIED_ENDPOINT
+        return RetryDecision(retry, switch_endpoint=True, error=error)
     if _never_sent(failure) or _not_proposed(failure):
         return RetryDecision(Retry.ANY_ENDPOINT, switch_endpoint=True, error=error)
-    unknown = errors.UnknownOutcome(code=failure.code, message=failure.message, endpoint=failure.endpoint)
-    return RetryDecision(Retry.NEVER, switch_endpoint=True, error=unknown)
+    return RetryDecision(Retry.NEVER, switch_endpoint=True, error=failure.as_error(errors.UnknownOutcome))
 
 
 def to_error(failure: Failure) -> KvError:
     """Map a failure to an exception, without considering whether a write may have been applied."""
-    kind = (
+    error_type = (
         _ERRORS_BY_MESSAGE.get(failure.message)
         or (errors.ClusterChanged if parse_new_cluster_id(failure) else None)
         or (errors.NoLeader if _is_no_leader(failure) else None)
@@ -130,16 +117,16 @@ def to_error(failure: Failure) -> KvError:
         or (_REJECTIONS[failure.code] if _is_rejection(failure) else None)
         or errors.ServerFailed
     )
-    return kind(code=failure.code, message=failure.message, endpoint=failure.endpoint)
+    return failure.as_error(error_type)
 
 
 def cluster_change_failure(*, old: int, new: int, endpoint: str) -> Failure:
     """Build the failure with which a server rejects a request addressed to the old cluster id."""
-    text = (
+    message = (
         f"kvstore: cluster id changed from {old:x} to {new:x}: the cluster was restored from a backup or replaced; "
         "read the current state before continuing"
     )
-    return Failure(Code.FAILED_PRECONDITION, text, endpoint)
+    return Failure(Code.FAILED_PRECONDITION, message, endpoint)
 
 
 def parse_new_cluster_id(failure: Failure) -> int:
@@ -175,13 +162,9 @@ def _is_rejection(failure: Failure) -> bool:
     return failure.code in _REJECTIONS
 
 
-TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
-
-BACKOFF_INITIAL_S = 0.02
-BACKOFF_MAX_S = 1.0
-WRITE_RETRY_MARGIN_S = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
-
-T = TypeVar("T")
+def backoff_delay_s(rng: Random, retries: int, max_s: float = BACKOFF_MAX_S) -> float:
+    """Return an exponential backoff, with jitter so that clients that failed together do not retry together."""
+    return rng.uniform(0.5, 1.0) * min(max_s, BACKOFF_INITIAL_S * 2.0 ** min(retries, 10))
 
 
 def validate_timeout(timeout_s: float) -> float:
@@ -200,7 +183,7 @@ class Attempt:
     timeout_s: float
 
 
-class RetryState(Generic[T]):
+class RetryState:
     """Schedules the attempts of one call, starting with the endpoint at index `first`.
 
     A write attempt gets all the remaining time, because timing out early would make its outcome unknown. A read
@@ -208,9 +191,9 @@ class RetryState(Generic[T]):
     """
 
     def __init__(
-        self, call: Call[T], *, endpoints: Sequence[str], first: int, timeout_s: float, now: float, rng: Random
+        self, *, is_read: bool, endpoints: Sequence[str], first: int, timeout_s: float, now: float, rng: Random
     ) -> None:
-        self._call = call
+        self._is_read = is_read
         self._endpoints = endpoints
         self._index = first % len(endpoints)
         self._deadline = now + timeout_s
@@ -228,37 +211,24 @@ class RetryState(Generic[T]):
         """Return the first attempt."""
         return self._attempt(backoff_s=0.0, now=self._started_at)
 
-    def decode(self, response: bytes) -> T | Failure:
-        """An answer that cannot be read is a failure: it leaves a write's fate unknown."""
-        try:
-            return self._call.decode(response)
-        except ValueError as error:
-            return Failure(Code.INTERNAL, f"unreadable answer: {error}", self._endpoints[self._index])
-
     def next_attempt(self, failure: Failure, *, now: float) -> Attempt:
         """Return the next attempt, or raise a `KvError` if no retry is allowed or no time is left."""
-        decision = decide_retry(failure, is_read=self._call.is_read)
+        decision = decide_retry(failure, is_read=self._is_read)
         if decision.switch_endpoint:
             self._index = (self._index + 1) % len(self._endpoints)
         self._failures += 1
-        match decision.retry:
-            case Retry.NEVER:
-                raise decision.error
-            case Retry.UNTRIED_ENDPOINT if self._failures >= len(self._endpoints):
-                raise decision.error
-            case _:
-                pass  # if there is time
-        backoff_s = self._rng.uniform(0.5, 1.0) * min(
-            BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(self._failures - 1, 10)
-        )
+        tried_all = self._failures >= len(self._endpoints)
+        if decision.retry is Retry.NEVER or (decision.retry is Retry.UNTRIED_ENDPOINT and tried_all):
+            raise decision.error
+        backoff_s = backoff_delay_s(self._rng, self._failures - 1)
         if not isinstance(decision.error, DeadlineExceeded):
             self._last_error = decision.error
-        if now + backoff_s + (0.0 if self._call.is_read else WRITE_RETRY_MARGIN_S) >= self._deadline:
+        if now + backoff_s + (0.0 if self._is_read else WRITE_RETRY_MARGIN_S) >= self._deadline:
             raise self._last_error or decision.error
         return self._attempt(backoff_s=backoff_s, now=now)
 
     def _attempt(self, *, backoff_s: float, now: float) -> Attempt:
         remaining_s = self._deadline - now - backoff_s
         untried = max(1, len(self._endpoints) - self._failures)
-        timeout_s = remaining_s / untried if self._call.is_read else remaining_s
+        timeout_s = remaining_s / untried if self._is_read else remaining_s
         return Attempt(endpoint=self._endpoints[self._index], backoff_s=backoff_s, timeout_s=timeout_s)

@@ -5,35 +5,41 @@ import random
 import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
-from types import TracebackType
-from typing import Final, Self, TypeAlias, TypeVar, cast
+from typing import Final, Self, TypeAlias, cast
 
 import grpc
 import grpc.aio
 
-from kvclient._calls import Call
-from kvclient._retry import CLOSED_DURING_CALL, Failure, RetryState, cluster_change_failure, to_error, validate_timeout
+from kvclient._calls import REQUIRE_LEADER
+from kvclient._retry import (
+    CLOSED_DURING_CALL,
+    Failure,
+    RetryState,
+    backoff_delay_s,
+    cluster_change_failure,
+    to_error,
+    validate_timeout,
+)
 from kvclient.errors import Code
-
-__all__ = [
-    "DEFAULT_ENDPOINT",
-    "DEFAULT_TIMEOUT_S",
-    "ClientContext",
-    "ClusterIdentity",
-    "ResponseStream",
-    "answer_of",
-    "channel_options",
-    "closed_failure",
-    "parse_endpoints",
-    "remaining_s",
-    "to_failure",
-]
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
 DEFAULT_PORT = 2379
+DEFAULT_TIMEOUT_S = 5.0
 
 CONNECT_TIMEOUT_MAX_S = 1.0
 CONNECT_TIMEOUT_MIN_S = 0.05
+
+# Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, wait until the
+# connection is certainly dead.
+STALL_TIMEOUT_MIN_S = 0.25
+STALL_TIMEOUT_MAX_S = 2.0
+STALL_TIMEOUT_SINGLE_S = 10.0
+
+BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address that did not work
+BAD_HINT_ENDPOINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
+BAD_HINTS_MAX: Final = 64
+
+StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
@@ -74,7 +80,7 @@ def channel_options(endpoints: Sequence[str], *, timeout_s: float) -> list[tuple
     share_s = timeout_s / (len(endpoints) + 1)
     connect_ms = int(1000 * min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s)))
     return [
-        ("grpc.enable_retries", 0),
+        ("grpc.enable_retries", 0),  # only our retry policy may resend a request
         ("grpc.service_config_disable_resolution", 1),  # a DNS service config could enable retries
         ("grpc.min_reconnect_backoff_ms", connect_ms),  # despite its name, the connect timeout
         ("grpc.initial_reconnect_backoff_ms", 50),
@@ -90,17 +96,6 @@ def channel_options(endpoints: Sequence[str], *, timeout_s: float) -> list[tuple
         ("grpc.enable_http_proxy", 0),  # ignore proxy environment variables
         ("grpc.use_local_subchannel_pool", 1),  # do not share reconnect backoff between clients
     ]
-
-
-DEFAULT_TIMEOUT_S = 5.0
-
-# Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, wait until the
-# connection is certainly dead.
-STALL_TIMEOUT_MIN_S = 0.25
-STALL_TIMEOUT_MAX_S = 2.0
-STALL_TIMEOUT_SINGLE_S = 10.0
-
-T = TypeVar("T")
 
 
 class ClusterIdentity:
@@ -143,7 +138,7 @@ class ClientContext:
         self.endpoints = parse_endpoints(endpoints)
         self.timeout_s = validate_timeout(timeout_s)
         self.channel_options = channel_options(self.endpoints, timeout_s=timeout_s)
-        self.preferred = 0
+        self.preferred = 0  # index of the endpoint to try first
         self.cluster = ClusterIdentity()
         single_endpoint = len(self.endpoints) == 1
         share_s = timeout_s / (len(self.endpoints) + 1)
@@ -160,10 +155,10 @@ class ClientContext:
         """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
         return secrets.randbits(62) + 1
 
-    def new_retry_state(self, call: Call[T], *, timeout_s: float | None) -> RetryState[T]:
+    def new_retry_state(self, *, is_read: bool, timeout_s: float | None) -> RetryState:
         """Create the retry state for a call that starts now."""
         return RetryState(
-            call,
+            is_read=is_read,
             endpoints=self.endpoints,
             first=self.preferred,
             timeout_s=self.timeout(timeout_s),
@@ -172,16 +167,66 @@ class ClientContext:
         )
 
 
+class EndpointSelector:
+    """Chooses the endpoint for the next stream, starting at index `first`.
+
+    Endpoints are tried round-robin, with exponential backoff once all have failed. Servers also send the leader's
+    advertised address as a hint, because connecting there saves a hop. That address may be unreachable from the
+    client's network or belong to another node, so a hint that did not work is ignored for a while.
+    """
+
+    def __init__(self, endpoints: Sequence[str], *, first: int, rng: random.Random) -> None:
+        self._endpoints = endpoints
+        self.index = first % len(endpoints)
+        self._rng = rng
+        self._failures = 0
+        self._bad_hints: dict[str, float] = {}
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint to connect to next."""
+        return self._endpoints[self.index]
+
+    def on_connected(self, endpoint: str) -> None:
+        """Prefer `endpoint` and reset the backoff."""
+        self._failures = 0
+        if endpoint in self._endpoints:
+            self.index = self._endpoints.index(endpoint)
+
+    def on_failure(self, endpoint: str) -> float:
+        """Advance past a failed endpoint and return the seconds to wait before reconnecting."""
+        self._failures += 1
+        if endpoint == self.endpoint:
+            self.index = (self.index + 1) % len(self._endpoints)
+        rounds = self._failures // len(self._endpoints)
+        return backoff_delay_s(self._rng, rounds - 1) if rounds else 0.0
+
+    def leader_address(self, urls: Iterable[str], *, connected: str, now: float) -> str | None:
+        """Return a usable address among the leader's `urls`, preferring configured endpoints, or None."""
+        addresses = [address for url in urls if (address := _parse_address(url)) is not None]
+        known = [address for address in addresses if address in self._endpoints]
+        for address in known or addresses:
+            if address != connected and now >= self._bad_hints.get(address, now):
+                return address
+        return None
+
+    def mark_bad_hint(self, endpoint: str, now: float) -> None:
+        """Temporarily ignore a leader address that was unreachable or belonged to another node."""
+        if len(self._bad_hints) >= BAD_HINTS_MAX:
+            self._bad_hints.clear()
+        self._bad_hints[endpoint] = now + (BAD_HINT_ENDPOINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)
+
+
+def _parse_address(url: str) -> str | None:
+    try:
+        return parse_endpoints(url)[0]
+    except ValueError:
+        return None
+
+
 def remaining_s(deadline: float, now: float) -> float:
     """Return the time until `deadline`, but at least 1 ms so that it is a valid timeout."""
     return max(0.001, deadline - now)
-
-
-def answer_of(payload: bytes | None, *, endpoint: str) -> bytes | Failure:
-    """What a call returned. grpc's is None, against its types, where the status was OK and no whole message came."""
-    if payload is None:
-        return Failure(Code.INTERNAL, "the status is OK, and there is no answer", endpoint)
-    return payload
 
 
 def to_failure(error: grpc.RpcError, *, endpoint: str) -> Failure:
@@ -193,11 +238,6 @@ def to_failure(error: grpc.RpcError, *, endpoint: str) -> Failure:
 def closed_failure(endpoint: str) -> Failure:
     """Return the failure of a call that was in flight when the client was closed."""
     return Failure(Code.CANCELLED, CLOSED_DURING_CALL, endpoint)
-
-
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
-
-_NEEDS_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 
 class ResponseStream:
@@ -212,16 +252,14 @@ class ResponseStream:
         self._endpoint = endpoint
         self._request: bytes | None = request
         self._keep_open = keep_open
-        self._call: _Call = channel.stream_stream(method, None, None)(
-            None, metadata=_NEEDS_LEADER, wait_for_ready=False
+        self._call: StreamCall = channel.stream_stream(method, None, None)(
+            None, metadata=REQUIRE_LEADER, wait_for_ready=False
         )
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self._call.cancel()
 
     async def read(self) -> bytes | Failure | None:

@@ -3,17 +3,16 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
-from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
 from kvclient import _calls
 from kvclient._calls import Call, RangeOptions, Scan
-from kvclient._connection import ConnectionManager, StreamUnsupported
+from kvclient._connection import ConnectionManager
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
-from kvclient._session.pipeline import Pipeline
+from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient.concurrency import AsyncElection, AsyncLock
-from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes
+from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
@@ -58,9 +57,7 @@ class AsyncClient:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
 
     async def close(self) -> None:
@@ -98,7 +95,7 @@ class AsyncClient:
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
     ) -> AsyncIterator[KeyValue]:
         """Iterate over the keys that start with `prefix`, fetching them in pages. See `Client.scan`."""
-        return self._scan(prefix_range(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
+        return self._scan(Scan(prefix_range(prefix), revision=revision, keys_only=keys_only), timeout)
 
     def watch(
         self,
@@ -200,10 +197,7 @@ class AsyncClient:
 
     # Dispatch
 
-    async def _scan(
-        self, key_range: KeyRange, *, revision: int, keys_only: bool, timeout: float | None
-    ) -> AsyncIterator[KeyValue]:
-        scan = Scan(key_range, revision=revision, keys_only=keys_only)
+    async def _scan(self, scan: Scan, timeout: float | None) -> AsyncIterator[KeyValue]:
         while scan.call is not None:
             page = await self._run(scan.call, timeout)
             for kv in scan.advance(page):

@@ -40,13 +40,6 @@ __all__ = [
     "LeaderObserver",
     "Leadership",
     "Lock",
-    "_QueuePosition",
-    "_enqueue_call",
-    "_holder_call",
-    "_position_call",
-    "_proclaim_call",
-    "_queue_range",
-    "key_of",
 ]
 
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
@@ -65,11 +58,6 @@ def _queue_range(name: Text) -> KeyRange:
     if not name:
         raise ValueError("a lock or election needs a non-empty name")
     return prefix_range(to_bytes(name) + b"/")
-
-
-def key_of(name: Text, lease_id: int) -> bytes:
-    """The key of whoever has this lease."""
-    return _queue_range(name).key + b"%x" % lease_id
 
 
 def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
@@ -102,12 +90,8 @@ def _position_call(queue: KeyRange, key: bytes, create_revision: int) -> Call[_Q
 
     predecessor = _first_by_create_revision(queue, "DESCEND")
     predecessor.max_create_revision = create_revision - 1
-    request = rpc.TxnRequest(
-        success=[
-            rpc.RequestOp(request_range=rpc.RangeRequest(key=key)),
-            rpc.RequestOp(request_range=predecessor),
-        ]
-    )
+    ranges = (rpc.RangeRequest(key=key), predecessor)
+    request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=read) for read in ranges])
     return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=True)
 
 
@@ -117,31 +101,22 @@ def _holder_call(queue: KeyRange) -> Call[tuple[KeyValue | None, int]]:
     def parse(response: rpc.RangeResponse) -> tuple[KeyValue | None, int]:
         return (parse_key_value(response.kvs[0]) if response.kvs else None), response.header.revision
 
-    return Call(
-        "/etcdserverpb.KV/Range", _first_by_create_revision(queue, "ASCEND"), rpc.RangeResponse, parse, is_read=True
-    )
+    request = _first_by_create_revision(queue, "ASCEND")
+    return Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, parse, is_read=True)
 
 
 def _proclaim_call(key: bytes, value: bytes, lease_id: int, create_revision: int) -> Call[bool]:
     """Build a call that updates `key` if it still has the given create revision."""
-
-    def parse(response: rpc.TxnResponse) -> bool:
-        return response.succeeded
-
     request = rpc.TxnRequest(
         compare=[rpc.Compare(key=key, target="CREATE", result="EQUAL", create_revision=create_revision)],
         success=[rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, lease=lease_id))],
     )
-    return Call(_TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False)
+    return Call(_TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
 
 
 def _first_by_create_revision(queue: KeyRange, order: str) -> rpc.RangeRequest:
     return rpc.RangeRequest(
-        key=queue.key,
-        range_end=queue.range_end,
-        sort_target=rpc.RangeRequest.CREATE,
-        sort_order=order,
-        limit=1,
+        key=queue.key, range_end=queue.range_end, sort_target=rpc.RangeRequest.CREATE, sort_order=order, limit=1
     )
 
 
@@ -174,7 +149,7 @@ class AsyncLock(AsyncLeaseHolder):
     @property
     def key(self) -> bytes:
         """The key that represents this holder in the store."""
-        return key_of(self._name, self.lease_id)
+        return self._queue.key + b"%x" % self.lease_id
 
     @property
     def fencing_token(self) -> int:
@@ -187,9 +162,8 @@ class AsyncLock(AsyncLeaseHolder):
         """Wait until the lock is held. See `Lock.acquire`."""
         keep_alive = await self._start_lease()
         try:
-            create_revision = await run_idempotent(
-                self._connections, _enqueue_call(self.key, self._value, keep_alive.lease_id), self._timeout_s
-            )
+            call = _enqueue_call(self.key, self._value, keep_alive.lease_id)
+            create_revision = await run_idempotent(self._connections, call, self._timeout_s)
             if keep_alive.is_lost:
                 raise keep_alive.error()
             await keep_alive.run_while_held(self._wait_until_first(create_revision))
@@ -202,9 +176,8 @@ class AsyncLock(AsyncLeaseHolder):
         deadline = math.inf if self._wait_s is None else clock() + self._wait_s
         while True:
             try:
-                position = await self._connections.run_unary(
-                    _position_call(self._queue, self.key, create_revision), self._timeout_s
-                )
+                call = _position_call(self._queue, self.key, create_revision)
+                position = await self._connections.run_unary(call, self._timeout_s)
             except (Unavailable, DeadlineExceeded):
                 if clock() >= deadline:
                     raise
@@ -226,11 +199,8 @@ class AsyncLock(AsyncLeaseHolder):
                 await watch.next(timeout=None if deadline == math.inf else deadline - clock())
 
     def _error(self, kind: type[KvError], code: Code, message: str) -> KvError:
-        return kind(
-            code=code,
-            message=f"{to_printable(to_bytes(self._name))}: {message}",
-            endpoint=self._connections.context.endpoints[0],
-        )
+        message = f"{to_printable(to_bytes(self._name))}: {message}"
+        return kind(code=code, message=message, endpoint=self._connections.context.endpoints[0])
 
 
 class Lock(LeaseHolder):
@@ -244,10 +214,6 @@ class Lock(LeaseHolder):
     """
 
     _inner: AsyncLock
-
-    def __init__(self, lock: AsyncLock, run: Runner) -> None:
-        super().__init__(run)
-        self._inner = lock
 
     @property
     def key(self) -> bytes:
@@ -388,10 +354,6 @@ class Leadership(Lock):
     """A `Lock` that publishes a value, returned by `Election.campaign`. Releasing it resigns the leadership."""
 
     _inner: AsyncLeadership
-
-    def __init__(self, leadership: AsyncLeadership, run: Runner) -> None:
-        super().__init__(leadership, run)
-        self._inner = leadership
 
     def proclaim(self, value: Text) -> None:
         """Publish a new value without a new election.

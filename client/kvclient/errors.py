@@ -126,7 +126,7 @@ class Compacted(OutOfRange):
         self.compact_revision = compact_revision
 
     def __str__(self) -> str:
-        suffix = f"; kept are those from {self.compact_revision} on" if self.compact_revision else ""
+        suffix = f"; the oldest available revision is {self.compact_revision}" if self.compact_revision else ""
         return super().__str__() + suffix
 
     def __reduce__(self) -> "tuple[partial[KvError], tuple[()]]":

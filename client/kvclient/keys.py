@@ -2,9 +2,11 @@
 
 from typing import NamedTuple
 
-__all__ = ["KeyRange", "Text", "bounded_range", "prefix_range", "single_key", "to_bytes", "to_printable"]
+__all__ = ["Text"]
 
 Text = str | bytes
+
+_NO_END = b"\0"
 
 
 class KeyRange(NamedTuple):
@@ -12,9 +14,6 @@ class KeyRange(NamedTuple):
 
     key: bytes
     range_end: bytes
-
-
-_NO_END = b"\0"
 
 
 def to_bytes(text: Text) -> bytes:

@@ -7,11 +7,9 @@ paused right after checking its lease, so resources outside the store must be pr
 
 import asyncio
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from kvproto.etcd import rpc_pb2 as rpc
@@ -20,6 +18,7 @@ from kvclient._bridge import Runner
 from kvclient._calls import Call
 from kvclient._connection import ConnectionManager
 from kvclient._retry import Failure, parse_new_cluster_id
+from kvclient._transport import remaining_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -33,28 +32,17 @@ from kvclient.errors import (
 )
 from kvclient.results import LeaseStatus
 
-__all__ = [
-    "DEFAULT_TTL_S",
-    "RENEWALS_PER_TTL",
-    "AsyncLease",
-    "AsyncLeaseHolder",
-    "AsyncLeases",
-    "CancelScope",
-    "KeepAlive",
-    "Lease",
-    "LeaseDeadline",
-    "LeaseHolder",
-    "Leases",
-    "_grant_call",
-    "_grant_idempotent",
-    "_keep_alive_call",
-    "_list_call",
-    "_revoke_call",
-    "_time_to_live_call",
-    "clock",
-    "run_idempotent",
-    "write_with_ttl",
-]
+__all__ = ["AsyncLease", "AsyncLeases", "Lease", "Leases"]
+
+DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
+RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
+RETRY_INTERVAL_S: Final = 0.05
+ATTEMPT_MIN_S: Final = 0.5
+
+T = TypeVar("T")
+
+# Leases expire while the machine is suspended. Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME counts that time.
+clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
 
 
 def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
@@ -67,26 +55,16 @@ def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
 
 
 def _revoke_call(lease_id: int) -> Call[int]:
-    """End a lease, and delete all its keys at one revision, which is returned."""
-
-    def parse(response: rpc.LeaseRevokeResponse) -> int:
-        return response.header.revision
-
     request = rpc.LeaseRevokeRequest(ID=lease_id)
-    return Call("/etcdserverpb.Lease/LeaseRevoke", request, rpc.LeaseRevokeResponse, parse, is_read=False)
+    method = "/etcdserverpb.Lease/LeaseRevoke"
+    return Call(method, request, rpc.LeaseRevokeResponse, lambda response: response.header.revision, is_read=False)
 
 
 def _keep_alive_call(lease_id: int) -> Call[int]:
-    """Begin the lease's time anew; the seconds that it has now, 0 if there is no such lease.
-
-    On the wire this is a stream of requests and answers; a stream of one request and its answer looks like any call.
-    """
-
-    def parse(response: rpc.LeaseKeepAliveResponse) -> int:
-        return response.TTL
-
+    # LeaseKeepAlive is a streaming RPC, but one request and one response look like a unary call on the wire.
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
-    return Call("/etcdserverpb.Lease/LeaseKeepAlive", request, rpc.LeaseKeepAliveResponse, parse, is_read=True)
+    method = "/etcdserverpb.Lease/LeaseKeepAlive"
+    return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
 
 
 def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
@@ -108,11 +86,6 @@ def _list_call() -> Call[tuple[int, ...]]:
     return Call(
         "/etcdserverpb.Lease/LeaseLeases", rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, parse, is_read=True
     )
-
-
-RENEWALS_PER_TTL: Final = (
-    3  # of the time to live: after the first one more is asked for, the others are for trying again
-)
 
 
 class LeaseDeadline:
@@ -145,13 +118,13 @@ class CancelScope:
             self._was_cancelled = True
             self._task.cancel()
 
-    async def exit(self, kind: type[BaseException] | None) -> bool:
+    async def exit(self, exc_type: type[BaseException] | None) -> bool:
         """Leave the scope, and return whether `exc_type` is a cancellation that only this scope requested."""
         self._has_exited = True
         if not self._was_cancelled:
             return False
         is_ours = self._task.uncancel() <= self._cancelling
-        if kind is None or not issubclass(kind, asyncio.CancelledError):
+        if exc_type is None or not issubclass(exc_type, asyncio.CancelledError):
             try:
                 await asyncio.sleep(0)  # absorb a cancellation that has not been delivered yet
             except asyncio.CancelledError:
@@ -159,15 +132,6 @@ class CancelScope:
                     raise
             return False
         return is_ours
-
-
-RETRY_INTERVAL_S: Final = 0.05
-ATTEMPT_MIN_S: Final = 0.5
-
-T = TypeVar("T")
-
-# Leases expire while the machine is suspended. Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME counts that time.
-clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
 
 
 async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_s: float, *, cluster_id: int = 0) -> T:
@@ -178,9 +142,8 @@ async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_
     in_doubt = False
     while True:
         try:
-            return await connections.run_unary(
-                call, min(share_s, max(0.001, deadline - clock())), cluster_id=cluster_id
-            )
+            attempt_s = min(share_s, remaining_s(deadline, clock()))
+            return await connections.run_unary(call, attempt_s, cluster_id=cluster_id)
         except ClusterChanged as error:
             if in_doubt:
                 raise ClusterChangedUnknownOutcome(
@@ -210,7 +173,7 @@ class KeepAlive:
         self.cluster_id = 0  # of the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()
-        self.when_lost: Callable[[], None] | None = None
+        self._scope: CancelScope | None = None
         self._was_released = False
         self._failure = Failure(Code.NOT_FOUND, "the TTL expired", connections.context.endpoints[0])
         self._connections = connections
@@ -232,8 +195,8 @@ class KeepAlive:
         """Return an exception that explains why the lease was lost."""
         failure = self._failure
         message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
-        kind = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
-        return kind(code=failure.code, message=message, endpoint=failure.endpoint)
+        exc_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
+        return exc_type(code=failure.code, message=message, endpoint=failure.endpoint)
 
     async def start(self, timeout_s: float) -> None:
         """Grant the lease and start renewing it."""
@@ -265,19 +228,26 @@ class KeepAlive:
         with suppress(KvError, asyncio.CancelledError):  # a stored traceback would keep connections alive
             await run_idempotent(self._connections, _revoke_call(self.lease_id), timeout_s)
 
+    def enter_scope(self) -> CancelScope:
+        """Cancel the current task if the lease is lost before `exit_scope` is called."""
+        self._scope = CancelScope()
+        return self._scope
+
+    async def exit_scope(self, exc_type: type[BaseException] | None) -> bool:
+        """Leave the scope, and return whether `exc_type` is the cancellation caused by losing the lease."""
+        scope, self._scope = self._scope, None
+        return scope is not None and await scope.exit(exc_type)
+
     async def run_while_held(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """The work's result. It is cancelled if the lease is lost; raises ``LeaseLost`` then."""
-        scope = CancelScope()
-        self.when_lost = scope.cancel
+        """Await `coroutine`. If the lease is lost, cancel it and raise `LeaseLost`."""
+        self.enter_scope()
         try:
             result = await coroutine
         except BaseException as error:
-            if await scope.exit(type(error)) or isinstance(error, ClusterChanged):
+            if await self.exit_scope(type(error)) or isinstance(error, ClusterChanged):
                 raise self.error() from None
             raise
-        finally:
-            self.when_lost = None
-        await scope.exit(None)
+        await self.exit_scope(None)
         if self.is_lost:
             raise self.error()
         return result
@@ -304,8 +274,8 @@ class KeepAlive:
     def _mark_lost(self) -> None:
         if not self.stopped.is_set():
             self.stopped.set()
-            if self.when_lost is not None:
-                self.when_lost()
+            if self._scope is not None:
+                self._scope.cancel()
 
     async def _renew(self, now: float) -> None:
         try:
@@ -332,17 +302,14 @@ async def write_with_ttl(
     deadline = clock() + timeout_s
     lease_id = connections.context.new_lease_id()
     await _grant_idempotent(connections, lease_id, ttl_s, timeout_s)
-    result = await connections.run_unary(write(lease_id), max(0.001, deadline - clock()))
+    result = await connections.run_unary(write(lease_id), remaining_s(deadline, clock()))
     if result is False:
         with suppress(KvError):
             await connections.run_unary(_revoke_call(lease_id), timeout_s)
     return result
 
 
-DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
-
-
-class AsyncLeaseHolder(ABC):
+class AsyncLeaseHolder:
     """Base class of `AsyncLease` and `AsyncLock`: a resource that is held while its lease is alive."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int, timeout_s: float) -> None:
@@ -352,7 +319,6 @@ class AsyncLeaseHolder(ABC):
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
         self._keep_alive: KeepAlive | None = None
-        self._scope: CancelScope | None = None
 
     @property
     def is_held(self) -> bool:
@@ -379,27 +345,22 @@ class AsyncLeaseHolder(ABC):
             await self.release()
             raise
         keep_alive = self._require_lease()
-        self._scope = scope = CancelScope()
-        keep_alive.when_lost = scope.cancel
+        scope = keep_alive.enter_scope()
         if keep_alive.is_lost:
             scope.cancel()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        keep_alive, scope = self._require_lease(), self._scope
-        assert scope is not None, "entered"
+    async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
+        keep_alive = self._require_lease()
         was_lost = keep_alive.is_lost
-        self._scope = keep_alive.when_lost = None
-        was_cancelled = await scope.exit(kind)
+        was_cancelled = await keep_alive.exit_scope(exc_type)
         await self.release()
-        if was_cancelled or (was_lost and kind is None):
+        if was_cancelled or (was_lost and exc_type is None):
             raise keep_alive.error() from None
 
-    @abstractmethod
     async def acquire(self) -> None:
-        """What the beginning of the block does. Raises a ``KvError``."""
+        """Grant the lease and start renewing it. Unlike in `async with`, a later loss does not cancel the task."""
+        await self._start_lease()
 
     async def release(self) -> None:
         """Revoke the lease, which deletes its keys and frees a lock. On failure the lease is left to expire."""
@@ -433,17 +394,12 @@ class AsyncLease(AsyncLeaseHolder):
     If the lease is revoked or cannot be renewed in time, the block is cancelled and `LeaseLost` is raised.
     """
 
-    async def acquire(self) -> None:
-        """Gets the lease. Raises a ``KvError``."""
-        await self._start_lease()
-
 
 class LeaseHolder:
     """Base class of `Lease` and `Lock`: a resource that is held while its lease is alive."""
 
-    _inner: AsyncLeaseHolder
-
-    def __init__(self, run: Runner) -> None:
+    def __init__(self, inner: AsyncLeaseHolder, run: Runner) -> None:
+        self._inner = inner
         self._run = run
 
     @property
@@ -468,12 +424,10 @@ class LeaseHolder:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         loss_error = self._inner.loss_error()
         self.release()
-        if loss_error is not None and kind is None:
+        if loss_error is not None and exc_type is None:
             raise loss_error
 
     def acquire(self) -> None:
@@ -502,10 +456,6 @@ class Lease(LeaseHolder):
     If the lease is revoked or cannot be renewed in time, `is_held` becomes False and leaving the block raises
     `LeaseLost`.
     """
-
-    def __init__(self, lease: AsyncLease, run: Runner) -> None:
-        super().__init__(run)
-        self._inner = lease
 
 
 class AsyncLeases:

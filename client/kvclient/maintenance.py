@@ -19,94 +19,26 @@ from kvclient.errors import Code, FutureRevision, NoLeader
 from kvclient.keys import single_key
 from kvclient.results import Alarm, EndpointHash
 
-__all__ = [
-    "DIGEST_BYTES",
-    "AsyncMaintenance",
-    "Maintenance",
-    "Progress",
-    "TrailingDigest",
-    "_alarms_call",
-    "_compact_call",
-    "_defragment_call",
-    "_disarm_call",
-    "_hash_kv_call",
-    "_move_leader_call",
-    "save",
-]
+__all__ = ["AsyncMaintenance", "Maintenance"]
 
-_ALARM_METHOD = "/etcdserverpb.Maintenance/Alarm"
+_SERVICE: Final = "/etcdserverpb.Maintenance"
+_CATCH_UP_POLL_S: Final = 0.02
+DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
-
-def _compact_call(revision: int, *, physical: bool) -> Call[int]:
-    """Forget what was before ``revision``; returns the store's."""
-
-    def read(response: rpc.CompactionResponse) -> int:
-        return response.header.revision
-
-    request = rpc.CompactionRequest(revision=revision, physical=physical)
-    return Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, read, is_read=False)
-
-
-def _alarms_call() -> Call[tuple[Alarm, ...]]:
-    """Those that are raised."""
-    return Call(_ALARM_METHOD, rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True)
-
-
-def _disarm_call(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
-    """Take one back; returns it, or nothing if it was not raised."""
-    request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
-    return Call(_ALARM_METHOD, request, rpc.AlarmResponse, _parse_alarms, is_read=False)
-
-
-def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
-    """The hash of all keys and their history up to ``revision``, as this endpoint has them. It needs no leader."""
-
-    def read(response: rpc.HashKVResponse) -> EndpointHash:
-        return EndpointHash(
-            endpoint=endpoint,
-            hash=response.hash,
-            revision=revision,
-            compact_revision=response.compact_revision,
-        )
-
-    request = rpc.HashKVRequest(revision=revision)
-    return Call("/etcdserverpb.Maintenance/HashKV", request, rpc.HashKVResponse, read, is_read=True, needs_leader=False)
-
-
-def _defragment_call() -> Call[None]:
-    """Give space back to the file system."""
-
-    def read(_response: rpc.DefragmentResponse) -> None:
-        return None
-
-    return Call(
-        "/etcdserverpb.Maintenance/Defragment",
-        rpc.DefragmentRequest(),
-        rpc.DefragmentResponse,
-        read,
-        is_read=False,
-        needs_leader=False,
-    )
-
-
-def _move_leader_call(member_id: int) -> Call[None]:
-    """Have another node lead. For the one that leads now."""
-
-    def read(_response: rpc.MoveLeaderResponse) -> None:
-        return None
-
-    request = rpc.MoveLeaderRequest(targetID=member_id)
-    return Call("/etcdserverpb.Maintenance/MoveLeader", request, rpc.MoveLeaderResponse, read, is_read=False)
+Progress: TypeAlias = Callable[[int, int], None]
+T = TypeVar("T")
 
 
 def _parse_alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
     return tuple(Alarm(alarm.memberID, rpc.AlarmType.Name(alarm.alarm)) for alarm in response.alarms)
 
 
-_SNAPSHOT_METHOD: Final = "/etcdserverpb.Maintenance/Snapshot"
-DIGEST_BYTES: Final = hashlib.sha256().digest_size
+def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
+    def parse(response: rpc.HashKVResponse) -> EndpointHash:
+        return EndpointHash(endpoint, hash=response.hash, revision=revision, compact_revision=response.compact_revision)
 
-Progress: TypeAlias = Callable[[int, int], None]
+    request = rpc.HashKVRequest(revision=revision)
+    return Call(f"{_SERVICE}/HashKV", request, rpc.HashKVResponse, parse, is_read=True, needs_leader=False)
 
 
 class TrailingDigest:
@@ -128,21 +60,6 @@ class TrailingDigest:
         return self._digest.digest() == self._tail
 
 
-async def save(connections: ConnectionManager, path: str | os.PathLike[str], progress: Progress | None) -> int:
-    """From the first endpoint that can; see ``AsyncMaintenance.snapshot``."""
-    target = Path(path)
-    part = target.with_name(f"{target.name}.part")
-    with await asyncio.to_thread(part.open, "wb") as file:
-        try:
-            size = await _download(connections, file, progress)
-            await asyncio.to_thread(_sync, file)
-            part.replace(target)
-        except BaseException:
-            part.unlink()
-            raise
-    return size
-
-
 async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
     endpoints = connections.context.endpoints
     first = connections.context.preferred
@@ -162,7 +79,8 @@ async def _download_from(
 ) -> int | Failure:
     size, digest = 0, TrailingDigest()
     request = rpc.SnapshotRequest().SerializeToString()
-    with ResponseStream(connections.channel(endpoint), endpoint, _SNAPSHOT_METHOD, request, keep_open=False) as stream:
+    channel = connections.channel(endpoint)
+    with ResponseStream(channel, endpoint, f"{_SERVICE}/Snapshot", request, keep_open=False) as stream:
         while isinstance(result := await stream.read(), bytes):
             try:
                 response = rpc.SnapshotResponse.FromString(result)
@@ -174,20 +92,13 @@ async def _download_from(
             if progress is not None:
                 progress(size, response.remaining_bytes)
     if result is None and not digest.is_valid:
-        return Failure(
-            Code.DATA_LOSS, f"snapshot checksum mismatch: the last {DIGEST_BYTES} bytes are not its SHA-256", endpoint
-        )
+        return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
     return size if result is None else result
 
 
 def _sync(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
-
-
-_CATCH_UP_POLL_S: Final = 0.02
-
-T = TypeVar("T")
 
 
 class AsyncMaintenance:
@@ -198,15 +109,20 @@ class AsyncMaintenance:
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | None = None) -> None:
         """Discard history older than `revision`. See `Maintenance.compact`."""
-        await self._connections.run_unary(_compact_call(revision, physical=physical), timeout)
+        request = rpc.CompactionRequest(revision=revision, physical=physical)
+        call = Call("/etcdserverpb.KV/Compact", request, rpc.CompactionResponse, lambda _: None, is_read=False)
+        await self._connections.run_unary(call, timeout)
 
     async def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
         """Return the active alarms."""
-        return await self._connections.run_unary(_alarms_call(), timeout)
+        call = Call(f"{_SERVICE}/Alarm", rpc.AlarmRequest(action="GET"), rpc.AlarmResponse, _parse_alarms, is_read=True)
+        return await self._connections.run_unary(call, timeout)
 
     async def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
         """Clear an alarm returned by `alarms`. Fix its cause first."""
-        await self._connections.run_unary(_disarm_call(alarm), timeout)
+        request = rpc.AlarmRequest(action="DEACTIVATE", memberID=alarm.member_id, alarm=alarm.name)
+        call = Call(f"{_SERVICE}/Alarm", request, rpc.AlarmResponse, _parse_alarms, is_read=False)
+        await self._connections.run_unary(call, timeout)
 
     async def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
         """Return each endpoint's hash of the key history. See `Maintenance.hash_kv`."""
@@ -229,36 +145,39 @@ class AsyncMaintenance:
     async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
         """Transfer leadership to another member. See `Maintenance.move_leader`."""
         timeout_s = self._connections.context.timeout(timeout)
-        leaders = [
-            status
-            for status in await self._connections.fetch_statuses(timeout_s)
-            if status.member_id == status.leader != 0
-        ]
+        statuses = await self._connections.fetch_statuses(timeout_s)
+        leaders = [status for status in statuses if status.member_id == status.leader != 0]
         if not leaders:
             text = "the leader is not among the endpoints"
             raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
         leader = max(leaders, key=lambda status: status.ballot_round)
-        await self._call_endpoint(_move_leader_call(member_id), leader.endpoint, timeout_s)
+        request = rpc.MoveLeaderRequest(targetID=member_id)
+        call = Call(f"{_SERVICE}/MoveLeader", request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
+        await self._call_endpoint(call, leader.endpoint, timeout_s)
 
     async def defragment(self, *, timeout: float | None = None) -> None:
         """Release unused database space on every endpoint. See `Maintenance.defragment`."""
+        method, request = f"{_SERVICE}/Defragment", rpc.DefragmentRequest()
+        call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
         for endpoint in self._connections.context.endpoints:
-            await self._call_endpoint(_defragment_call(), endpoint, self._connections.context.timeout(timeout))
+            await self._call_endpoint(call, endpoint, self._connections.context.timeout(timeout))
 
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
         """Save a backup to `path` and return its size in bytes. See `Maintenance.snapshot`."""
-        return await save(self._connections, path, progress)
+        target = Path(path)
+        part = target.with_name(f"{target.name}.part")
+        with await asyncio.to_thread(part.open, "wb") as file:
+            try:
+                size = await _download(self._connections, file, progress)
+                await asyncio.to_thread(_sync, file)
+                part.replace(target)
+            except BaseException:
+                part.unlink()
+                raise
+        return size
 
     async def _newest_revision(self, timeout_s: float) -> int:
-        call = range_(
-            single_key(b"\0"),
-            limit=0,
-            revision=0,
-            keys_only=False,
-            count_only=True,
-            serializable=False,
-            descending=False,
-        )
+        call = range_(single_key(b"\0"), count_only=True)
         return (await self._connections.run_unary(call, timeout_s)).revision
 
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:

@@ -5,18 +5,18 @@ import time
 import weakref
 from collections.abc import Coroutine, Iterable, Iterator
 from functools import partial
-from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
 from kvclient import _calls
 from kvclient._bridge import CallBridge, LoopThread, check_not_forked, is_forked
 from kvclient._calls import Call, RangeOptions, Scan
-from kvclient._connection import ConnectionManager, StreamUnsupported
+from kvclient._connection import ConnectionManager
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
+from kvclient._session.pipeline import StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
 from kvclient.errors import ClientClosed
-from kvclient.keys import KeyRange, Text, bounded_range, prefix_range, single_key, to_bytes
+from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, Lease, Leases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance, Maintenance
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
@@ -69,7 +69,7 @@ class Client:
         self._lock = threading.Lock()
         self._loop_thread: LoopThread | None = LoopThread.acquire()
         self._bridge = CallBridge(self._connections, self._loop_thread.loop)
-        self._finalizer = weakref.finalize(self, _drop, self._connections, self._loop_thread)
+        self._finalizer = weakref.finalize(self, self._loop_thread.close_and_release, self._connections.close)
         self._finalizer.atexit = False  # the loop thread has its own exit handler
 
     @property
@@ -80,9 +80,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -167,7 +165,7 @@ class Client:
         Raises:
             Compacted: If the revision is compacted before the iteration ends.
         """
-        return self._scan(prefix_range(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
+        return self._scan(Scan(prefix_range(prefix), revision=revision, keys_only=keys_only), timeout)
 
     def watch(
         self,
@@ -290,10 +288,8 @@ class Client:
             wait: Maximum seconds to wait for the lock; None for no limit.
             timeout: Time limit per request in seconds.
         """
-        return Lock(
-            AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=self._context.timeout(timeout)),
-            self._await,
-        )
+        timeout_s = self._context.timeout(timeout)
+        return Lock(AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=timeout_s), self._await)
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Election:
         """Create a handle for campaigning in or observing a leader election.
@@ -303,9 +299,8 @@ class Client:
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
             timeout: Time limit per request in seconds.
         """
-        return Election(
-            AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=self._context.timeout(timeout)), self._await
-        )
+        timeout_s = self._context.timeout(timeout)
+        return Election(AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=timeout_s), self._await)
 
     # Cluster
 
@@ -324,10 +319,7 @@ class Client:
 
     # Dispatch
 
-    def _scan(
-        self, key_range: KeyRange, *, revision: int, keys_only: bool, timeout: float | None
-    ) -> Iterator[KeyValue]:
-        scan = Scan(key_range, revision=revision, keys_only=keys_only)
+    def _scan(self, scan: Scan, timeout: float | None) -> Iterator[KeyValue]:
         while scan.call is not None:
             yield from scan.advance(self._run(scan.call, timeout))
 
@@ -364,11 +356,6 @@ class Client:
     async def _close(self) -> None:
         self._bridge.close()
         await self._connections.close()
-
-
-def _drop(connections: ConnectionManager, loop_thread: LoopThread) -> None:
-    """The client is garbage, and nobody has closed it."""
-    loop_thread.close_and_release(connections.close)
 
 
 class Transaction(TransactionBuilder):

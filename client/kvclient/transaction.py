@@ -6,9 +6,8 @@
 `Compare.value("k") == "v"` is not a bool but a `Comparison`, which the server evaluates on commit.
 """
 
-from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal, Self
+from typing import Generic, Literal, Self, TypeVar, cast
 
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes
 
@@ -16,6 +15,7 @@ __all__ = ["Compare", "Comparison", "Delete", "Get", "Operation", "Put", "Transa
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]
+_Operand = TypeVar("_Operand", bound=Text | int)
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,36 +28,10 @@ class Comparison:
     operand: bytes | int
 
     def __bool__(self) -> bool:
-        raise TypeError(
-            f"{self} is compared by the server: pass it to when(); `and`, `if`, `a < b < c` cannot work on it"
-        )
+        raise TypeError(f"{self} is evaluated by the server and has no truth value; pass it to when()")
 
 
-class _ValueTarget:
-    """A key's value, waiting for what to compare it with."""
-
-    __hash__ = None  # type: ignore[assignment]  # == has another meaning here
-
-    def __init__(self, key: Text) -> None:
-        self._key = to_bytes(key)
-
-    def __eq__(self, value: Text) -> Comparison:  # type: ignore[override]  # says what to compare, see above
-        return self._compare("EQUAL", value)
-
-    def __ne__(self, value: Text) -> Comparison:  # type: ignore[override]
-        return self._compare("NOT_EQUAL", value)
-
-    def __gt__(self, value: Text) -> Comparison:
-        return self._compare("GREATER", value)
-
-    def __lt__(self, value: Text) -> Comparison:
-        return self._compare("LESS", value)
-
-    def _compare(self, relation: Relation, value: Text) -> Comparison:
-        return Comparison(self._key, "VALUE", relation, to_bytes(value))
-
-
-class _NumberTarget:
+class _Field(Generic[_Operand]):
     """The left side of a comparison. Its operators return a `Comparison`."""
 
     __hash__ = None  # type: ignore[assignment]
@@ -66,51 +40,53 @@ class _NumberTarget:
         self._key = to_bytes(key)
         self._target = target
 
-    def __eq__(self, number: int) -> Comparison:  # type: ignore[override]
-        return self._compare("EQUAL", number)
+    def __eq__(self, operand: _Operand) -> Comparison:  # type: ignore[override]
+        return self._compare("EQUAL", operand)
 
-    def __ne__(self, number: int) -> Comparison:  # type: ignore[override]
-        return self._compare("NOT_EQUAL", number)
+    def __ne__(self, operand: _Operand) -> Comparison:  # type: ignore[override]
+        return self._compare("NOT_EQUAL", operand)
 
-    def __gt__(self, number: int) -> Comparison:
-        return self._compare("GREATER", number)
+    def __gt__(self, operand: _Operand) -> Comparison:
+        return self._compare("GREATER", operand)
 
-    def __lt__(self, number: int) -> Comparison:
-        return self._compare("LESS", number)
+    def __lt__(self, operand: _Operand) -> Comparison:
+        return self._compare("LESS", operand)
 
-    def _compare(self, relation: Relation, number: int) -> Comparison:
-        if not isinstance(number, int):
-            raise TypeError(f"{self._target.lower()} is compared with a number, not with {number!r}")
-        return Comparison(self._key, self._target, relation, number)
+    def _compare(self, relation: Relation, operand: _Operand) -> Comparison:
+        if self._target == "VALUE":
+            return Comparison(self._key, "VALUE", relation, to_bytes(cast("Text", operand)))
+        if not isinstance(operand, int):
+            raise TypeError(f"{self._target.lower()} must be compared with a number, not with {operand!r}")
+        return Comparison(self._key, self._target, relation, operand)
 
 
 class Compare:
     """Creates comparisons such as `Compare.version("k") > 3`. The operators are `==`, `!=`, `<` and `>`."""
 
     @staticmethod
-    def value(key: Text) -> _ValueTarget:
+    def value(key: Text) -> _Field[Text]:
         """Compare the key's value. If the key does not exist, every comparison is false, even `!=`."""
-        return _ValueTarget(key)
+        return _Field(key, "VALUE")
 
     @staticmethod
-    def version(key: Text) -> _NumberTarget:
+    def version(key: Text) -> _Field[int]:
         """Compare the number of puts since the key was created, which is 0 for a missing key."""
-        return _NumberTarget(key, "VERSION")
+        return _Field(key, "VERSION")
 
     @staticmethod
-    def create(key: Text) -> _NumberTarget:
+    def create(key: Text) -> _Field[int]:
         """Compare the revision that created the key, which is 0 for a missing key."""
-        return _NumberTarget(key, "CREATE")
+        return _Field(key, "CREATE")
 
     @staticmethod
-    def mod(key: Text) -> _NumberTarget:
+    def mod(key: Text) -> _Field[int]:
         """Compare the revision that last modified the key, which is 0 for a missing key."""
-        return _NumberTarget(key, "MOD")
+        return _Field(key, "MOD")
 
     @staticmethod
-    def lease(key: Text) -> _NumberTarget:
+    def lease(key: Text) -> _Field[int]:
         """Compare the id of the key's lease, which is 0 if it has none."""
-        return _NumberTarget(key, "LEASE")
+        return _Field(key, "LEASE")
 
     @staticmethod
     def exists(key: Text) -> Comparison:
@@ -141,6 +117,7 @@ class Get:
 
     @property
     def key_range(self) -> KeyRange:
+        """The keys to read."""
         return prefix_range(self.key) if self.prefix else single_key(self.key)
 
 
@@ -153,6 +130,7 @@ class Delete:
 
     @property
     def key_range(self) -> KeyRange:
+        """The keys to delete."""
         return prefix_range(self.key) if self.prefix else single_key(self.key)
 
 
@@ -186,9 +164,8 @@ class TransactionBuilder:
         return self
 
 
-def _validate_operations(operations: Iterable[Operation]) -> list[Operation]:
-    checked = list(operations)
-    for operation in checked:
+def _validate_operations(operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
+    for operation in operations:
         if not isinstance(operation, Put | Get | Delete):
             raise TypeError(f"a transaction accepts only Put, Get and Delete, not {operation!r}")
-    return checked
+    return operations

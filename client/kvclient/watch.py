@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from copy import copy
-from types import TracebackType
 from typing import Final, Self
 
 from google.protobuf.message import DecodeError
@@ -20,15 +19,16 @@ from kvclient._bridge import Runner
 from kvclient._calls import parse_key_value
 from kvclient._connection import ConnectionManager
 from kvclient._retry import Failure, Retry, decide_retry
-from kvclient._session.pipeline import EndpointSelector
-from kvclient._transport import ResponseStream
+from kvclient._transport import EndpointSelector, ResponseStream
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected
 from kvclient.keys import KeyRange
 from kvclient.results import Event
 
-__all__ = ["AsyncWatch", "EventBuffer", "Watch", "WatchCursor", "_WatchTask"]
+__all__ = ["AsyncWatch", "Watch"]
 
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
+_WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
+_STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
 
 
 class WatchCursor:
@@ -129,10 +129,6 @@ def _parse_event(message: rpc.Event) -> Event:
         kv=None if message.type == rpc.Event.DELETE else parse_key_value(kv),
         prev_kv=parse_key_value(message.prev_kv) if message.HasField("prev_kv") else None,
     )
-
-
-_WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
-_STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
 
 
 class _WatchTask:
@@ -279,9 +275,7 @@ class AsyncWatch:
         await self.start()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
 
     def __aiter__(self) -> Self:
@@ -351,9 +345,7 @@ class Watch:
         self._run(self._watch.start())
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def __iter__(self) -> Self:

@@ -27,8 +27,6 @@ from kvclient._session.pending import BatchBuilder, Kind, PendingCall, State, pa
 from kvclient.errors import Code, KvError
 from kvclient.results import PutResult
 
-__all__ = ["BATCH_BYTES_MAX", "QUEUED_CALLS_MAX", "DisconnectReason", "SessionEngine"]
-
 QUEUED_CALLS_MAX: Final = 100_000
 BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # servers reject messages above about 2 MiB
 DEADLINE_RESOLUTION_S: Final = 0.01
@@ -165,7 +163,7 @@ class SessionEngine:
         for call in list(self._active_calls()):
             if not call.is_read:
                 kind = errors.ClusterChangedUnknownOutcome if call.in_doubt else errors.ClusterChanged
-                self._fail(call, kind(code=failure.code, message=failure.message, endpoint=failure.endpoint))
+                self._fail(call, failure.as_error(kind))
         self._reset_session(failure.message)
 
     def pause(self, now: float) -> None:

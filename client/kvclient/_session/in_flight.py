@@ -10,25 +10,16 @@ from typing import Any, Final
 
 from kvproto.session_pb2 import GetResults, Opened
 
-from kvclient._retry import BACKOFF_INITIAL_S
+from kvclient._retry import WRITE_RETRY_MARGIN_S, backoff_delay_s
 from kvclient._session.pending import Kind, PendingCall, State
 from kvclient.results import KeyValue
-
-__all__ = [
-    "DRAIN_TIMEOUT_S",
-    "FAILOVER_AFTER_S",
-    "IDLE_MAX_S",
-    "REQUESTS_MAX",
-    "WRITE_RETRY_MARGIN_S",
-    "BackoffQueue",
-    "InFlightReads",
-    "InFlightWrites",
-    "SendWindow",
-]
 
 REQUESTS_MAX: Final = 4096  # caps the server's window, and thus the span of unacknowledged sequence numbers
 DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
 DRAIN_TIMEOUT_S: Final = 0.5
+IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
+FAILOVER_AFTER_S: Final = 0.5
+REJECTION_BACKOFF_MAX_S: Final = 0.25
 
 
 class SendWindow:
@@ -149,12 +140,6 @@ class InFlightReads:
         return calls
 
 
-IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
-WRITE_RETRY_MARGIN_S: Final = (
-    0.05  # a write that is certainly not done is not sent again so shortly before its deadline
-)
-
-
 class InFlightWrites:
     """The unacknowledged writes of a session.
 
@@ -235,10 +220,6 @@ class InFlightWrites:
         return in_doubt
 
 
-FAILOVER_AFTER_S: Final = 0.5
-REJECTION_BACKOFF_MAX_S: Final = 0.25
-
-
 class BackoffQueue:
     """Calls rejected as UNAVAILABLE, which are retried together after an exponential backoff.
 
@@ -260,8 +241,7 @@ class BackoffQueue:
         if self.failover_at == math.inf and not self._rounds:
             self.failover_at = now + self._failover_after_s
         if not self.calls:
-            backoff_s = min(REJECTION_BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(self._rounds, 10))
-            self.retry_at = now + self._rng.uniform(0.5, 1.0) * backoff_s
+            self.retry_at = now + backoff_delay_s(self._rng, self._rounds, REJECTION_BACKOFF_MAX_S)
             self._rounds += 1
         self.calls.append(call)
 

@@ -18,27 +18,9 @@ from kvclient._calls import Call, parse_get, parse_put
 from kvclient._retry import Failure, to_error
 from kvclient.errors import Code, KvError
 
-__all__ = [
-    "OVERHEAD_BYTES",
-    "PUT_BATCH_MAX",
-    "REQUEST_BYTES_MAX",
-    "BatchBuilder",
-    "Kind",
-    "PendingCall",
-    "State",
-    "_encode_read",
-    "_encode_write",
-    "abort_error",
-    "call_error",
-    "can_pipeline",
-    "parse_response",
-    "session_expired_error",
-    "timeout_error",
-    "too_large_error",
-]
-
 OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
 REQUEST_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES  # larger requests are sent as unary RPCs
+PUT_BATCH_MAX: Final = 512  # the server's limit
 
 
 class Kind(enum.Enum):
@@ -53,10 +35,10 @@ class Kind(enum.Enum):
 class State(enum.Enum):
     """The lifecycle state of a call."""
 
-    QUEUED = "waiting"  # a write without a sequence, or a read
-    SENT = "sent"  # on the stream that is open now
-    RETRY = "again"  # a write with a sequence that is not on this stream, or was refused there
-    DONE = "done"  # answered, failed, or nobody waits any more
+    QUEUED = "queued"  # an unsent read, or a write without a sequence number
+    SENT = "sent"  # in flight on the current stream
+    RETRY = "retry"  # a write that has a sequence number and must be resent
+    DONE = "done"  # succeeded, failed or abandoned
 
 
 class PendingCall:
@@ -149,10 +131,6 @@ def can_pipeline(call: Call[Any], *, is_open: bool) -> bool:
 
 def _encode_write(call: PendingCall, entry: Entry) -> None:
     match call.request:
-        case None:
-            put = entry.put
-            put.key = call.key
-            put.value = call.value
         case DeleteRangeRequest() as request:
             entry.delete_range.CopyFrom(request)
         case TxnRequest() as request:
@@ -183,21 +161,14 @@ def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, ki
 
 def _response_field(call: PendingCall) -> str:
     match call.kind, call.request:
-        case Kind.PUT, _:
+        case (Kind.PUT, _) | (_, PutRequest()):
             return "put"
-        case Kind.GET, _:
-            return "range"
         case _, DeleteRangeRequest():
             return "delete_range"
         case _, TxnRequest():
             return "txn"
-        case _, PutRequest():
-            return "put"
         case _:
             return "range"
-
-
-PUT_BATCH_MAX: Final = 512  # the server's limit
 
 
 class BatchBuilder:
@@ -277,11 +248,11 @@ class BatchBuilder:
 def call_error(failure: Failure, *, maybe_applied: bool, is_read: bool) -> KvError:
     """Map a failure to an exception whose type shows whether a write may have been applied."""
     if maybe_applied:
-        return errors.UnknownOutcome(code=failure.code, message=failure.message, endpoint=failure.endpoint)
+        return failure.as_error(errors.UnknownOutcome)
     mapped_error = to_error(failure)
     if is_read or isinstance(mapped_error, errors.Unavailable | errors.RequestRejected | errors.ClientClosed):
         return mapped_error
-    return errors.Unavailable(code=failure.code, message=failure.message, endpoint=failure.endpoint)
+    return failure.as_error(errors.Unavailable)
 
 
 def may_be_applied(call: PendingCall) -> bool:

@@ -11,107 +11,26 @@ closes it. If the leader is unreachable, it keeps the current stream.
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from random import Random
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
-from kvclient._retry import BACKOFF_INITIAL_S, BACKOFF_MAX_S, Failure, parse_new_cluster_id
+from kvclient._retry import Failure, parse_new_cluster_id
 from kvclient._session.engine import DisconnectReason, SessionEngine
 from kvclient._session.pending import PendingCall
-from kvclient._transport import ClientContext, closed_failure, parse_endpoints, to_failure
+from kvclient._transport import ClientContext, EndpointSelector, StreamCall, closed_failure, to_failure
 from kvclient.errors import Code, KvError
-
-__all__ = [
-    "BAD_HINT_ENDPOINT_TTL_S",
-    "BAD_HINT_TTL_S",
-    "STREAM_METHOD",
-    "EndpointSelector",
-    "Pipeline",
-    "StreamUnsupported",
-]
-
-BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address that did not work
-BAD_HINT_ENDPOINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
-BAD_HINTS_MAX: Final = 64
-
-
-class EndpointSelector:
-    """Chooses the endpoint for the next stream, starting at index `first`.
-
-    Endpoints are tried round-robin, with exponential backoff once all have failed. Servers also send the leader's
-    advertised address as a hint, because connecting there saves a hop. That address may be unreachable from the
-    client's network or belong to another node, so a hint that did not work is ignored for a while.
-    """
-
-    def __init__(self, endpoints: Sequence[str], *, first: int, rng: Random) -> None:
-        self._endpoints = endpoints
-        self._index = first % len(endpoints)
-        self._rng = rng
-        self._failures = 0
-        self._bad_hints: dict[str, float] = {}
-
-    @property
-    def endpoint(self) -> str:
-        """The endpoint to connect to next."""
-        return self._endpoints[self._index]
-
-    @property
-    def index(self) -> int:
-        """Which of the endpoints that is."""
-        return self._index
-
-    def on_connected(self, endpoint: str) -> None:
-        """Prefer `endpoint` and reset the backoff."""
-        self._failures = 0
-        if endpoint in self._endpoints:
-            self._index = self._endpoints.index(endpoint)
-
-    def on_failure(self, endpoint: str) -> float:
-        """Advance past a failed endpoint and return the seconds to wait before reconnecting."""
-        self._failures += 1
-        if endpoint == self.endpoint:
-            self._index = (self._index + 1) % len(self._endpoints)
-        rounds = self._failures // len(self._endpoints)
-        if not rounds:
-            return 0.0
-        return self._rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(rounds - 1, 10))
-
-    def leader_address(self, urls: Iterable[str], *, connected: str, now: float) -> str | None:
-        """Return a usable address among the leader's `urls`, preferring configured endpoints, or None."""
-        addresses = [address for url in urls if (address := _parse_address(url)) is not None]
-        known = [address for address in addresses if address in self._endpoints]
-        for address in known or addresses:
-            if address != connected and now >= self._bad_hints.get(address, now):
-                return address
-        return None
-
-    def mark_bad_hint(self, endpoint: str, now: float) -> None:
-        """Temporarily ignore a leader address that was unreachable or belonged to another node."""
-        if len(self._bad_hints) >= BAD_HINTS_MAX:
-            self._bad_hints.clear()
-        self._bad_hints[endpoint] = now + (BAD_HINT_ENDPOINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)
-
-
-def _parse_address(url: str) -> str | None:
-    try:
-        return parse_endpoints(url)[0]
-    except ValueError:
-        return None
-
 
 logger = logging.getLogger(__name__)
 
 STREAM_METHOD: Final = "/kvstore.session.v1.Session/Stream"
 OPEN_TIMEOUT_S: Final = 2.0
 FINISH_TIMEOUT_S: Final = 0.1
-
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
 
 
 class StreamUnsupported(KvError):
@@ -220,9 +139,7 @@ class Pipeline:
         elif stream is self._stream:
             if failure.code is Code.UNIMPLEMENTED and not self._has_connected:
                 self.is_supported = False
-                self._shut_down(
-                    failure, StreamUnsupported(code=failure.code, message=failure.message, endpoint=failure.endpoint)
-                )
+                self._shut_down(failure, failure.as_error(StreamUnsupported))
                 return
             self._context.cluster.observe(parse_new_cluster_id(failure), endpoint=stream.endpoint)
             if stream is not self._stream:
@@ -395,7 +312,7 @@ class _Stream:
         self._channel = channel
         self._stopped = False
         self._writer: asyncio.Task[None] | None = None
-        self._call: _Call | None = None
+        self._call: StreamCall | None = None
         self._reader = asyncio.create_task(self._run(open_request.SerializeToString()))
 
     def wake(self) -> None:
@@ -446,16 +363,16 @@ class _Stream:
             failure = Failure(Code.UNKNOWN, f"status {status}", self.endpoint)
         except (grpc.aio.BaseError, asyncio.InvalidStateError):  # the call or its channel was closed meanwhile
             failure = Failure(Code.UNAVAILABLE, "the connection was closed", self.endpoint)
-        except Exception as fault:
-            logger.exception("the stream to %s failed", self.endpoint)
-            failure = Failure(Code.INTERNAL, f"internal error: {fault!r}", self.endpoint)
+        except Exception as error:
+            logger.exception("session stream failed", extra={"endpoint": self.endpoint})
+            failure = Failure(Code.INTERNAL, f"internal error: {error!r}", self.endpoint)
         if not self._stopped:
             self._pipeline.on_failure(self, failure)
 
     async def _read(self, open_request: bytes) -> Failure:
         """Open the session and read until the stream ends."""
         async with asyncio.timeout(self._open_timeout_s):
-            call: _Call = self._channel.stream_stream(STREAM_METHOD, None, None)(None, wait_for_ready=False)
+            call: StreamCall = self._channel.stream_stream(STREAM_METHOD, None, None)(None, wait_for_ready=False)
             self._call = call
             with suppress(asyncio.InvalidStateError):  # the RPC already ended; the read returns its status
                 await call.write(open_request)
@@ -473,7 +390,7 @@ class _Stream:
             payload = await call.read()
         return Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
 
-    async def _write(self, call: _Call) -> None:
+    async def _write(self, call: StreamCall) -> None:
         try:
             while True:
                 payload = self._pipeline.next_batch(self)

@@ -20,11 +20,12 @@ from kvclient.cli.render import print_table, progress_bars
 from kvclient.errors import KvError
 from kvclient.transaction import Compare, Put
 
-__all__ = ["KEY_PREFIX", "KINDS", "Histogram", "Report", "Workload", "bench"]
-
 KINDS: Final = ("put", "get", "mixed", "txn")
 KEY_PREFIX: Final = "bench/"
 ERROR_PAUSE_S: Final = 0.02  # keeps a worker from spinning on immediate errors
+PERCENTILES = (50.0, 90.0, 99.0, 99.9)
+BAR_WIDTH = 40
+REFRESH_INTERVAL_S = 0.1
 
 _FACTOR: Final = 1.02
 _LOG_FACTOR: Final = math.log(_FACTOR)
@@ -153,25 +154,17 @@ class Workload:
         def put(key: bytes) -> Awaitable[object]:
             return client.put(key, value)
 
-        def get(key: bytes) -> Awaitable[object]:
-            return client.get(key)
-
         def mixed(key: bytes) -> Awaitable[object]:
-            return put(key) if rng.random() < 0.5 else get(key)
+            return put(key) if rng.random() < 0.5 else client.get(key)
 
         def txn(key: bytes) -> Awaitable[object]:
             return client.txn().when(Compare.exists(key)).then(Put(key, value)).otherwise(Put(key, b"")).commit()
 
-        return {"put": put, "get": get, "mixed": mixed, "txn": txn}[self.kind]
+        return {"put": put, "get": client.get, "mixed": mixed, "txn": txn}[self.kind]
 
 
 def _key(number: int) -> bytes:
     return b"%s%08d" % (KEY_PREFIX.encode(), number)
-
-
-PERCENTILES = (50.0, 90.0, 99.0, 99.9)
-BAR_WIDTH = 40
-REFRESH_INTERVAL_S = 0.1
 
 
 @click.command()
@@ -251,7 +244,7 @@ def bench(
 
 async def _run(workload: Workload, report: Report) -> None:
     with progress_bars() as progress:
-        preload_bar = None if workload.kind == "put" else progress.add_task("fill", total=workload.keys, note="")
+        preload_bar = None if workload.kind == "put" else progress.add_task("preload", total=workload.keys, note="")
 
         def on_progress(keys: int) -> None:
             if preload_bar is not None:
@@ -279,13 +272,8 @@ def _print(report: Report) -> None:
     print_table(columns, [tuple(map(_format_ms, durations))])
     max_count = max((count for _, count in latencies.rows()), default=1)
     for bound_s, count in latencies.rows():
-        bar = "#" * _part(BAR_WIDTH * count, max_count)
+        bar = "#" * math.ceil(BAR_WIDTH * count / max_count)
         click.echo(f"<= {_format_ms(bound_s):>12}  {count:>9}  {bar}")
-
-
-def _part(numerator: int, denominator: int) -> int:
-    """Rounded up: whatever there is shows."""
-    return -(-numerator // denominator)
 
 
 def _format_ms(seconds: float) -> str:

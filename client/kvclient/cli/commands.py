@@ -19,68 +19,17 @@ from kvclient.cli.common import (
     parse_timeout_option,
     preview,
     print_error,
+    revision_option,
     run_command,
 )
 from kvclient.cli.export import export, import_
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, snapshot
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
-from kvclient.results import DeleteResult, Event, RangeResult
+from kvclient.results import Event, RangeResult
 from kvclient.transaction import Compare, Get, Put
 
-__all__ = ["main", "watch"]
-
-
-@click.command()
-@click.argument("key", type=BYTES)
-@click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY; all keys at all if KEY is ''.")
-@click.option(
-    "--rev",
-    type=int,
-    default=0,
-    metavar="N",
-    callback=check_non_negative,
-    help="From this revision on; 0 is from now on.",
-)
-@click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
-@click.pass_context
-def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: int, prev_kv: bool) -> None:
-    """Print changes to KEY until interrupted.
-
-    The watch survives server failures without losing events. Each event is printed as three lines: PUT or DELETE, the
-    key, and the value (empty for DELETE). --prev-kv adds the previous value as a fourth line. JSON output has one
-    object per line.
-
-    If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
-    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, kv-client exits with its exit code.
-
-    \b
-    Examples:
-      kv-client watch greeting
-      kv-client -o json watch --prefix config/ --rev 17 --prev-kv
-      kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
-    """
-    if not key and not prefix:
-        raise click.UsageError("KEY is empty; to watch all keys, use --prefix ''", ctx)
-    settings: Settings = ctx.obj
-    with settings.client() as client, client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events:
-        try:
-            for event in events:
-                if not command:
-                    render.print_event(event, settings.output, prev_kv=prev_kv)
-                elif code := run_command(command, _environment(event), stdin=event.value or b""):
-                    ctx.exit(code)
-        except KeyboardInterrupt:
-            ctx.exit(ExitCode.INTERRUPTED)  # the normal way to stop, so print no error
-
-
-def _environment(event: Event) -> dict[str, bytes]:
-    return {
-        "KV_EVENT": render.event_type(event).encode(),
-        "KV_EVENT_KEY": event.key.replace(b"\0", b"\\x00"),  # environment variables cannot contain NUL
-        "KV_EVENT_REVISION": b"%d" % event.revision,
-    }
+PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
 
 
 @click.group(
@@ -89,21 +38,21 @@ def _environment(event: Event) -> dict[str, bytes]:
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
     Exit codes:
-      0    done
-      1    the answer is no: KEY is absent (get), its value is not OLD (cas)
-      2    wrong usage; nothing was sent
-      3    an error: unreachable, refused, a read not answered in time; nothing was written
-      4    whether the write was done is unknown: it was sent, and no answer came
-      130  interrupted; a write that was under way may be done or not
-      141  whoever read the output went away
-    Errors are one line on stderr.
+      0    success
+      1    negative result, such as key not found (get) or value mismatch (cas)
+      2    usage error; no request was sent
+      3    request failed (unavailable, rejected, read timed out); nothing was written
+      4    unknown outcome; the write may or may not have been applied
+      130  interrupted; an in-flight write may or may not have been applied
+      141  broken pipe on standard output
+    Errors are printed as one line on standard error.
 
     \b
-    Keys and values are bytes: what is no UTF-8 passes as it is, in and out.
-    A key or value that begins with "-" goes after "--":  kv-client put -- -k -v
+    Keys and values are raw bytes and need not be valid UTF-8.
+    Put "--" before a key or value that starts with "-":  kv-client put -- -k -v
 
     \b
-    Completion of commands and options:
+    Shell completion:
       bash:  eval "$(_KV_CLIENT_COMPLETE=bash_source kv-client)"    in ~/.bashrc
       zsh:   eval "$(_KV_CLIENT_COMPLETE=zsh_source kv-client)"     in ~/.zshrc
       fish:  _KV_CLIENT_COMPLETE=fish_source kv-client | source     in config.fish""",
@@ -133,7 +82,8 @@ def _environment(event: Event) -> dict[str, bytes]:
     "-o",
     "--output",
     type=click.Choice(["plain", "json", "table"]),
-    help="How to print; keys and values are base64 in json.  [default: table for status and members, else plain]",
+    help="Output format. JSON encodes keys and values in base64.  "
+    "[default: table for status, members, hashkv and snapshot status; otherwise plain]",
 )
 @click.pass_context
 def main(ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output: str | None) -> None:
@@ -168,20 +118,18 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
       kv-client put --ttl 60 session/ada here
     """
     if value == b"-":
-        value = _read(None if sys.stdin is None else sys.stdin.buffer)
+        value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
     with settings.client() as client:
         render.print_put(client.put(key, value, lease=lease_id or 0, ttl=ttl or 0), settings.output)
 
 
 @main.command()
 @click.argument("key", type=BYTES)
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY; all keys at all if KEY is ''.")
+@PREFIX_OPTION
 @click.option(
     "--limit", type=int, default=0, metavar="N", callback=check_non_negative, help="Maximum keys; 0 for no limit."
 )
-@click.option(
-    "--rev", type=int, default=0, metavar="N", callback=check_non_negative, help="As of this revision; 0 is now."
-)
+@revision_option("Revision to read at; 0 for the latest.")
 @click.option("--keys-only", is_flag=True, help="Print keys without their values.")
 @click.option("--serializable", is_flag=True, help="Read the endpoint's local state, which may be stale.")
 @click.pass_context
@@ -218,7 +166,7 @@ def get(
 
 @main.command(name="del")
 @click.argument("key", type=BYTES)
-@click.option("--prefix", is_flag=True, help="All keys that begin with KEY; all keys at all if KEY is ''.")
+@PREFIX_OPTION
 @click.pass_obj
 def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
     """Delete KEY and print the number of deleted keys.
@@ -229,7 +177,7 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
       kv-client del --prefix user/
     """
     with settings.client() as client:
-        result: DeleteResult = client.delete_prefix(key) if prefix else client.delete(key)
+        result = client.delete_prefix(key) if prefix else client.delete(key)
         render.print_delete(result, settings.output)
 
 
@@ -282,10 +230,10 @@ def txn(settings: Settings, file: BinaryIO) -> None:
     Operations:   put K V
                   get K               or: get --prefix K
                   del K               or: del --prefix K
-    Words are quoted as in a shell, line breaks too; lines that begin with # are comments.
+    Quoting follows shell rules and may span lines. Lines starting with # are comments.
 
     \b
-    Example: take a lock that nobody has, else see who has it.
+    Example: create a key, or read it if it already exists.
       kv-client txn <<'END'
       version("lock") = 0
 
@@ -297,12 +245,57 @@ def txn(settings: Settings, file: BinaryIO) -> None:
       END
     """
     try:
-        parts = parse_transaction(_read(file))
+        parts = parse_transaction(_read_input(file))
     except TxnSyntaxError as error:
         raise click.UsageError(str(error)) from None
     with settings.client() as client:
         transaction = client.txn().when(*parts.comparisons).then(*parts.success).otherwise(*parts.failure)
         render.print_txn(transaction.commit(), settings.output)
+
+
+@main.command()
+@click.argument("key", type=BYTES)
+@click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+@PREFIX_OPTION
+@revision_option("First revision to report; 0 for new changes only.")
+@click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
+@click.pass_context
+def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix: bool, rev: int, prev_kv: bool) -> None:
+    """Print changes to KEY until interrupted.
+
+    The watch survives server failures without losing events. Each event is printed as three lines: PUT or DELETE, the
+    key, and the value (empty for DELETE). --prev-kv adds the previous value as a fourth line. JSON output has one
+    object per line.
+
+    If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
+    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, kv-client exits with its exit code.
+
+    \b
+    Examples:
+      kv-client watch greeting
+      kv-client -o json watch --prefix config/ --rev 17 --prev-kv
+      kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
+    """
+    if not key and not prefix:
+        raise click.UsageError("KEY is empty; to watch all keys, use --prefix ''", ctx)
+    settings: Settings = ctx.obj
+    with settings.client() as client, client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events:
+        try:
+            for event in events:
+                if not command:
+                    render.print_event(event, settings.output, prev_kv=prev_kv)
+                elif code := run_command(command, _event_environment(event), stdin=event.value or b""):
+                    ctx.exit(code)
+        except KeyboardInterrupt:
+            ctx.exit(ExitCode.INTERRUPTED)  # the normal way to stop, so print no error
+
+
+def _event_environment(event: Event) -> dict[str, bytes]:
+    return {
+        "KV_EVENT": render.event_type(event).encode(),
+        "KV_EVENT_KEY": event.key.replace(b"\0", b"\\x00"),  # environment variables cannot contain NUL
+        "KV_EVENT_REVISION": b"%d" % event.revision,
+    }
 
 
 @main.command()
@@ -342,13 +335,11 @@ def members(settings: Settings) -> None:
         render.print_members(client.members(), settings.output)
 
 
-for command in (
-    *(alarm, bench, compaction, elect, export, hashkv, import_, lease, lock, move_leader, snapshot, watch),
-):
+for command in (alarm, bench, compaction, elect, export, hashkv, import_, lease, lock, move_leader, snapshot):
     main.add_command(command)
 
 
-def _read(file: BinaryIO | None) -> bytes:
+def _read_input(file: BinaryIO | None) -> bytes:
     if file is None:
         raise click.UsageError("standard input is closed")
     try:

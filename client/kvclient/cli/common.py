@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from types import FrameType
@@ -21,22 +21,10 @@ from kvclient.keys import to_printable
 from kvclient.lease import LeaseHolder
 from kvclient.sync_client import Client
 
-__all__ = [
-    "BYTES",
-    "INT64_MAX",
-    "ErrorHandlingGroup",
-    "ExitCode",
-    "Settings",
-    "Terminated",
-    "check_non_negative",
-    "parse_endpoints_option",
-    "parse_lease_id",
-    "parse_timeout_option",
-    "preview",
-    "print_error",
-    "raise_on_sigterm",
-    "run_command",
-]
+BYTES = os.fsencode  # click type that recovers an argument's raw bytes
+INT64_MAX = 2**63 - 1
+PREVIEW_BYTES_MAX = 200
+SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
 
 
 class ExitCode(enum.IntEnum):
@@ -58,11 +46,9 @@ class Settings:
     timeout_s: float
     output: str | None
 
-    @contextmanager
-    def client(self) -> Iterator[Client]:
-        """A client for one command."""
-        with Client(self.endpoints, timeout=self.timeout_s, pipelined=False) as client:
-            yield client
+    def client(self) -> Client:
+        """Create a client for one command, skipping the cost of opening a session."""
+        return Client(self.endpoints, timeout=self.timeout_s, pipelined=False)
 
 
 class ErrorHandlingGroup(click.Group):
@@ -76,6 +62,7 @@ class ErrorHandlingGroup(click.Group):
         standalone_mode: bool = True,
         **extra: Any,
     ) -> Any:
+        """Run the command line and report usage errors."""
         if not standalone_mode:
             return super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep gRPC's connection logs off stderr
@@ -95,6 +82,7 @@ class ErrorHandlingGroup(click.Group):
         sys.exit(code)
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand and map its exceptions to exit codes."""
         try:
             return super().invoke(ctx)
         except UnknownOutcome as error:
@@ -149,11 +137,6 @@ def _silence_stdout() -> None:
     os.close(devnull)
 
 
-BYTES = os.fsencode  # click type that recovers an argument's raw bytes
-INT64_MAX = 2**63 - 1
-PREVIEW_BYTES_MAX = 200
-
-
 def parse_lease_id(value: str) -> int:
     """Parse a lease id, which is hexadecimal as in etcdctl."""
     try:
@@ -172,13 +155,15 @@ def check_non_negative(ctx: click.Context, param: click.Parameter, value: int) -
     return value
 
 
+def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Return a decorator that adds the `--rev` option."""
+    return click.option("--rev", type=int, default=0, metavar="N", callback=check_non_negative, help=help_text)
+
+
 def preview(raw: bytes) -> str:
     """Format a key or value for an error message, truncating it if it is long."""
     text = to_printable(raw[:PREVIEW_BYTES_MAX])
     return text if len(raw) <= PREVIEW_BYTES_MAX else f"{text}... ({len(raw)} bytes)"
-
-
-SIGNAL_EXIT_BASE: Final = 128
 
 
 class Terminated(KeyboardInterrupt):

@@ -9,13 +9,11 @@ from typing import Any, BinaryIO, Final, cast
 
 import click
 
-from kvclient.cli.common import BYTES, Settings, check_non_negative, preview, print_error
+from kvclient.cli.common import BYTES, Settings, preview, print_error, revision_option
 from kvclient.cli.render import progress_bars
 from kvclient.keys import to_bytes
 from kvclient.results import KeyValue
 from kvclient.transaction import Put
-
-__all__ = ["LineError", "batch_puts", "encode_line", "export", "import_", "parse_lines"]
 
 OPERATIONS_MAX: Final = 128  # etcd's default --max-txn-ops
 TRANSACTION_BYTES_MAX: Final = 1 << 20
@@ -28,9 +26,7 @@ class LineError(ValueError):
 @click.command()
 @click.argument("prefix", type=BYTES, default="")
 @click.argument("file", type=click.File("wb"), default="-")
-@click.option(
-    "--rev", type=int, default=0, metavar="N", callback=check_non_negative, help="As of this revision; 0 is now."
-)
+@revision_option("Revision to export; 0 for the latest.")
 @click.pass_obj
 def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> None:
     """Export the keys under PREFIX as JSON Lines.
@@ -103,15 +99,15 @@ def parse_lines(lines: Iterable[bytes]) -> Iterator[Put]:
 def batch_puts(puts: Iterable[Put]) -> Iterator[list[Put]]:
     """Group puts into transactions that stay within the server's limits and contain no key twice."""
     batch: dict[bytes, Put] = {}
-    size = 0
+    batch_bytes = 0
     for put in puts:
         key = to_bytes(put.key)
-        size_bytes = len(put.key) + len(put.value)
-        if batch and (key in batch or len(batch) == OPERATIONS_MAX or size + size_bytes > TRANSACTION_BYTES_MAX):
+        put_bytes = len(put.key) + len(put.value)
+        if batch and (key in batch or len(batch) == OPERATIONS_MAX or batch_bytes + put_bytes > TRANSACTION_BYTES_MAX):
             yield list(batch.values())
-            batch, size = {}, 0
+            batch, batch_bytes = {}, 0
         batch[key] = put
-        size += size_bytes
+        batch_bytes += put_bytes
     if batch:
         yield list(batch.values())
 
@@ -125,12 +121,12 @@ def _encode_field(name: str, raw: bytes) -> tuple[str, str]:
 
 def _decode_field(document: Any, name: str) -> bytes:
     if not isinstance(document, dict):
-        raise TypeError('it is no object such as {"key": "a", "value": "b"}')
+        raise TypeError('expected an object such as {"key": "a", "value": "b"}')
     if isinstance(text := document.get(name), str):
         return text.encode()
     if isinstance(text := document.get(f"{name}_base64"), str):
         return base64.b64decode(text, validate=True)
-    raise ValueError(f'it has no text under "{name}" or "{name}_base64"')
+    raise ValueError(f'missing string field "{name}" or "{name}_base64"')
 
 
 def _open_input(path: str) -> AbstractContextManager[BinaryIO]:

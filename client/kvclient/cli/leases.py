@@ -11,7 +11,17 @@ from kvclient.concurrency import Lock
 from kvclient.errors import NotAcquired
 from kvclient.lease import DEFAULT_TTL_S
 
-__all__ = ["elect", "lease", "lock"]
+TTL_OPTION: Final = click.option(
+    "--ttl",
+    type=click.IntRange(min=1),
+    default=DEFAULT_TTL_S,
+    show_default=True,
+    metavar="S",
+    help="Lease TTL in seconds: the delay before another client takes over if this process dies.",
+)
+WAIT_OPTION: Final = click.option(
+    "--wait", type=click.FloatRange(min=0), metavar="S", help="Maximum time to wait in seconds.  [default: no limit]"
+)
 
 
 @click.group(no_args_is_help=False)
@@ -21,7 +31,7 @@ def lease() -> None:
     Lease ids are hexadecimal, as in etcdctl.
 
     \b
-    Example: a key for as long as a program lives.
+    Example: keep a key until the keep-alive process stops.
       id=$(kv-client lease grant 30)
       kv-client put --lease $id worker/7 here
       kv-client lease keep-alive $id
@@ -124,19 +134,6 @@ def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
     ctx.exit(ExitCode.NEGATIVE)
 
 
-TTL_OPTION: Final = click.option(
-    "--ttl",
-    type=click.IntRange(min=1),
-    default=DEFAULT_TTL_S,
-    show_default=True,
-    metavar="S",
-    help="Lease TTL in seconds: the delay before another client takes over if this process dies.",
-)
-WAIT_OPTION: Final = click.option(
-    "--wait", type=click.FloatRange(min=0), metavar="S", help="Maximum time to wait in seconds.  [default: no limit]"
-)
-
-
 @click.command()
 @click.argument("name", type=BYTES)
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
@@ -161,7 +158,7 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
     """
     settings: Settings = ctx.obj
     with raise_on_sigterm(), settings.client() as client:
-        _hold(ctx, client.lock(name, ttl, wait=wait), command)
+        _run_with_lock(ctx, client.lock(name, ttl, wait=wait), command)
 
 
 @click.command()
@@ -203,7 +200,7 @@ def elect(
     with raise_on_sigterm(), settings.client() as client:
         election = client.election(name, ttl)
         if value is not None:
-            _hold(ctx, election.campaign(value, wait=wait), command)
+            _run_with_lock(ctx, election.campaign(value, wait=wait), command)
             return
         try:
             for leader in election.observe():
@@ -212,16 +209,16 @@ def elect(
             ctx.exit(ExitCode.INTERRUPTED)
 
 
-def _hold(ctx: click.Context, wanted: Lock, command: tuple[bytes, ...]) -> None:
+def _run_with_lock(ctx: click.Context, holder: Lock, command: tuple[bytes, ...]) -> None:
     code = 0
     try:
-        with wanted as held:
+        with holder:
             if command:
-                environment = {"KV_FENCING_TOKEN": b"%d" % held.fencing_token, "KV_LOCK_KEY": held.key}
-                code = run_command(command, environment, lock=held)
+                environment = {"KV_FENCING_TOKEN": b"%d" % holder.fencing_token, "KV_LOCK_KEY": holder.key}
+                code = run_command(command, environment, lock=holder)
             else:
-                click.echo(held.key)
-                held.wait_until_lost()
+                click.echo(holder.key)
+                holder.wait_until_lost()
     except NotAcquired as error:
         print_error(error.message)
         code = ExitCode.NEGATIVE

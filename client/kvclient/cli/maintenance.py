@@ -11,11 +11,13 @@ from typing import Final
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import INT64_MAX, ExitCode, Settings, check_non_negative, print_error, run_command
+from kvclient.cli.common import INT64_MAX, ExitCode, Settings, print_error, revision_option, run_command
 from kvclient.cli.render import progress_bars
-from kvclient.maintenance import DIGEST_BYTES, TrailingDigest
+from kvclient.maintenance import TrailingDigest
 
-__all__ = ["alarm", "compaction", "hashkv", "move_leader", "snapshot"]
+READ_BYTES: Final = 1 << 20
+SQLITE_MAGIC: Final = b"SQLite format 3\0"
+FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @click.command()
@@ -74,9 +76,7 @@ def disarm(settings: Settings) -> None:
 
 
 @click.command()
-@click.option(
-    "--rev", type=int, default=0, metavar="N", callback=check_non_negative, help="Up to this revision; 0 is now."
-)
+@revision_option("Hash the history up to this revision; 0 for the latest.")
 @click.pass_context
 def hashkv(ctx: click.Context, *, rev: int) -> None:
     """Print and compare each endpoint's key history hash.
@@ -117,11 +117,6 @@ def move_leader(settings: Settings, member_id: int) -> None:
     with settings.client() as client:
         client.maintenance.move_leader(member_id)
     render.print_ok(None, settings.output)
-
-
-READ_BYTES: Final = 1 << 20
-SQLITE_MAGIC: Final = b"SQLite format 3\0"
-FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 @click.group(no_args_is_help=False)

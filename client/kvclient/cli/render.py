@@ -29,31 +29,15 @@ from kvclient.results import (
     TxnResult,
 )
 
-__all__ = [
-    "event_type",
-    "print_alarms",
-    "print_delete",
-    "print_event",
-    "print_grant",
-    "print_hashes",
-    "print_leader",
-    "print_lease_ids",
-    "print_members",
-    "print_ok",
-    "print_put",
-    "print_range",
-    "print_size",
-    "print_snapshot_status",
-    "print_statuses",
-    "print_swap",
-    "print_table",
-    "print_time_to_live",
-    "print_txn",
-    "progress_bars",
-]
-
 if TYPE_CHECKING:
     from rich.progress import Progress
+
+PIPE_WIDTH = 10_000  # wide enough that piped tables are not wrapped
+KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
+STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")
+ALARM_COLUMNS = ("id", "alarm")
+HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
+MEMBER_COLUMNS = ("id", "name", "peers", "clients", "learner")
 
 
 @contextmanager
@@ -67,9 +51,6 @@ def progress_bars() -> "Iterator[Progress]":
     columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn(), TextColumn("{task.fields[note]}"))
     with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
         yield progress
-
-
-PIPE_WIDTH = 10_000
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
@@ -87,13 +68,6 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     if not console.is_terminal:
         console.width = PIPE_WIDTH
     console.print(table)
-
-
-KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
-STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")
-ALARM_COLUMNS = ("id", "alarm")
-HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
-MEMBER_COLUMNS = ("id", "name", "peers", "clients", "learner")
 
 
 def print_put(result: PutResult, output: str | None) -> None:
@@ -121,7 +95,11 @@ def print_range(result: RangeResult, output: str | None, *, keys: bool, values: 
     elif output == "table":
         print_table(KEY_COLUMNS, map(_key_row, result.kvs))
     else:
-        _print_kvs(result.kvs, keys=keys, values=values)
+        for kv in result.kvs:
+            if keys:
+                click.echo(kv.key)
+            if values:
+                click.echo(kv.value)
 
 
 def print_txn(result: TxnResult, output: str | None) -> None:
@@ -247,14 +225,6 @@ def _print_result(output: str | None, document: dict[str, Any], line: bytes) -> 
         _print_json(document)
     else:
         click.echo(line)
-
-
-def _print_kvs(kvs: Iterable[KeyValue], *, keys: bool, values: bool) -> None:
-    for kv in kvs:
-        if keys:
-            click.echo(kv.key)
-        if values:
-            click.echo(kv.value)
 
 
 def _print_rows(columns: Sequence[str], rows: Sequence[Sequence[str]], output: str | None) -> None:

@@ -11,19 +11,14 @@ A blank line ends a block, and missing blocks are empty. Quoting follows POSIX s
 starting with `#` are comments. Bytes that are not valid UTF-8 are preserved.
 """
 
+import operator
 import re
 import shlex
 
+from kvclient.cli.common import INT64_MAX
 from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
-__all__ = ["TxnSyntaxError", "parse_transaction"]
-
-
-class TxnSyntaxError(ValueError):
-    """The transaction text is invalid. The message includes the line number."""
-
-
-INT64_MAX = 2**63 - 1  # what the wire can carry
+_RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
 _WORD = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\])+"""
 _KEY = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\()])+"""
@@ -32,8 +27,12 @@ _COMPARISON = re.compile(
     rf"(?P<relation>!=|[=<>])\s*(?P<operand>{_WORD})",
     re.DOTALL,
 )
-_COMPARISON_FORM = 'a comparison is TARGET("KEY") = "OPERAND"; TARGET: value, version, create, mod, lease; or != < >'
+_COMPARISON_FORM = 'expected TARGET("KEY") OP "OPERAND" (TARGET: value, version, create, mod, lease; OP: = != < >)'
 _OPERATION_FORM = "expected put KEY VALUE, get [--prefix] KEY or del [--prefix] KEY"
+
+
+class TxnSyntaxError(ValueError):
+    """The transaction text is invalid. The message includes the line number."""
 
 
 def parse_transaction(text: bytes) -> TransactionBuilder:
@@ -42,11 +41,11 @@ def parse_transaction(text: bytes) -> TransactionBuilder:
     for surplus in blocks[3:]:
         for number, line in surplus:
             raise TxnSyntaxError(f"line {number}: unexpected {line!r} after the third block")
-    parts = TransactionBuilder()
-    parts.when(*(_parse_comparison(number, line) for number, line in blocks[0]))
-    parts.then(*(_parse_operation(number, line) for number, line in blocks[1]))
-    parts.otherwise(*(_parse_operation(number, line) for number, line in blocks[2]))
-    return parts
+    builder = TransactionBuilder()
+    builder.when(*(_parse_comparison(number, line) for number, line in blocks[0]))
+    builder.then(*(_parse_operation(number, line) for number, line in blocks[1]))
+    builder.otherwise(*(_parse_operation(number, line) for number, line in blocks[2]))
+    return builder
 
 
 def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
@@ -93,20 +92,12 @@ def _parse_comparison(number: int, line: str) -> Comparison:
         raise TxnSyntaxError(f"line {number}: {line!r}: {_COMPARISON_FORM}")
     target, relation = match["target"], match["relation"]
     (key,), (operand,) = _split_words(number, match["key"]), _split_words(number, match["operand"])
-    if target == "value":
-        value = Compare.value(key)
-        return {"=": value == operand, "!=": value != operand, "<": value < operand, ">": value > operand}[relation]
-    if not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > INT64_MAX:
-        raise TxnSyntaxError(f"line {number}: {target} is compared with a number, not with {operand!r}")
+    is_numeric = target != "value"
+    if is_numeric and (not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > INT64_MAX):
+        raise TxnSyntaxError(f"line {number}: {target} must be compared with a number, not with {operand!r}")
     field = getattr(Compare, target)(key)
-    operand_number = int(operand)
-    comparisons: dict[str, Comparison] = {
-        "=": field == operand_number,
-        "!=": field != operand_number,
-        "<": field < operand_number,
-        ">": field > operand_number,
-    }
-    return comparisons[relation]
+    comparison: Comparison = _RELATIONS[relation](field, int(operand) if is_numeric else operand)
+    return comparison
 
 
 def _parse_operation(number: int, line: str) -> Operation:

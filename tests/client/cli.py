@@ -1,4 +1,4 @@
-"""``kv-client`` run by a test: in this process, with streams of its own, or as the process that a shell would start."""
+"""Runs `kv-client` for tests, in this process with captured streams or as a subprocess."""
 
 import io
 import os
@@ -8,8 +8,6 @@ from dataclasses import dataclass
 
 import kvclient.cli
 import pytest
-
-__all__ = ["COMMAND", "CliResult", "CliRunner", "error_line"]
 
 COMMAND = [sys.executable, "-W", "error", "-m", "kvclient.cli"]
 
@@ -22,7 +20,7 @@ class CliResult:
 
 
 class CliRunner:
-    """Called with arguments; ``environment`` holds for every call."""
+    """Runs `kv-client` in this process when called. `environment` applies to every run."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **environment: str) -> None:
         self._monkeypatch = monkeypatch
@@ -41,7 +39,7 @@ class CliRunner:
             return CliResult(int(exit_.value.code or 0), out.getvalue(), err.getvalue().decode())
 
     def ok(self, *arguments: str, stdin: bytes = b"") -> bytes:
-        """What it printed, given that it went well."""
+        """Run a command, assert that it succeeds, and return its stdout."""
         result = self(*arguments, stdin=stdin)
         assert (result.code, result.err) == (0, ""), result
         return result.out
@@ -60,7 +58,7 @@ class CliRunner:
 
 
 def error_line(err: str) -> str:
-    """What is on stderr: one line, and whose it is."""
+    """Assert that stderr is a single kv-client error line and return its message."""
     assert err.startswith("kv-client: "), err
     assert err.count("\n") == 1, err
     assert err.endswith("\n"), err

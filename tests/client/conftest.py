@@ -1,4 +1,4 @@
-"""Both clients in one clothing: the asyncio client's methods block here, on a loop in a thread of its own."""
+"""Fixtures that run the same blocking test code against both the sync and the asyncio client."""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from kvclient import AsyncClient, AsyncTransaction, Client
+from kvclient import AsyncClient, Client
 
 from kvstore.testing.cluster import InProcessCluster
 from tests.client.cli import CliRunner
@@ -15,7 +15,7 @@ from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
 
 
 class BlockingProxy:
-    """Something of the asyncio client whose coroutines are awaited elsewhere; what it gives is clothed alike."""
+    """Gives an asyncio client object, and those it returns, a blocking interface by running them on `loop`."""
 
     def __init__(self, loop: EventLoop, client) -> None:
         self._loop = loop
@@ -24,17 +24,15 @@ class BlockingProxy:
     def __getattr__(self, name: str):
         attribute = getattr(self._client, name)
         if not callable(attribute):
-            return self._blocking(attribute)
+            return self._wrap(attribute)
 
         def call(*arguments, **options):
             result = attribute(*arguments, **options)
-            return self._loop.run(result) if inspect.isawaitable(result) else self._blocking(result)
+            return self._loop.run(result) if inspect.isawaitable(result) else self._wrap(result)
 
         return call
 
-    def _blocking(self, value):
-        if isinstance(value, AsyncTransaction):
-            return _BlockingTransaction(self._loop, value)
+    def _wrap(self, value):
         is_async = type(value).__name__.startswith("Async") or hasattr(value, "__anext__")
         return BlockingProxy(self._loop, value) if is_async else value
 
@@ -55,23 +53,6 @@ class BlockingProxy:
             raise StopIteration from None
 
 
-class _BlockingTransaction:
-    def __init__(self, loop: EventLoop, transaction) -> None:
-        self._loop = loop
-        self._transaction = transaction
-
-    def __getattr__(self, name: str):
-        def build(*parts):
-            built = getattr(self._transaction, name)(*parts)
-            assert built is self._transaction, "a builder returns itself"
-            return self
-
-        return build
-
-    def commit(self, **options):
-        return self._loop.run(self._transaction.commit(**options))
-
-
 @pytest.fixture(scope="package", autouse=True)
 def loop() -> Iterator[EventLoop]:
     yield shared_loop()
@@ -80,8 +61,8 @@ def loop() -> Iterator[EventLoop]:
 
 
 @pytest.fixture(scope="package")
-def closing(loop) -> Iterator[Callable]:
-    """Where clients are closed while the next test runs: each may take a moment."""
+def close_later(loop) -> Iterator[Callable]:
+    """Return a function that closes a client in the background, so that the next test need not wait."""
     futures = []
     with ThreadPoolExecutor() as pool:
         yield lambda client: futures.append(pool.submit(client.close))
@@ -90,11 +71,11 @@ def closing(loop) -> Iterator[Callable]:
 
 
 @pytest.fixture(scope="package")
-def connecting(closing) -> Callable:
-    """``with connecting("sync") as connect``: clients of one kind, closed at the end."""
+def client_factory(close_later) -> Callable:
+    """Return a context manager that yields a factory for "sync" or "async" clients and closes them on exit."""
 
     @contextmanager
-    def connecting(kind: str) -> Iterator[Callable]:
+    def client_factory(kind: str) -> Iterator[Callable]:
         clients = []
         loop = shared_loop() if kind == "async" else None
 
@@ -109,34 +90,34 @@ def connecting(closing) -> Callable:
             yield make
         finally:
             for client in clients:
-                closing(client)
+                close_later(client)
 
-    return connecting
+    return client_factory
 
 
 @pytest.fixture(params=["sync", "async"])
-def connect(request, connecting) -> Iterator[Callable]:
-    """``connect(endpoints, timeout=...)`` makes a client, which the test's end closes."""
-    with connecting(request.param) as connect:
+def connect(request, client_factory) -> Iterator[Callable]:
+    """Return a client factory, once for each kind of client."""
+    with client_factory(request.param) as connect:
         yield connect
 
 
 @pytest.fixture
 def server() -> Iterator[ApiServer]:
-    with api_server() as one:
-        yield one
+    with api_server() as server:
+        yield server
 
 
 @pytest.fixture
 def real_etcd() -> Iterator[EtcdProcess]:
-    """Start a fresh etcd. Mark tests that use it with ``needs("etcd")``."""
+    """Start a fresh etcd. Mark tests that use it with `needs("etcd")`."""
     with etcd() as process:
         yield process
 
 
 @pytest.fixture(params=["kvstore", pytest.param("etcd", marks=pytest.mark.needs("etcd"))])
 def store(request) -> Iterator[str]:
-    """The endpoint of a fresh store of one node that has every service: this one, and a real etcd."""
+    """Start a single-node kvstore or etcd and return its endpoint."""
     if request.param == "etcd":
         yield request.getfixturevalue("real_etcd").endpoint
     else:
@@ -145,14 +126,14 @@ def store(request) -> Iterator[str]:
 
 
 @pytest.fixture
-def client(request, connecting, store) -> Iterator:
-    """Of ``store``. Each client has one of the two, not both: what they send and understand is the same code."""
+def client(request, client_factory, store) -> Iterator:
+    """Connect the sync client to kvstore or the asyncio client to etcd. Both share their protocol code."""
     is_etcd = request.node.callspec.params["store"] == "etcd"
-    with connecting("async" if is_etcd else "sync") as connect:
+    with client_factory("async" if is_etcd else "sync") as connect:
         yield connect(store)
 
 
 @pytest.fixture
 def kv(monkeypatch, server) -> CliRunner:
-    """``kv-client`` with the server as its endpoint."""
+    """Return a `kv-client` runner that targets `server`."""
     return CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)

@@ -1,4 +1,4 @@
-"""A real etcd of one node, where one is installed (Debian's etcd-server): what speaks the wire must work with it."""
+"""Runs a single-node etcd, if one is installed, for compatibility tests."""
 
 import shutil
 import subprocess
@@ -12,16 +12,14 @@ from kvclient import Client, KvError
 from kvstore.net.ports import free_base_port
 from tests.waiting import until_blocking
 
-__all__ = ["ETCD", "EtcdProcess", "etcd"]
-
 ETCD = shutil.which("etcd")
 
 
 class EtcdProcess:
-    """With a data directory and ports of its own. ``start`` again after ``kill``: a crash that keeps the data."""
+    """An etcd process with its own ports and data directory. `kill` followed by `start` simulates a crash."""
 
     def __init__(self, directory: Path) -> None:
-        port = self._port = free_base_port(nodes=1)
+        port = free_base_port(nodes=1)
         peer = f"http://127.0.0.1:{port + 1}"
         self.endpoint = f"127.0.0.1:{port}"
         self._log = directory / "log"

@@ -1,27 +1,10 @@
-"""A server below gRPC: it speaks just enough HTTP/2 to know that a whole request has come, then does what it likes.
-
-For what no well-behaved server does: break the connection with the request on it, reset the stream for reasons of
-HTTP/2's own, answer as a proxy would, or in bytes that are no HTTP/2 at all.
-"""
+"""A minimal HTTP/2 server that receives a whole request and then injects a fault that a gRPC server cannot produce."""
 
 import socket
 import struct
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-
-__all__ = [
-    "RawServer",
-    "close",
-    "garbage",
-    "go_away",
-    "go_away_with_error",
-    "http_status",
-    "raw_server",
-    "reset",
-    "reset_stream",
-    "trailers",
-]
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY = 0, 1, 3, 4, 6, 7
@@ -35,7 +18,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 
 def header_block(*headers: tuple[str, str]) -> bytes:
-    """Literals that are never indexed: HPACK without its table."""
+    """Encode headers as HPACK literals without indexing."""
     block = b""
     for name, value in headers:
         assert len(name) < 127, name
@@ -44,13 +27,13 @@ def header_block(*headers: tuple[str, str]) -> bytes:
     return block
 
 
-# --- what may be done with a request that has come -------------------------------------------------------------------
+# Faults
 
 
 def reset(connection: socket.socket, stream: int) -> None:
     """TCP RST."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    raise EOFError  # which closes it
+    raise EOFError  # makes the server close the socket
 
 
 def close(connection: socket.socket, stream: int) -> None:
@@ -63,7 +46,7 @@ def garbage(connection: socket.socket, stream: int) -> None:
 
 
 def reset_stream(error: int) -> Fault:
-    """RST_STREAM with HTTP/2's number for the reason."""
+    """Send RST_STREAM with the given HTTP/2 error code."""
 
     def fault(connection: socket.socket, stream: int) -> None:
         connection.sendall(frame(RST_STREAM, 0, stream, struct.pack(">I", error)))
@@ -72,7 +55,7 @@ def reset_stream(error: int) -> Fault:
 
 
 def go_away(last_stream: int) -> Fault:
-    """GOAWAY, gracefully, then the end: streams above ``last_stream`` were not looked at, it says."""
+    """Send a graceful GOAWAY, which declares streams above `last_stream` unprocessed, and close."""
 
     def fault(connection: socket.socket, stream: int) -> None:
         connection.sendall(frame(GOAWAY, 0, 0, struct.pack(">II", last_stream, 0)))
@@ -87,7 +70,7 @@ def go_away_with_error(connection: socket.socket, stream: int) -> None:
 
 
 def http_status(status: int) -> Fault:
-    """What a proxy says that speaks no gRPC."""
+    """Respond like a proxy that does not support gRPC."""
 
     def fault(connection: socket.socket, stream: int) -> None:
         block = header_block((":status", str(status)), ("content-type", "text/html"))
@@ -97,7 +80,7 @@ def http_status(status: int) -> Fault:
 
 
 def trailers(*headers: tuple[str, str], body: bytes = b"") -> Fault:
-    """A gRPC answer whose body and trailers are as given."""
+    """Send a gRPC response with the given trailers and body."""
 
     def fault(connection: socket.socket, stream: int) -> None:
         head = header_block((":status", "200"), ("content-type", "application/grpc"))
@@ -110,11 +93,8 @@ def trailers(*headers: tuple[str, str], body: bytes = b"") -> Fault:
     return fault
 
 
-# --- the server ------------------------------------------------------------------------------------------------------
-
-
 class RawServer:
-    """``requests`` counts those that have come whole, over all connections."""
+    """Applies `fault` to each complete request and counts them in `requests`."""
 
     def __init__(self, fault: Fault) -> None:
         self._fault = fault

@@ -1,8 +1,4 @@
-"""Servers on real loopback ports, for clients that block: their event loop has a thread of its own.
-
-``Served`` is the API over a fake replica: what kv-server shows to clients. ``Scripted`` answers each call with the next
-step of a script and keeps what it was sent.
-"""
+"""Test servers on loopback ports. They run on a background event loop so that tests can block."""
 
 import asyncio
 import socket
@@ -22,29 +18,23 @@ from kvstore.api import etcd_methods
 from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica
 
-__all__ = [
-    "WAIT_S",
-    "ApiServer",
-    "EventLoop",
-    "Hang",
-    "Reject",
-    "Respond",
-    "ScriptedServer",
-    "api_server",
-    "expect_error_at_deadline",
-    "scripted_server",
-    "shared_loop",
-    "unused_endpoint",
-]
-
 WAIT_S = 60.0
 
 
-def expect_error_at_deadline(operation: Callable[[float], object], kind: type[KvError]) -> KvError:
-    """The error of a call that only its deadline ends, and that must be of this kind once a server has been heard.
+def assert_no_grpc_cause(operation: Callable[[], object]) -> None:
+    """Assert that `operation` raises a `KvError` with no gRPC or protobuf exception in its chain."""
+    with pytest.raises(KvError) as error:
+        operation()
+    link: BaseException | None = error.value
+    while link is not None:
+        assert not type(link).__module__.startswith(("grpc", "google"))
+        link = link.__cause__ or link.__context__
 
-    ``act`` takes the deadline in seconds. On a busy machine the shortest may be over before anything was sent, which is
-    an error of another kind: then the call gets more time.
+
+def expect_error_at_deadline(operation: Callable[[float], object], kind: type[KvError]) -> KvError:
+    """Assert that `operation(timeout_s)` fails with `kind`, and return the error.
+
+    On a busy machine a short timeout can expire before the request is sent, so longer ones are tried too.
     """
     for timeout_s in (0.3, 3.0, 30.0):
         with pytest.raises(KvError) as error:
@@ -52,11 +42,11 @@ def expect_error_at_deadline(operation: Callable[[float], object], kind: type[Kv
         if type(error.value) is kind:
             return error.value
         assert type(error.value) in {DeadlineExceeded, Unavailable}, f"not {kind.__name__}: {error.value!r}"
-    raise AssertionError(f"nothing is heard of a server within {timeout_s:g} s")
+    raise AssertionError(f"the request did not reach a server within {timeout_s:g} s")
 
 
 class EventLoop:
-    """A loop that runs in a thread until ``stop``."""
+    """A loop that runs in a thread until `stop`."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
@@ -81,21 +71,19 @@ class EventLoop:
 
 
 def _handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """grpc.aio wakes all loops of a process, and those that find nothing complain: see kvclient._bridge."""
+    """Ignore the BlockingIOError from grpc.aio's shared wakeup socket; see `kvclient._bridge`."""
     if not isinstance(context.get("exception"), BlockingIOError):
         loop.default_exception_handler(context)
 
 
 @cache
 def shared_loop() -> EventLoop:
-    """The loop of all servers, and of the asyncio clients: gRPC polls once for a whole process, and several loops get
-    into each other's way there, with a lot of noise in the log.
-    """
+    """Return the loop of all test servers and asyncio clients. grpc.aio logs errors when used from several loops."""
     return EventLoop()
 
 
 class ApiServer:
-    """One front over one fake replica. ``stop`` and ``start`` again on the same port: a restart that keeps the data."""
+    """The production frontend over a fake replica, without the session API. A restart keeps its port and data."""
 
     def __init__(self, port: int = 0) -> None:
         self.loop = shared_loop()
@@ -122,19 +110,19 @@ class ApiServer:
             self.loop.run(frontend.stop(grace_s=0))
 
     def pause(self) -> None:
-        """From now on nothing is answered that needs a quorum."""
+        """Block all requests that need a quorum until `resume`."""
         self.loop.call(self.replica.quorum.clear)
 
     def resume(self) -> None:
         self.loop.call(self.replica.quorum.set)
 
     def wait_for_request(self) -> None:
-        """Until a request is being held back."""
+        """Wait until a request is blocked by `pause`."""
         self.loop.run(self.replica.has_waiters.wait())
 
     @property
     def writes(self) -> int:
-        """How many writes have reached the replica; puts that came together share an entry."""
+        """The number of writes proposed, counting each put of a batch."""
         return sum(len(entry.put_batch.keys) or 1 for entry in self.replica.proposed)
 
     def close(self) -> None:
@@ -165,7 +153,7 @@ class Reject:
 
 @dataclass(frozen=True)
 class Hang:
-    """Never an answer."""
+    """Never responds."""
 
 
 Step = Respond | Reject | Hang
@@ -173,7 +161,7 @@ Step = Respond | Reject | Hang
 
 @dataclass
 class ScriptedServer:
-    """The last step of the script is taken for ever after."""
+    """Records each unary call and handles it with the next step of `script`. The last step repeats."""
 
     script: list[Step]
     port: int = 0
@@ -206,7 +194,7 @@ class _CatchAllHandler(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details):
         if handler_call_details.method.startswith("/kvstore."):
-            return None  # etcd's API alone
+            return None  # like etcd, offer no session API
 
         async def handle(request, context):
             return await self._script.handle(handler_call_details.method, request, context)
@@ -235,7 +223,7 @@ def scripted_server(*script: Step) -> Iterator[ScriptedServer]:
 
 @contextmanager
 def unused_endpoint() -> Iterator[str]:
-    """Where connections are refused: the port is taken, and nobody listens on it."""
+    """Yield an endpoint that refuses connections: its port is bound but not listening."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{sock.getsockname()[1]}"

@@ -1,4 +1,4 @@
-"""``kv-client bench`` and the histogram underneath, against a session server and against one that is etcd's alone."""
+"""`kv-client bench` and its latency histogram."""
 
 import json
 import re
@@ -12,6 +12,8 @@ from tests.client.cli import CliRunner, error_line
 from tests.client.servers import unused_endpoint
 from tests.client.session.stream_servers import ServerBatch, StreamServer, stream_server
 
+QUICK = ("--duration", "0.2", "--keys", "20", "--inflight", "8")
+
 
 @pytest.fixture
 def session_server():
@@ -24,13 +26,9 @@ def bench(monkeypatch, session_server) -> CliRunner:
     return CliRunner(monkeypatch, KV_ENDPOINTS=session_server.endpoint)
 
 
-QUICK = ("--duration", "0.2", "--keys", "20", "--inflight", "8")
-
-
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("conns", [1, 3])
-def test_each_kind_of_load(bench, session_server, kind, conns):
-    """The document adds up, and the store bore what it says."""
+def test_report_matches_the_load_on_the_server(bench, session_server, kind, conns):
     document = json.loads(bench.ok("-o", "json", "bench", kind, "--conns", str(conns), "--value-size", "5", *QUICK))
     assert [document[name] for name in ("kind", "conns", "inflight", "keys", "value_size")] == [kind, conns, 8, 20, 5]
     calls, latency = document["calls"], document["latency_s"]
@@ -48,69 +46,65 @@ def test_each_kind_of_load(bench, session_server, kind, conns):
     assert len(session_server.opens) == conns
 
 
-def test_for_people_there_is_a_line_a_table_and_a_histogram(bench):
+def test_plain_output(bench):
     lines = bench.ok("bench", "put", *QUICK).decode().splitlines()
-    assert re.fullmatch(r"[1-9]\d* calls in \d+\.\d\d s: [\d,]+ a second", lines[0])
+    assert re.fullmatch(r"[1-9]\d* calls in \d+\.\d\d s: [\d,]+ per second", lines[0])
     assert all(column in lines[2] for column in ("mean", "p50", "p90", "p99", "p99.9", "max"))
     assert any(line.startswith("<= ") and line.rstrip().endswith("#") for line in lines)
 
 
-def test_a_server_without_sessions_bears_a_load_too(kv, server):
+def test_works_without_the_session_api(kv, server):
     document = json.loads(kv.ok("-o", "json", "bench", "mixed", *QUICK))
     assert document["calls"] > 0
     assert server.writes > 20
 
 
-def test_calls_in_flight_are_as_many_as_was_said(bench, session_server):
+def test_inflight_limit(bench, session_server):
     bench.ok("bench", "put", *QUICK)
     assert max(len(batch.entries) for batch in session_server.batches) <= 8
     assert len(session_server.batches[0].entries) == 8
 
 
-def test_nobody_there_is_an_error_in_one_line(monkeypatch):
-    with unused_endpoint() as nobody:
-        bench = CliRunner(monkeypatch, KV_ENDPOINTS=nobody)
+def test_unreachable_server(monkeypatch):
+    with unused_endpoint() as unreachable:
+        bench = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable)
         for kind in ("put", "get"):
-            done = bench("--timeout", "0.2", "bench", kind, *QUICK)
-            assert (done.code, done.out) == (3, b"")
-            assert nobody in error_line(done.err)
+            result = bench("--timeout", "0.2", "bench", kind, *QUICK)
+            assert (result.code, result.out) == (3, b"")
+            assert unreachable in error_line(result.err)
 
 
-def test_errors_are_counted_and_end_with_exit_code_3(monkeypatch):
-    """The calls that went well are reported all the same."""
+def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
 
-    def every_other(server: StreamServer, batch) -> ServerBatch:
-        taken = ClientBatch(entries=[entry for entry in batch.entries if entry.sequence % 2])
-        answers = server.store.answer(taken)
+    def reject_even_sequences(server: StreamServer, batch) -> ServerBatch:
+        odd_writes = ClientBatch(entries=[entry for entry in batch.entries if entry.sequence % 2])
+        responses = server.store.execute(odd_writes)
         for entry in batch.entries:
             if not entry.sequence % 2:
-                refusal = answers.writes.add(sequence=entry.sequence).error
-                refusal.code, refusal.message = 8, "etcdserver: too many requests"
-        return answers
+                rejection = responses.writes.add(sequence=entry.sequence).error
+                rejection.code, rejection.message = 8, "etcdserver: too many requests"
+        return responses
 
-    with stream_server(None, every_other, for_ever=True) as server:
-        done = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *QUICK)
-    document = json.loads(done.out)
-    assert done.code == 3
+    with stream_server(None, reject_even_sequences, repeat=True) as server:
+        result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *QUICK)
+    document = json.loads(result.out)
+    assert result.code == 3
     assert document["calls"] > 0
     assert document["errors"]["ResourceExhausted"] > 0
-    assert "ResourceExhausted" in error_line(done.err)
+    assert "ResourceExhausted" in error_line(result.err)
 
 
 @pytest.mark.parametrize(
     "arguments", [["watch"], [], ["put", "--inflight", "0"], ["put", "--duration", "0"], ["put", "--conns", "x"]]
 )
-def test_wrong_usage(bench, session_server, arguments):
-    done = bench("bench", *arguments)
-    assert (done.code, done.out) == (2, b"")
-    assert error_line(done.err)
+def test_usage_errors(bench, session_server, arguments):
+    result = bench("bench", *arguments)
+    assert (result.code, result.out) == (2, b"")
+    assert error_line(result.err)
     assert session_server.opens == []
 
 
-# --- the histogram ---------------------------------------------------------------------------------------------------
-
-
-def test_percentiles_are_right_to_a_few_hundredths():
+def test_histogram_percentiles():
     histogram = Histogram()
     for number in range(1, 10_001):
         histogram.add(number / 1000)
@@ -120,7 +114,7 @@ def test_percentiles_are_right_to_a_few_hundredths():
     assert histogram.mean_s == pytest.approx(5.0005)
 
 
-def test_rows_double_and_hold_everything():
+def test_histogram_rows_double_and_cover_all_samples():
     histogram = Histogram()
     for duration_s in (0.0, 1e-9, 1e-4, 3e-4, 0.7):
         histogram.add(duration_s)
@@ -131,6 +125,6 @@ def test_rows_double_and_hold_everything():
     assert bounds[-1] >= 0.7
 
 
-def test_an_empty_histogram_is_zeros():
+def test_empty_histogram():
     empty = Histogram()
     assert (empty.percentile(50), empty.mean_s, empty.max_s, list(empty.rows())) == (0.0, 0.0, 0.0, [])

@@ -1,4 +1,4 @@
-"""``kv-client``: every command, every option, every way to print."""
+"""The key-value and status commands of `kv-client`, their output formats, and the help texts."""
 
 import base64
 import json
@@ -20,17 +20,23 @@ def fill(kv, *keys: str) -> None:
         kv.ok("put", key, f"value of {key}")
 
 
-# --- put, get --------------------------------------------------------------------------------------------------------
+def cells(table: bytes) -> list[list[str]]:
+    """Parse a printed table into rows of cells."""
+    lines = [line for line in table.decode().splitlines() if line[0] in "│┃|"]
+    return [[cell.strip() for cell in line.replace("┃", "│").replace("|", "│").strip("│").split("│")] for line in lines]
 
 
-def test_put_prints_ok_and_get_the_value_and_a_newline(kv):
+# put, get
+
+
+def test_put_and_get(kv):
     assert kv.ok("put", "greeting", "hello") == b"OK\n"
     assert kv.ok("get", "greeting") == b"hello\n"
     assert kv.ok("put", "empty", "") == b"OK\n"
     assert kv.ok("get", "empty") == b"\n"
 
 
-def test_a_dash_reads_the_value_from_standard_input(kv):
+def test_put_reads_value_from_stdin(kv):
     value = b"\0" + EVERY_BYTE + b"\r\n\n"
     assert kv.ok("put", "photo", "-", stdin=value) == b"OK\n"
     assert kv.ok("get", "photo") == value + b"\n"
@@ -40,25 +46,25 @@ def test_a_dash_reads_the_value_from_standard_input(kv):
     assert kv.ok("get", "dash") == b"-\n"
 
 
-def test_what_begins_with_a_dash_goes_after_two(kv):
+def test_double_dash_ends_options(kv):
     kv.ok("put", "--", "-k", "--value")
     assert kv.ok("get", "--", "-k") == b"--value\n"
 
 
-def test_an_absent_key_is_exit_code_1_and_a_line_on_stderr(kv):
-    done = kv("get", "nobody")
-    assert (done.code, done.out, error_line(done.err)) == (1, b"", "nobody is absent")
-    done = kv("get", "--keys-only", "nobody")
-    assert (done.code, done.out, error_line(done.err)) == (1, b"", "nobody is absent")
-    done = kv("get", "caf\udce9\n\x1b[31m☃")
-    assert error_line(done.err) == r"caf\xe9\n\x1b[31m☃ is absent"
+def test_missing_key_exits_with_1(kv):
+    result = kv("get", "missing")
+    assert (result.code, result.out, error_line(result.err)) == (1, b"", "key not found: missing")
+    result = kv("get", "--keys-only", "missing")
+    assert (result.code, result.out, error_line(result.err)) == (1, b"", "key not found: missing")
+    result = kv("get", "caf\udce9\n\x1b[31m☃")
+    assert error_line(result.err) == r"key not found: caf\xe9\n\x1b[31m☃"
 
 
-def test_get_prefix_prints_keys_and_values_in_turn(kv):
+def test_get_prefix(kv):
     fill(kv, "user/2", "user/1", "users")
     assert kv.ok("get", "--prefix", "user/") == b"user/1\nvalue of user/1\nuser/2\nvalue of user/2\n"
     assert kv.ok("get", "--prefix", "") == kv.ok("get", "--prefix", "user")
-    assert kv.ok("get", "--prefix", "nobody") == b"", "nothing is a set of keys too"
+    assert kv.ok("get", "--prefix", "missing") == b"", "an empty range is not an error"
 
 
 def test_get_limit_keys_only_and_rev(kv):
@@ -73,7 +79,7 @@ def test_get_limit_keys_only_and_rev(kv):
     assert kv.ok("get", "a/1", "--keys-only") == b"a/1\n"
 
 
-def test_get_serializable_asks_nobody_else(kv, server):
+def test_get_serializable_needs_no_quorum(kv, server):
     fill(kv, "a")
     server.pause()
     assert kv.ok("get", "a", "--serializable") == b"value of a\n"
@@ -101,17 +107,11 @@ def test_get_json_and_table(kv):
     heading, row = cells(kv.ok("-o", "table", "get", "caf\udce9"))
     assert heading == ["key", "value", "version", "created", "modified", "lease"]
     assert row == [r"caf\xe9", r"x\ny", "2", "2", "3", "0"]
-    done = kv("-o", "json", "get", "nobody")
-    assert (done.code, json.loads(done.out)["kvs"]) == (1, [])
+    result = kv("-o", "json", "get", "missing")
+    assert (result.code, json.loads(result.out)["kvs"]) == (1, [])
 
 
-def cells(table: bytes) -> list[list[str]]:
-    """The words of a table, row by row."""
-    lines = [line for line in table.decode().splitlines() if line[0] in "│┃|"]
-    return [[cell.strip() for cell in line.replace("┃", "│").replace("|", "│").strip("│").split("│")] for line in lines]
-
-
-# --- del, cas --------------------------------------------------------------------------------------------------------
+# del, cas
 
 
 def test_del_prints_the_count(kv):
@@ -123,35 +123,35 @@ def test_del_prints_the_count(kv):
     assert kv.ok("get", "--prefix", "") == b""
 
 
-def test_cas_swaps_or_says_what_is_there(kv):
+def test_cas_swaps_or_reports_current_value(kv):
     kv.ok("put", "leader", "alice")
     assert kv.ok("cas", "leader", "alice", "bob") == b"OK\n"
-    done = kv("cas", "leader", "alice", "carol")
-    assert (done.code, done.out, error_line(done.err)) == (1, b"", "leader is bob")
+    result = kv("cas", "leader", "alice", "carol")
+    assert (result.code, result.out, error_line(result.err)) == (1, b"", "comparison failed: leader is bob")
     assert kv.ok("get", "leader") == b"bob\n"
-    done = kv("cas", "nobody", "", "x")
-    assert (done.code, done.out, error_line(done.err)) == (1, b"", "nobody is absent")
+    result = kv("cas", "missing", "", "x")
+    assert (result.code, result.out, error_line(result.err)) == (1, b"", "key not found: missing")
 
 
 def test_cas_absent(kv):
     assert kv.ok("cas", "--absent", "leader", "alice") == b"OK\n"
-    done = kv("cas", "--absent", "leader", "bob")
-    assert (done.code, error_line(done.err)) == (1, "leader is alice")
+    result = kv("cas", "--absent", "leader", "bob")
+    assert (result.code, error_line(result.err)) == (1, "comparison failed: leader is alice")
     document = json.loads(kv.ok("-o", "json", "cas", "leader", "alice", "bob"))
     assert (document["succeeded"], document["responses"]) == (True, [{"response_put": {"header": {"revision": 3}}}])
     assert json.loads(kv("-o", "json", "cas", "leader", "alice", "bob").out)["succeeded"] is False
 
 
-def test_cas_shows_no_whole_photo(kv):
+def test_cas_truncates_long_values_in_errors(kv):
     kv.ok("put", "photo", "-", stdin=b"\xff" * 100_000)
     err = error_line(kv("cas", "photo", "old", "new").err)
-    assert err == "photo is " + r"\xff" * 200 + "... (100000 bytes)"
+    assert err == "comparison failed: photo is " + r"\xff" * 200 + "... (100000 bytes)"
 
 
-# --- txn -------------------------------------------------------------------------------------------------------------
+# txn
 
 LOCK = b"""\
-# take the lock if nobody has it
+# take the lock if it is free
 version("lock") = 0
 
 put lock "me and you"
@@ -181,12 +181,12 @@ def test_txn_json_and_table(kv):
     assert read["response_range"]["kvs"][0]["key"] == base64.b64encode(b"a").decode()
     assert deleted == {"response_delete_range": {"header": {"revision": 3}, "deleted": 1}}
     fill(kv, "b")
-    printed = kv.ok("-o", "table", "txn", stdin=b"\nget b\n")
-    assert printed.startswith(b"SUCCESS\n")
-    assert cells(printed)[1][:2] == ["b", "value of b"]
+    output = kv.ok("-o", "table", "txn", stdin=b"\nget b\n")
+    assert output.startswith(b"SUCCESS\n")
+    assert cells(output)[1][:2] == ["b", "value of b"]
 
 
-# --- status, members -------------------------------------------------------------------------------------------------
+# status, members
 
 
 def test_status_is_a_table(kv, server):
@@ -219,7 +219,7 @@ def test_status_plain_and_json(kv, server):
     }
 
 
-def test_status_without_a_leader_says_none(kv, server):
+def test_status_without_a_leader(kv, server):
     server.replica.leads = False
     assert cells(kv.ok("status"))[1][2] == "none"
 
@@ -243,11 +243,10 @@ def test_members(kv, server):
     }
 
 
-# --- all of them -----------------------------------------------------------------------------------------------------
+# All commands
 
 
-def test_bytes_pass_unharmed_in_every_command(kv):
-    """Arguments as the shell passes them, one byte for each byte; in and out."""
+def test_arbitrary_bytes_round_trip(kv):
     key = value = "\udcff".join(chr(byte) for byte in range(1, 128)) + "\udc80\udcfe☃"
     raw = value.encode("utf-8", "surrogateescape")
     kv.ok("put", "--", key, value)
@@ -260,31 +259,31 @@ def test_bytes_pass_unharmed_in_every_command(kv):
     assert kv.ok("txn", stdin=transaction.replace(b"\n\n\n", b"\n\n")) == b"SUCCESS\nOK\n\xff\n\xfe\xc3\n"
 
 
-def test_put_and_del_print_a_line_in_a_table_too(kv):
+def test_writes_print_a_plain_line_in_table_mode(kv):
     assert kv.ok("-o", "table", "put", "a", "1") == b"OK\n"
     assert kv.ok("-o", "table", "cas", "a", "1", "2") == b"OK\n"
     assert kv.ok("-o", "table", "del", "a") == b"1\n"
     assert json.loads(kv.ok("-o", "json", "put", "a", "1")) == {"header": {"revision": 5}}
 
 
-def commands_below(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
+def command_paths(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
     yield path
     for name, command in group.commands.items():
         if isinstance(command, click.Group):
-            yield from commands_below(command, *path, name)
+            yield from command_paths(command, *path, name)
         else:
             yield (*path, name)
 
 
-@pytest.mark.parametrize("command", list(commands_below(main)), ids=lambda path: " ".join(path) or "kv-client")
-def test_help_has_examples_everywhere(kv, command):
+@pytest.mark.parametrize("command", list(command_paths(main)), ids=lambda path: " ".join(path) or "kv-client")
+def test_every_help_has_an_example(kv, command):
     text = kv.ok(*command, "-h").decode()
     assert "Example" in text
     assert re.search(rf"kv-client .*{' '.join(command)}", text.partition("Example")[2])
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_help_tells_of_completion_exit_codes_and_environment(kv):
+def test_help_lists_completion_exit_codes_and_environment(kv):
     text = kv.ok("--help").decode()
     for part in ("_KV_CLIENT_COMPLETE=bash_source", "zsh_source", "fish_source", "KV_ENDPOINTS", "KV_TIMEOUT"):
         assert part in text

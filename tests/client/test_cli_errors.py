@@ -1,4 +1,4 @@
-"""What goes wrong with ``kv-client``: one line on stderr, and an exit code that tells "no" from "nobody knows"."""
+"""Error messages and exit codes of `kv-client`."""
 
 import os
 import signal
@@ -13,13 +13,13 @@ from tests.client.cli import COMMAND, CliRunner, error_line
 from tests.client.raw_server import raw_server
 from tests.client.servers import WAIT_S, Hang, Reject, scripted_server, unused_endpoint
 
-NUMBER_MAX = 2**63 - 1
+INT64_MAX = 2**63 - 1
 
-# --- wrong usage -----------------------------------------------------------------------------------------------------
+# Usage errors
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         ([], "Missing command"),
         (["geet", "a"], "No such command 'geet'"),
@@ -29,179 +29,171 @@ NUMBER_MAX = 2**63 - 1
         (["put", "a", "1", "2"], "unexpected extra argument"),
         (["put", "a", "-5"], "No such option"),
         (["get"], "Missing argument 'KEY'"),
-        (["get", ""], "KEY is empty; every key there is: get --prefix ''"),
+        (["get", ""], "KEY is empty"),
         (["get", "a", "--limit", "x"], "'x' is not a valid integer"),
         (["get", "a", "--limit", "-1"], "-1 is not between 0 and"),
-        (["get", "a", "--rev", str(NUMBER_MAX + 1)], f"is not between 0 and {NUMBER_MAX}"),
+        (["get", "a", "--rev", str(INT64_MAX + 1)], f"is not between 0 and {INT64_MAX}"),
         (["cas", "a"], "Missing argument"),
         (["cas", "a", "1"], "cas takes KEY OLD NEW, or --absent KEY NEW"),
         (["cas", "a", "1", "2", "3"], "cas takes KEY OLD NEW"),
         (["cas", "--absent", "a", "1", "2"], "--absent takes KEY NEW"),
         (["txn", "/does/not/exist"], "No such file or directory"),
         (["txn", "/"], "Is a directory"),
-        (["--timeout", "0", "get", "a"], "more than 0 seconds"),
-        (["--timeout", "nan", "get", "a"], "more than 0 seconds"),
-        (["--timeout", "inf", "get", "a"], "more than 0 seconds"),
+        (["--timeout", "0", "get", "a"], "must be greater than 0"),
+        (["--timeout", "nan", "get", "a"], "must be greater than 0"),
+        (["--timeout", "inf", "get", "a"], "must be greater than 0"),
         (["--timeout", "x", "get", "a"], "'x' is not a valid float"),
         (["--endpoints", "a:b", "get", "a"], "the port 'b' is not between 1 and 65535"),
         (["--endpoints", ",", "get", "a"], "no endpoint"),
         (["--endpoints", "https://a", "get", "a"], "only http://"),
         (["-o", "yaml", "get", "a"], "'yaml' is not one of"),
-        (["get", "a", "-o", "json"], "-o goes before the command (see kv-client --help)"),
-        (["lease", "list", "--endpoints=a"], "--endpoints goes before the command"),
+        (["get", "a", "-o", "json"], "-o must come before the command (see kv-client --help)"),
+        (["lease", "list", "--endpoints=a"], "--endpoints must come before the command"),
     ],
 )
-def test_wrong_usage_is_exit_code_2_and_nothing_is_sent(kv, server, arguments, says):
-    done = kv(*arguments)
-    assert (done.code, done.out) == (2, b"")
-    assert says in error_line(done.err)
-    assert "--help)" in done.err
+def test_usage_error_exits_with_2_and_sends_nothing(kv, server, arguments, message):
+    result = kv(*arguments)
+    assert (result.code, result.out) == (2, b"")
+    assert message in error_line(result.err)
+    assert "--help)" in result.err
     assert (server.writes, server.replica.confirmations) == (0, 0)
 
 
 @pytest.mark.parametrize(
-    ("text", "says"),
+    ("text", "message"),
     [
-        (b"value(a) == 1", "line 1: 'value(a) == 1': a comparison is"),
-        (b"values(a) = 1", "a comparison is"),
-        (b'# comment\n\nput "a b', 'line 3: the quotation that begins here with " has no end'),
-        (b"\nput a\n", "line 2: 'put a': an operation is"),
-        (b"\nput a b c\n", "an operation is"),
-        (b"\nremove a\n", "an operation is"),
-        (b"\n\n\nget a\n", "line 4: 'get a' comes after the third block"),
-        (b"mod(a) = b\n", "line 1: mod is compared with a number, not with 'b'"),
-        (b"mod(a) = 9223372036854775808\n", "mod is compared with a number"),
+        (b"value(a) == 1", "line 1: 'value(a) == 1': expected TARGET"),
+        (b"values(a) = 1", "expected TARGET"),
+        (b'# comment\n\nput "a b', 'line 3: unterminated " quote'),
+        (b"\nput a\n", "line 2: 'put a': expected put"),
+        (b"\nput a b c\n", "expected put"),
+        (b"\nremove a\n", "expected put"),
+        (b"\n\n\nget a\n", "line 4: unexpected 'get a' after the third block"),
+        (b"mod(a) = b\n", "line 1: mod must be compared with a number, not with 'b'"),
+        (b"mod(a) = 9223372036854775808\n", "mod must be compared with a number"),
         (b"\nput a b\\", "No escaped character"),
     ],
 )
-def test_what_is_no_transaction_is_wrong_usage(kv, server, text, says):
-    done = kv("txn", stdin=text)
-    assert (done.code, done.out) == (2, b"")
-    assert says in error_line(done.err)
+def test_txn_syntax_errors(kv, server, text, message):
+    result = kv("txn", stdin=text)
+    assert (result.code, result.out) == (2, b"")
+    assert message in error_line(result.err)
     assert server.writes == 0
 
 
-def test_the_environment_stands_in_for_options_and_they_go_first(monkeypatch, server):
-    with unused_endpoint() as nobody:
-        kv = CliRunner(monkeypatch, KV_ENDPOINTS=nobody, KV_TIMEOUT="0.1")
-        assert error_line(kv("get", "a").err).startswith(nobody)
+def test_options_override_environment_variables(monkeypatch, server):
+    with unused_endpoint() as unreachable:
+        kv = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable, KV_TIMEOUT="0.1")
+        assert error_line(kv("get", "a").err).startswith(unreachable)
         assert kv.ok("--endpoints", server.endpoint, "put", "a", "1") == b"OK\n"
-    done = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint, KV_TIMEOUT="-1")("get", "a")
-    assert (done.code, "KV_TIMEOUT" in error_line(done.err)) == (2, True)
-    done = CliRunner(monkeypatch, KV_ENDPOINTS="a:b")("get", "a")
-    assert (done.code, "KV_ENDPOINTS" in error_line(done.err)) == (2, True)
+    result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint, KV_TIMEOUT="-1")("get", "a")
+    assert (result.code, "KV_TIMEOUT" in error_line(result.err)) == (2, True)
+    result = CliRunner(monkeypatch, KV_ENDPOINTS="a:b")("get", "a")
+    assert (result.code, "KV_ENDPOINTS" in error_line(result.err)) == (2, True)
 
 
-# --- errors ----------------------------------------------------------------------------------------------------------
+# errors
 
 
-def test_refusals_and_unreachable_servers_are_exit_code_3(kv, server):
-    done = kv("put", "", "1")
-    assert (done.code, error_line(done.err)) == (3, f"{server.endpoint}: etcdserver: key is not provided")
-    done = kv("get", "a", "--rev", "99")
-    assert (done.code, done.out) == (3, b"")
-    assert error_line(done.err) == f"{server.endpoint}: etcdserver: mvcc: required revision is a future revision"
-    with unused_endpoint() as nobody:
-        done = kv("--endpoints", nobody, "--timeout", "0.1", "put", "a", "1")
-    assert done.code == 3
-    assert "Connection refused" in error_line(done.err)
+def test_rejection_or_unreachable_server_exits_with_3(kv, server):
+    result = kv("put", "", "1")
+    assert (result.code, error_line(result.err)) == (3, f"{server.endpoint}: etcdserver: key is not provided")
+    result = kv("get", "a", "--rev", "99")
+    assert (result.code, result.out) == (3, b"")
+    assert error_line(result.err) == f"{server.endpoint}: etcdserver: mvcc: required revision is a future revision"
+    with unused_endpoint() as unreachable:
+        result = kv("--endpoints", unreachable, "--timeout", "0.1", "put", "a", "1")
+    assert result.code == 3
+    assert "Connection refused" in error_line(result.err)
 
 
-def test_a_write_of_unknown_outcome_is_exit_code_4_whichever_the_command(kv):
+def test_unknown_outcome_exits_with_4(kv):
     writes = (["put", "a", "1"], ["del", "a"], ["cas", "a", "1", "2"], ["cas", "--absent", "a", "1"], ["txn"])
-    with scripted_server(Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")) as one:
-        for sent, write in enumerate(writes, start=1):
-            done = kv("--endpoints", one.endpoint, *write, stdin=b"\nput a 1\n")
-            assert (done.code, done.out) == (4, b"")
-            assert error_line(done.err) == (
-                f"{one.endpoint}: whether the write was done is unknown: etcdserver: request timed out"
-            )
-            assert len(one.calls) == sent
+    with scripted_server(Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")) as fake:
+        for count, write in enumerate(writes, start=1):
+            result = kv("--endpoints", fake.endpoint, *write, stdin=b"\nput a 1\n")
+            assert (result.code, result.out) == (4, b"")
+            assert error_line(result.err) == f"{fake.endpoint}: write outcome is unknown: etcdserver: request timed out"
+            assert len(fake.calls) == count
 
 
-def test_the_timeout_is_kept(kv):
-    with scripted_server(Hang()) as silent:
-        assert kv("--endpoints", silent.endpoint, "--timeout", "0.1", "get", "a").code == 3
-        assert kv("--endpoints", silent.endpoint, "--timeout", "0.1", "put", "a", "1").code == 4
+def test_timeout_option(kv):
+    with scripted_server(Hang()) as stalled:
+        assert kv("--endpoints", stalled.endpoint, "--timeout", "0.1", "get", "a").code == 3
+        assert kv("--endpoints", stalled.endpoint, "--timeout", "0.1", "put", "a", "1").code == 4
 
 
-def test_the_status_shows_those_that_answer_and_complains_of_the_others(kv, server):
-    with unused_endpoint() as nobody:
-        done = kv("--endpoints", f"{nobody},{server.endpoint}", "-o", "plain", "status")
-        assert done.code == 3
-        assert done.out.decode().splitlines()[0] == f"{nobody}\t" + "\t".join("-" * 7)
-        assert done.out.decode().splitlines()[1].startswith(server.endpoint)
-        assert error_line(done.err).startswith(f"{nobody}: ")
-        assert b'"error": ' in kv("--endpoints", nobody, "-o", "json", "status").out
+def test_status_reports_failed_endpoints(kv, server):
+    with unused_endpoint() as unreachable:
+        result = kv("--endpoints", f"{unreachable},{server.endpoint}", "-o", "plain", "status")
+        assert result.code == 3
+        assert result.out.decode().splitlines()[0] == f"{unreachable}\t" + "\t".join("-" * 7)
+        assert result.out.decode().splitlines()[1].startswith(server.endpoint)
+        assert error_line(result.err).startswith(f"{unreachable}: ")
+        assert b'"error": ' in kv("--endpoints", unreachable, "-o", "json", "status").out
 
 
-def test_the_next_endpoint_is_asked(kv, server):
-    with unused_endpoint() as nobody:
-        assert kv.ok("--endpoints", f"{nobody},{server.endpoint}", "put", "a", "1") == b"OK\n"
+def test_fails_over_to_the_next_endpoint(kv, server):
+    with unused_endpoint() as unreachable:
+        assert kv.ok("--endpoints", f"{unreachable},{server.endpoint}", "put", "a", "1") == b"OK\n"
 
 
-# --- as a process ----------------------------------------------------------------------------------------------------
+# Tests that need a subprocess
 
 
 @pytest.mark.slow
-def test_the_bytes_of_arguments_and_of_the_output_are_the_stores(kv, server):
-    """Whatever the locale takes for a letter."""
+def test_bytes_round_trip_in_any_locale(kv, server):
     raw_bytes = bytes(range(128, 256)) + "☃".encode()
     for locale in ("C.UTF-8", "C"):
         kv.environment["LC_ALL"] = locale
-        assert kv.process("put", raw_bytes, raw_bytes).out == b"OK\n"
-        assert kv.process("get", b"--prefix", raw_bytes).out == raw_bytes + b"\n" + raw_bytes + b"\n"
-    (found,) = server.loop.call(lambda: kv_range(server)).kvs
-    assert (found.key, found.value, found.version) == (raw_bytes, raw_bytes, 2)
-
-
-def kv_range(server):
-    return server.replica.store.range(RangeRequest(key=b"\0", range_end=b"\0"))
+        assert kv.run_process("put", raw_bytes, raw_bytes).out == b"OK\n"
+        assert kv.run_process("get", b"--prefix", raw_bytes).out == raw_bytes + b"\n" + raw_bytes + b"\n"
+    (item,) = server.loop.call(lambda: server.replica.store.range(RangeRequest(key=b"\0", range_end=b"\0"))).kvs
+    assert (item.key, item.value, item.version) == (raw_bytes, raw_bytes, 2)
 
 
 @pytest.mark.slow
-def test_a_table_in_a_locale_without_its_letters_is_still_printed(kv):
+def test_table_escapes_unencodable_characters(kv):
     kv.ok("put", "☃", "ü")
     kv.environment |= {"PYTHONIOENCODING": "ascii", "PYTHONUTF8": "0"}
-    done = kv.process("-o", "table", "get", "☃")
-    assert (done.code, done.err) == (0, "")
-    assert rb"\u2603" in done.out
+    result = kv.run_process("-o", "table", "get", "☃")
+    assert (result.code, result.err) == (0, "")
+    assert rb"\u2603" in result.out
 
 
-def test_nothing_but_our_line_is_on_stderr_when_a_connection_breaks(kv):
-    """gRPC's library has things to say there as well."""
+def test_grpc_logs_stay_off_stderr(kv):
     with raw_server(raw.go_away_with_error) as broken:
-        done = kv.process("--endpoints", broken.endpoint, "put", "a", "1")
-    assert (done.code, done.out) == (4, b"")
-    error_line(done.err)
+        result = kv.run_process("--endpoints", broken.endpoint, "put", "a", "1")
+    assert (result.code, result.out) == (4, b"")
+    error_line(result.err)
 
 
-def test_a_reader_that_went_away_is_no_error(kv):
+def test_broken_pipe_exits_silently_with_141(kv):
     kv.ok("put", "a", "x" * 1_000_000)
-    reading, writing = os.pipe()
-    os.close(reading)
+    read_fd, write_fd = os.pipe()
+    os.close(read_fd)
     try:
-        done = kv.process("get", "a", stdout=writing)
+        result = kv.run_process("get", "a", stdout=write_fd)
     finally:
-        os.close(writing)
-    assert (done.code, done.err) == (141, "")
+        os.close(write_fd)
+    assert (result.code, result.err) == (141, "")
 
 
 @pytest.mark.slow
-def test_an_output_that_cannot_be_written_is_an_error(kv, server):
+def test_unwritable_stdout_exits_with_3(kv, server):
     for arguments in (["put", "a", "1"], ["status"]):
         with open("/dev/full", "wb") as full:
-            done = kv.process(*arguments, stdout=full)
-        assert done.code == 3
-        assert error_line(done.err) == ("the answer could not be written to standard output: No space left on device")
+            result = kv.run_process(*arguments, stdout=full)
+        assert result.code == 3
+        assert error_line(result.err) == "cannot write to standard output: No space left on device"
 
 
 @pytest.mark.slow
-def test_an_input_that_cannot_be_read_is_wrong_usage(kv, server):
-    only_for_writing = f"exec {' '.join(COMMAND)} put a - 0>/dev/null"
+def test_unreadable_stdin_is_a_usage_error(kv, server):
+    write_only = f"exec {' '.join(COMMAND)} put a - 0>/dev/null"
     closed = f"exec {' '.join(COMMAND)} put a - <&-"
-    for program, says in ((only_for_writing, "the input cannot be read"), (closed, "standard input is closed")):
-        done = subprocess.run(
+    for program, message in ((write_only, "cannot read the input"), (closed, "standard input is closed")):
+        result = subprocess.run(
             ["/bin/sh", "-c", program],
             env={**os.environ, "KV_ENDPOINTS": server.endpoint},
             capture_output=True,
@@ -209,33 +201,33 @@ def test_an_input_that_cannot_be_read_is_wrong_usage(kv, server):
             timeout=60,
             check=False,
         )
-        assert done.returncode == 2
-        assert says in error_line(done.stderr)
+        assert result.returncode == 2
+        assert message in error_line(result.stderr)
     assert server.writes == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [["put", "a", "1"], ["status"]])
-def test_an_interrupt_ends_it_and_admits_the_doubt(command):
-    with scripted_server(Hang()) as silent:
+def test_interrupt_warns_of_unknown_outcome(command):
+    with scripted_server(Hang()) as stalled:
         with subprocess.Popen(
-            [*COMMAND, "--endpoints", silent.endpoint, "--timeout", "600", *command],
+            [*COMMAND, "--endpoints", stalled.endpoint, "--timeout", "600", *command],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         ) as process:
-            assert silent.arrived.wait(WAIT_S)
+            assert stalled.arrived.wait(WAIT_S)
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=WAIT_S)
         assert (process.returncode, out) == (130, b"")
-        assert "whether a write that was under way is done is unknown" in error_line(err.decode())
+        assert "outcome of any in-flight write is unknown" in error_line(err.decode())
 
 
 @pytest.mark.slow
-def test_completion_is_as_the_help_says(kv):
+def test_shell_completion(kv):
     for shell in ("bash", "zsh", "fish"):
         kv.environment["_KV_CLIENT_COMPLETE"] = f"{shell}_source"
-        script = kv.process()
+        script = kv.run_process()
         assert script.code == 0
         assert f"_KV_CLIENT_COMPLETE={shell}_complete".encode() in script.out
     kv.environment |= {"_KV_CLIENT_COMPLETE": "bash_complete", "COMP_WORDS": "kv-client get --s", "COMP_CWORD": "2"}
-    assert kv.process().out == b"plain,--serializable\n"
+    assert kv.run_process().out == b"plain,--serializable\n"

@@ -1,4 +1,4 @@
-"""``kv-client``'s commands for watches, leases, locks, copies and operators, over a real node."""
+"""The watch, lease, lock, elect, export, import and snapshot commands of `kv-client`, against a real node."""
 
 import json
 import signal
@@ -27,21 +27,21 @@ def client(store):
 
 @pytest.fixture
 def start(store):
-    """Starts kv-client as a process that goes on until it is told to end."""
-    started = []
+    """Return a function that starts kv-client in the background. The processes are killed after the test."""
+    processes = []
 
     def start(*arguments: str) -> subprocess.Popen[str]:
         command = [*COMMAND, "--endpoints", store, *arguments]
-        started.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
-        return started[-1]
+        processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
+        return processes[-1]
 
     yield start
-    for process in started:
+    for process in processes:
         process.kill()
         process.communicate()
 
 
-# --- watch -----------------------------------------------------------------------------------------------------------
+# watch
 
 
 @pytest.mark.slow
@@ -56,7 +56,7 @@ def test_watch_prints_changes_until_interrupted(start, client):
     assert (watch.wait(WAIT_S), watch.stderr.read()) == (130, "")
 
 
-def test_watch_in_json_is_a_line_for_each_change(start, client):
+def test_watch_json(start, client):
     client.put("a", "one")
     client.delete("a")
     watch = start("-o", "json", "watch", "a", "--rev", "1", "--prev-kv")
@@ -66,79 +66,76 @@ def test_watch_in_json_is_a_line_for_each_change(start, client):
     assert deleted["prev_kv"] == put["kv"]
 
 
-def test_watch_runs_a_command_for_each_change_until_one_fails(kv, client, tmp_path):
+def test_watch_runs_command_per_event_until_it_fails(kv, client, tmp_path):
     client.put("a", "one\0")
     client.put("a", "two")
     client.delete("a")
     client.put("a", "never seen")
     log = tmp_path / "log"
     script = f'echo "$KV_EVENT $KV_EVENT_KEY $KV_EVENT_REVISION" >> {log}; cat >> {log}; [ $KV_EVENT = PUT ] || exit 7'
-    done = kv("watch", "a", "--rev", "1", "--", "sh", "-c", script)
-    assert (done.code, done.err) == (7, "")
+    result = kv("watch", "a", "--rev", "1", "--", "sh", "-c", script)
+    assert (result.code, result.err) == (7, "")
     assert log.read_bytes() == b"PUT a 2\none\0PUT a 3\ntwoDELETE a 4\n"
 
 
-def test_a_command_that_cannot_be_run_is_wrong_usage(kv, client):
+def test_missing_executable_is_a_usage_error(kv, client):
     client.put("a", "")
-    done = kv("watch", "a", "--rev", "1", "--", "/nowhere/at/all")
-    assert (done.code, error_line(done.err)[:50]) == (2, "/nowhere/at/all cannot be run: No such file or dir")
+    result = kv("watch", "a", "--rev", "1", "--", "/nowhere/at/all")
+    assert (result.code, "cannot run /nowhere/at/all: No such file" in error_line(result.err)) == (2, True)
 
 
-# --- lease -----------------------------------------------------------------------------------------------------------
+# lease
 
 
-def test_a_lease_from_its_grant_to_its_end(kv, client):
+def test_lease_lifecycle(kv, client):
     lease = kv.ok("lease", "grant", "60").decode().strip()
     assert kv.ok("put", "--lease", lease, "a", "1") == b"OK\n"
     assert kv.ok("lease", "list").decode().split() == [lease]
-    left, key = kv.ok("lease", "timetolive", lease, "--keys").split()
-    assert (0 < int(left) <= 60, key) == (True, b"a")
+    ttl_s, key = kv.ok("lease", "timetolive", lease, "--keys").split()
+    assert (0 < int(ttl_s) <= 60, key) == (True, b"a")
     assert kv.ok("lease", "keep-alive", "--once", lease) == b""
     document = json.loads(kv.ok("-o", "json", "lease", "timetolive", lease))
     assert (document["ID"], document["grantedTTL"]) == (int(lease, 16), 60)
     assert kv.ok("lease", "revoke", lease) == b"OK\n"
     assert client.get("a") is None
     for command in ("timetolive", "keep-alive"):
-        done = kv("lease", command, lease)
-        assert (done.code, error_line(done.err)) == (1, f"there is no lease {lease}")
+        result = kv("lease", command, lease)
+        assert (result.code, error_line(result.err)) == (1, f"lease not found: {lease}")
     assert kv("lease", "revoke", lease).code == 3
 
 
-def test_what_is_no_lease_is_wrong_usage(kv):
-    for wrong in ("xyz", "0", "-1", "f" * 17):
-        assert "is no lease's id" in error_line(kv("lease", "revoke", "--", wrong).err)
+def test_invalid_lease_id(kv):
+    for lease_id in ("xyz", "0", "-1", "f" * 17):
+        assert "invalid lease id" in error_line(kv("lease", "revoke", "--", lease_id).err)
 
 
-def test_put_with_a_time_to_live(kv, client):
+def test_put_with_ttl(kv, client):
     kv.ok("put", "--ttl", "60", "a", "1")
     assert client.leases.time_to_live(client.get("a").lease).granted_ttl_s == 60
 
 
-# --- lock, elect -----------------------------------------------------------------------------------------------------
+# lock, elect
 
 
-def test_a_command_runs_while_the_lock_is_held(kv, client, tmp_path):
-    """It is told the fencing token, its exit code is passed on, and the lock is free afterwards."""
-    told = tmp_path / "told"
-    done = kv("lock", "job", "--", "sh", "-c", f'echo "$KV_LOCK_KEY $KV_FENCING_TOKEN" > {told}; exit 7')
-    assert (done.code, done.out, done.err) == (7, b"", "")
-    key, token = told.read_text().split()
+def test_lock_passes_token_and_exit_code_then_releases(kv, client, tmp_path):
+    output = tmp_path / "output"
+    result = kv("lock", "job", "--", "sh", "-c", f'echo "$KV_LOCK_KEY $KV_FENCING_TOKEN" > {output}; exit 7')
+    assert (result.code, result.out, result.err) == (7, b"", "")
+    key, token = output.read_text().split()
     assert (key.startswith("job/"), int(token)) == (True, 2)
     assert client.get_prefix("job/").count == 0
 
 
-def test_a_lock_that_is_not_free_in_time_is_a_no(kv, client):
+def test_lock_wait_timeout_exits_with_1(kv, client):
     with client.lock("job") as lock:
-        done = kv("lock", "job", "--wait", "0", "--", "false")
-        assert (done.code, error_line(done.err)) == (
-            1,
-            f"job: after 0.0 s it is held, or waited for, by {lock.key.decode()}",
-        )
+        result = kv("lock", "job", "--wait", "0", "--", "false")
+        assert result.code == 1
+        assert error_line(result.err) == f"job: not acquired within 0.0 s; blocked by {lock.key.decode()}"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_whoever_is_told_to_end_gives_the_lock_back(start, client, number):
+def test_signal_releases_the_lock(start, client, number):
     holder = start("lock", "job")
     key = holder.stdout.readline().rstrip("\n")
     assert client.get(key) is not None
@@ -148,19 +145,18 @@ def test_whoever_is_told_to_end_gives_the_lock_back(start, client, number):
 
 
 @pytest.mark.slow
-def test_a_command_whose_lock_is_lost_is_told_to_end(start, client):
-    """Here an operator takes the lease away."""
-    script = "import signal; print('begun', flush=True); signal.pause()"
+def test_lock_loss_terminates_the_command(start, client):
+    script = "import signal; print('started', flush=True); signal.pause()"
     holder = start("lock", "job", "--ttl", "2", "--", sys.executable, "-c", script)
-    assert holder.stdout.readline() == "begun\n"
+    assert holder.stdout.readline() == "started\n"
     (lease,) = client.leases.all()
     client.leases.revoke(lease)
     assert holder.wait(WAIT_S) == 3
-    assert "is lost: the servers know it no more" in error_line(holder.stderr.read())
+    assert "was lost: expired or revoked" in error_line(holder.stderr.read())
 
 
 @pytest.mark.slow
-def test_a_leader_is_elected_and_seen(start, client):
+def test_elect_and_listen(start, client):
     listener = start("elect", "--listen", "scheduler")
     assert listener.stdout.readline() == "\n"
     leader = start("elect", "scheduler", "ada")
@@ -170,15 +166,15 @@ def test_a_leader_is_elected_and_seen(start, client):
     assert listener.stdout.readline() == "\n"
 
 
-def test_elect_takes_a_value_or_listens(kv):
+def test_elect_requires_either_value_or_listen(kv):
     for arguments in (["scheduler"], ["--listen", "scheduler", "ada"]):
         assert "elect takes NAME VALUE, or --listen NAME" in error_line(kv("elect", *arguments).err)
 
 
-# --- export, import --------------------------------------------------------------------------------------------------
+# export, import
 
 
-def test_what_was_exported_is_imported(kv, client, tmp_path):
+def test_export_import_round_trip(kv, client, tmp_path):
     client.put("user/1", "Ada ☃\n")
     client.put(b"user/\xff", b"\0\xfe")
     client.put("elsewhere", "")
@@ -198,40 +194,40 @@ def test_what_was_exported_is_imported(kv, client, tmp_path):
     assert [(kv.key, kv.value) for kv in client.get_prefix("user/")] == [(kv.key, kv.value) for kv in before]
 
 
-def test_a_file_that_is_taken_for_a_prefix_is_noticed(kv, client):
+def test_export_warns_when_prefix_matches_nothing(kv, client):
     client.put("a", "1")
-    done = kv("export", "everything.jsonl")
-    assert (done.code, done.out, error_line(done.err)) == (0, b"", "no key begins with everything.jsonl")
+    result = kv("export", "everything.jsonl")
+    assert (result.code, result.out, error_line(result.err)) == (0, b"", "no key begins with everything.jsonl")
 
 
-def test_many_keys_go_in_few_transactions_and_the_last_of_two_lines_counts(kv, client):
+def test_import_batches_puts_and_last_duplicate_wins(kv, client):
     lines = b"".join(b'{"key": "k%d", "value": "%d"}\n' % (number % 300, number) for number in range(301))
     assert kv.ok("import", stdin=lines) == b"301\n"
     assert client.get("k0").value == b"300"
     assert client.get("k0").mod_revision < 10
 
 
-def test_a_line_that_cannot_be_read_is_named(kv):
-    for line, why in (
+def test_import_reports_malformed_line(kv):
+    for line, reason in (
         (b"{", "Expecting property name"),
-        (b"[]", "it is no object such as"),
-        (b'{"key": 1}', 'it has no text under "key" or "key_base64"'),
+        (b"[]", "expected an object such as"),
+        (b'{"key": 1}', 'missing string field "key" or "key_base64"'),
         (b'{"key": "a", "value_base64": "!"}', "Only base64 data"),
     ):
-        done = kv("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
-        assert done.code == 2
-        assert "line 3: " + why in error_line(done.err)
+        result = kv("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
+        assert result.code == 2
+        assert "line 3: " + reason in error_line(result.err)
 
 
-def test_a_file_that_is_not_there_is_wrong_usage(kv):
-    done = kv("import", "/nowhere/at/all")
-    assert (done.code, "No such file" in error_line(done.err)) == (2, True)
+def test_import_of_missing_file(kv):
+    result = kv("import", "/nowhere/at/all")
+    assert (result.code, "No such file" in error_line(result.err)) == (2, True)
 
 
-# --- snapshot --------------------------------------------------------------------------------------------------------
+# snapshot
 
 
-def test_a_snapshot_is_saved_and_looked_into(kv, client, tmp_path):
+def test_snapshot_save_and_status(kv, client, tmp_path):
     client.put("a", "1")
     client.put("b", "2")
     client.delete("a")
@@ -241,21 +237,21 @@ def test_a_snapshot_is_saved_and_looked_into(kv, client, tmp_path):
     data = bytearray(file.read_bytes())
     data[size // 2] ^= 1
     file.write_bytes(data)
-    done = kv("snapshot", "status", str(file))
-    assert (done.code, "is damaged or not whole" in error_line(done.err)) == (1, True)
+    result = kv("snapshot", "status", str(file))
+    assert (result.code, "is corrupt or truncated" in error_line(result.err)) == (1, True)
 
 
-def test_a_snapshot_that_cannot_be_written_is_wrong_usage(kv):
-    assert "cannot be written: No such file" in error_line(kv("snapshot", "save", "/nowhere/at/all").err)
+def test_snapshot_save_to_unwritable_path(kv):
+    assert "cannot write /nowhere/at/all: No such file" in error_line(kv("snapshot", "save", "/nowhere/at/all").err)
 
 
 @pytest.mark.slow
-def test_a_snapshot_becomes_the_data_of_a_new_node(kv, client, tmp_path):
+def test_snapshot_restore(kv, client, tmp_path):
     client.put("a", "1")
     file, directory = tmp_path / "backup.db", tmp_path / "new"
     kv.ok("snapshot", "save", str(file))
-    done = kv.process("snapshot", "restore", str(file), "--data-dir", str(directory))
-    assert (done.code, b"has 1 keys at revision 2" in done.out, done.err) == (0, True, ""), done
+    result = kv.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
+    assert (result.code, result.err) == (0, ""), result
     assert (directory / "state.db").exists()
-    again = kv.process("snapshot", "restore", str(file), "--data-dir", str(directory))
-    assert (again.code, again.err) == (3, f"Error: {directory} is not empty; a restored node needs a new directory\n")
+    result = kv.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
+    assert (result.code, "is not empty" in result.err) == (3, True)

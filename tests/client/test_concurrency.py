@@ -1,4 +1,4 @@
-"""Threads that share a client, tasks that share one, cancellation, closing in the middle of calls, and processes."""
+"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals, fork and exit."""
 
 import asyncio
 import subprocess
@@ -10,17 +10,16 @@ import pytest
 from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
 from tests.client.servers import WAIT_S, Hang, scripted_server, unused_endpoint
-from tests.client.session.stream_servers import silence, stream_server
+from tests.client.session.stream_servers import ignore_batch, stream_server
 from tests.waiting import until
 
 
-def test_threads_share_a_client(server, closing):
-    """Every put is done once, and every thread reads what it wrote; connections are made only once."""
+def test_threads_share_a_client(server, close_later):
     client = Client(server.endpoint, timeout=WAIT_S)
-    gate = threading.Barrier(16)
+    barrier = threading.Barrier(16)
 
     def work(thread: int) -> None:
-        gate.wait(WAIT_S)
+        barrier.wait(WAIT_S)
         for number in range(10):
             client.put(f"{thread}/{number}", str(number))
             assert client.get(f"{thread}/{number}").value == b"%d" % number
@@ -29,11 +28,10 @@ def test_threads_share_a_client(server, closing):
         list(pool.map(work, range(16)))
     assert (server.writes, client.get_prefix("", count_only=True).count) == (160, 160)
     assert len(client._connections._channels) == 1
-    closing(client)
+    close_later(client)
 
 
-def test_threads_count_by_compare_and_swap(server, closing):
-    """Of those that swap the same value, one succeeds: no increment is lost, none is done twice."""
+def test_concurrent_compare_and_swap_loses_no_increment(server, close_later):
     client = Client(server.endpoint, timeout=WAIT_S)
     client.put("n", "0")
 
@@ -46,16 +44,15 @@ def test_threads_count_by_compare_and_swap(server, closing):
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(increment, range(20)))
     assert client.get("n").value == b"20"
-    closing(client)
+    close_later(client)
 
 
-def test_closing_ends_the_calls_of_other_threads(server):
-    """A read says that the client was closed; the fate of a write is unknown; neither hangs until its deadline."""
+def test_close_fails_calls_in_other_threads(server):
     server.pause()
     client = Client(server.endpoint, timeout=WAIT_S * 10)
     with ThreadPoolExecutor() as pool:
-        acts = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
-        get, put, members = (pool.submit(act) for act in acts)
+        operations = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
+        get, put, members = (pool.submit(operation) for operation in operations)
         while server.replica.waiting < 3:
             server.wait_for_request()
         client.close()
@@ -64,24 +61,23 @@ def test_closing_ends_the_calls_of_other_threads(server):
         assert type(members.exception(WAIT_S)) is ClientClosed
 
 
-def test_closing_ends_a_status_that_is_being_asked_for():
-    with scripted_server(Hang()) as silent, ThreadPoolExecutor() as pool:
-        client = Client(silent.endpoint, timeout=WAIT_S * 10)
-        asked = pool.submit(client.status)
-        assert silent.arrived.wait(WAIT_S)
+def test_close_fails_pending_status():
+    with scripted_server(Hang()) as stalled, ThreadPoolExecutor() as pool:
+        client = Client(stalled.endpoint, timeout=WAIT_S * 10)
+        future = pool.submit(client.status)
+        assert stalled.arrived.wait(WAIT_S)
         client.close()
-        (status,) = asked.result(WAIT_S)
+        (status,) = future.result(WAIT_S)
         assert type(status.error) is ClientClosed
 
 
-def test_closing_while_threads_begin_calls_lets_only_our_errors_out(server):
-    """Wherever the closing falls: before, during or after the making of a call."""
+def test_close_racing_with_calls_raises_only_client_closed(server):
     for _ in range(10):
         client = Client(server.endpoint, pipelined=False)
-        gate = threading.Barrier(5)
+        barrier = threading.Barrier(5)
 
-        def work(client=client, gate=gate) -> str:
-            gate.wait(WAIT_S)
+        def work(client=client, barrier=barrier) -> str:
+            barrier.wait(WAIT_S)
             try:
                 while True:
                     client.status()
@@ -91,79 +87,77 @@ def test_closing_while_threads_begin_calls_lets_only_our_errors_out(server):
 
         with ThreadPoolExecutor(4) as pool:
             outcomes = [pool.submit(work) for _ in range(4)]
-            gate.wait(WAIT_S)
+            barrier.wait(WAIT_S)
             client.close()
             assert {outcome.result(WAIT_S) for outcome in outcomes} == {"ClientClosed"}
 
 
-def test_a_connection_closed_between_its_choice_and_its_use_is_a_closed_client(server, loop):
-    """The narrowest place for another thread's, or task's, ``close`` to fall."""
+def test_closed_channel_raises_client_closed(server, loop):
+    """Simulate a concurrent `close` between looking up a channel and using it."""
     client = Client(server.endpoint, pipelined=False)
     client.get("a")
     client._loop_thread.run(client._connections._channels[server.endpoint].close())
-    for act in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
+    for operation in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
         with pytest.raises(ClientClosed):
-            act()
+            operation()
     client.close()
 
-    async def story() -> None:
+    async def scenario() -> None:
         client = AsyncClient(server.endpoint)
         await client.get("a")
         await client._connections._channels[server.endpoint].close()
-        for act in (client.get("a"), client.put("a", "1"), client.status()):
+        for operation in (client.get("a"), client.put("a", "1"), client.status()):
             with pytest.raises(ClientClosed):
-                await act
+                await operation
 
-    loop.run(story())
+    loop.run(scenario())
     assert server.writes == 0
 
 
 def test_tasks_share_a_client(server, loop):
-    async def story() -> None:
+    async def scenario() -> None:
         async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
             await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
             assert len((await client.get_prefix("")).kvs) == 200
             assert len(client._connections._channels) == 1
 
-    loop.run(story())
+    loop.run(scenario())
     assert server.writes == 200
 
 
-def test_a_cancelled_task_is_cancelled_and_the_client_goes_on(server, loop):
-    """The server learns of it: a read that nobody waits for is not waited for there either."""
+def test_cancellation_reaches_the_server_and_client_stays_usable(server, loop):
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with AsyncClient(server.endpoint, timeout=WAIT_S * 10) as client:
-            for act in (client.get("a"), client.put("a", "1")):
-                task = asyncio.create_task(act)
+            for operation in (client.get("a"), client.put("a", "1")):
+                task = asyncio.create_task(operation)
                 await server.replica.has_waiters.wait()
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await task
                 assert task.cancelled()
                 await server.replica.no_waiters.wait()
-            server.replica.go.set()
+            server.replica.quorum.set()
             assert (await client.put("b", "2")).revision > 1
 
     server.pause()
-    loop.run(story())
+    loop.run(scenario())
 
 
-def test_a_task_is_cancelled_during_a_pause_too(loop):
-    async def story() -> None:
-        with unused_endpoint() as nobody:
-            async with AsyncClient(nobody, timeout=WAIT_S * 10) as client:
+def test_cancellation_during_backoff(loop):
+    async def scenario() -> None:
+        with unused_endpoint() as unreachable:
+            async with AsyncClient(unreachable, timeout=WAIT_S * 10) as client:
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(0.2):
                         await client.get("a")
 
-    loop.run(story())
+    loop.run(scenario())
 
 
-def test_closing_the_asyncio_client_ends_its_calls(server, loop):
-    """Their tasks are not cancelled: nobody cancelled them."""
+def test_async_close_fails_calls_without_cancelling_their_tasks(server, loop):
 
-    async def story() -> None:
+    async def scenario() -> None:
         client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
         get, put, status = map(asyncio.create_task, (client.get("a"), client.put("a", "1"), client.status()))
         await status
@@ -173,11 +167,11 @@ def test_closing_the_asyncio_client_ends_its_calls(server, loop):
         assert [type(outcome) for outcome in outcomes] == [ClientClosed, UnknownOutcome]
 
     server.pause()
-    loop.run(story())
+    loop.run(scenario())
 
 
-def test_a_cancelled_task_stays_cancelled_when_the_client_closes_as_well(server, loop):
-    async def story() -> None:
+def test_cancellation_takes_precedence_over_close(server, loop):
+    async def scenario() -> None:
         client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
         task = asyncio.create_task(client.get("a"))
         await server.replica.has_waiters.wait()
@@ -187,17 +181,21 @@ def test_a_cancelled_task_stays_cancelled_when_the_client_closes_as_well(server,
             await task
 
     server.pause()
-    loop.run(story())
+    loop.run(scenario())
 
 
-def python(program: str, *arguments: str) -> subprocess.CompletedProcess:
+def run_python(program: str, *arguments: str, warnings_allowed: bool = False) -> str:
+    """Run `program` in a subprocess, check that it exits cleanly, and return its output."""
     command = [sys.executable, "-W", "error", "-c", program, *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    assert warnings_allowed or result.stderr == ""
+    return result.stdout
 
 
 @pytest.mark.slow
-def test_server_client_and_aetcd_live_in_one_process():
-    """protobuf has one pool of names for a process; aetcd brings etcd's own names into it."""
+def test_server_client_and_aetcd_import_together():
+    """Protobuf has one descriptor pool per process, and aetcd registers etcd's message names in it."""
     for order in ("kvstore, kvclient, aetcd", "aetcd, kvclient, kvstore"):
         program = f"""
 import {order}
@@ -208,19 +206,17 @@ theirs, ours = PutRequest(key=b"a", value=b"1"), kvproto.etcd.rpc_pb2.PutRequest
 assert theirs.SerializeToString() == ours.SerializeToString()
 assert type(theirs) is not type(ours)
 """
-        done = python(program)
-        assert (done.returncode, done.stderr) == (0, "")
+        run_python(program)
 
 
-def test_the_client_brings_no_server_with_it():
-    done = python("import sys, kvclient, kvclient.cli; assert not [m for m in sys.modules if m.startswith('kvstore')]")
-    assert (done.returncode, done.stderr) == (0, "")
+def test_client_does_not_import_the_server():
+    run_python("import sys, kvclient, kvclient.cli; assert not [m for m in sys.modules if m.startswith('kvstore')]")
 
 
-BOTH = """
+BOTH_CLIENTS_SCRIPT = """
 import asyncio, sys, threading, kvclient
 
-async def story():
+async def scenario():
     with kvclient.Client(sys.argv[1]) as blocking:
         thread = threading.Thread(target=lambda: [blocking.put("a", "1") for _ in range(200)])
         thread.start()
@@ -228,18 +224,17 @@ async def story():
             while thread.is_alive():
                 await client.put("b", "2")
 
-asyncio.run(story())
+asyncio.run(scenario())
 """
 
 
 @pytest.mark.slow
-def test_both_clients_work_in_one_process_without_a_word_in_its_log(server):
-    """grpc.aio wakes the program's loop and the one in the background for each event of either."""
-    done = python(BOTH, server.endpoint)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+def test_sync_and_async_clients_coexist_without_log_noise(server):
+    """grpc.aio wakes both the application's loop and the background loop for each event."""
+    assert run_python(BOTH_CLIENTS_SCRIPT, server.endpoint) == ""
 
 
-FORKING = """
+FORK_SCRIPT = """
 import multiprocessing, sys, kvclient
 
 def child(endpoint):
@@ -250,9 +245,9 @@ def child(endpoint):
         print(error, flush=True)
 
 def use_inherited(client):
-    for act in (lambda: client.put("a", "child"), lambda: client.get_prefix(""), client.close):
+    for operation in (lambda: client.put("a", "child"), lambda: client.get_prefix(""), client.close):
         try:
-            act()
+            operation()
             print("no error", flush=True)
         except RuntimeError as error:
             print("RuntimeError", flush=True)
@@ -274,16 +269,14 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-def test_a_fork_has_a_client_of_its_own_or_an_error(server):
-    """Forked before there was a client, a child may have one; afterwards it is told, instead of hanging."""
-    done = python(FORKING, server.endpoint)
-    lines = done.stdout.splitlines()
-    assert (done.returncode, lines[:2]) == (0, ["2", "3"])
+def test_fork_after_first_client_raises_instead_of_hanging(server):
+    lines = run_python(FORK_SCRIPT, server.endpoint, warnings_allowed=True).splitlines()
+    assert lines[:2] == ["2", "3"]
     assert "forked" in lines[2]
     assert lines[3:] == ["RuntimeError"] * 3 + ["4"]
 
 
-INTERRUPTED = """
+INTERRUPT_SCRIPT = """
 import signal, sys, kvclient, threading
 with kvclient.Client(sys.argv[1], timeout=100) as client:
     interrupt = lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
@@ -297,16 +290,14 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get_prefix('')"])
-def test_an_interrupted_call_ends_and_the_client_goes_on(server, call):
-    """Ctrl-C in the main thread, with the call under way, alone or on a stream."""
+def test_client_is_usable_after_keyboard_interrupt(server, call):
     server.pause()
-    with stream_server(None, silence, for_ever=True) as silent:
-        for endpoint in (server.endpoint, silent.endpoint):
-            done = python(INTERRUPTED.replace("CALL", call), endpoint)
-            assert (done.returncode, done.stdout, done.stderr) == (0, "1\n", "")
+    with stream_server(None, ignore_batch, repeat=True) as stalled:
+        for endpoint in (server.endpoint, stalled.endpoint):
+            assert run_python(INTERRUPT_SCRIPT.replace("CALL", call), endpoint) == "1\n"
 
 
-SIGNALLED = """
+SIGTERM_SCRIPT = """
 import os, signal, sys, kvclient
 with kvclient.Client(sys.argv[1]) as client:
     client.put("a", "1")
@@ -316,13 +307,11 @@ with kvclient.Client(sys.argv[1]) as client:
 """
 
 
-def test_signals_are_left_to_the_main_thread(server):
-    """It sleeps on when another thread takes them, as any may when a suspended process goes on."""
-    done = python(SIGNALLED, server.endpoint)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "SIGTERM\n", "")
+def test_background_threads_block_signals(server):
+    assert run_python(SIGTERM_SCRIPT, server.endpoint) == "SIGTERM\n"
 
 
-TAKEN = """
+THREAD_SIGNAL_SCRIPT = """
 import signal, sys, kvclient, threading
 with kvclient.Client(sys.argv[1]) as client:
     threading.Timer(0.5, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGINT)).start()
@@ -333,39 +322,36 @@ with kvclient.Client(sys.argv[1]) as client:
 """
 
 
-def test_a_signal_that_does_not_wake_the_main_thread_is_handled_soon(server):
-    """As one that comes just before it falls asleep. Here another thread takes it."""
-    done = python(TAKEN, server.endpoint)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "interrupted\n", "")
+def test_signal_delivered_to_another_thread_still_interrupts(server):
+    assert run_python(THREAD_SIGNAL_SCRIPT, server.endpoint) == "interrupted\n"
 
 
-FORGETFUL = {
+UNCLOSED_CLIENT_SCRIPTS = {
     "sync": "client = kvclient.Client(sys.argv[1]); print(client.put('a', '1').revision)",
     "sync, dropped": "print(kvclient.Client(sys.argv[1]).put('a', '1').revision)",
     "async": """
-async def story():
+async def scenario():
     global client
     client = kvclient.AsyncClient(sys.argv[1])
     print((await client.put('a', '1')).revision)
-asyncio.run(story())
+asyncio.run(scenario())
 """,
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("program", FORGETFUL)
-def test_a_program_that_forgets_to_close_still_ends(server, program):
-    done = python("import asyncio, sys, kvclient\n" + FORGETFUL[program], server.endpoint)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "2\n", "")
+@pytest.mark.parametrize("program", UNCLOSED_CLIENT_SCRIPTS)
+def test_process_exits_with_an_unclosed_client(server, program):
+    assert run_python("import asyncio, sys, kvclient\n" + UNCLOSED_CLIENT_SCRIPTS[program], server.endpoint) == "2\n"
 
 
-def test_a_client_that_is_dropped_is_closed(server):
+def test_garbage_collection_closes_the_client(server):
     before = set(threading.enumerate())
     client = Client(server.endpoint)
     client.put("a", "1")
-    its_threads = set(threading.enumerate()) - before
-    assert its_threads
+    client_threads = set(threading.enumerate()) - before
+    assert client_threads
     del client
-    for thread in its_threads:
+    for thread in client_threads:
         thread.join(WAIT_S)
         assert not thread.is_alive()

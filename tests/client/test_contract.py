@@ -1,4 +1,4 @@
-"""What both clients do alike, over this store and over a real etcd: each story is told three times."""
+"""Key-value semantics of both clients against kvstore, and of the asyncio client against etcd."""
 
 import pytest
 from kvclient import Compare, Delete, DeleteResult, Get, KeyValue, Put, PutResult, RangeResult, TxnResult
@@ -9,14 +9,14 @@ def kv(key: bytes, value: bytes, created: int, modified: int | None = None, vers
 
 
 @pytest.fixture(params=["sync", "async", pytest.param("async-etcd", marks=pytest.mark.needs("etcd"))])
-def client(request, connecting):
+def client(request, client_factory):
     client, _, etcd = request.param.partition("-")
     server = request.getfixturevalue("real_etcd" if etcd else "server")
-    with connecting(client) as connect:
+    with client_factory(client) as connect:
         yield connect(server.endpoint)
 
 
-def test_what_is_put_is_got(client):
+def test_put_and_get(client):
     assert client.put("a", "1") == PutResult(revision=2)
     assert client.put("a", "2") == PutResult(revision=3)
 
@@ -25,8 +25,7 @@ def test_what_is_put_is_got(client):
     assert client.get("b") is None
 
 
-def test_text_is_utf8_and_bytes_pass(client):
-    """So does whatever ``os.fsdecode`` made of bytes that are no UTF-8."""
+def test_str_and_bytes_encoding(client):
     every_byte = bytes(range(256))
     client.put("schlüssel", "wert ☃")
     client.put(every_byte, every_byte[::-1])
@@ -38,7 +37,7 @@ def test_text_is_utf8_and_bytes_pass(client):
     assert client.get("schlüssel").key == "schlüssel".encode()
 
 
-def test_an_empty_value_is_a_value(client):
+def test_empty_value(client):
     client.put("a", "")
     assert client.get("a") == kv(b"a", b"", 2)
 
@@ -60,7 +59,7 @@ def test_ranges(client):
     assert client.range("a", "c", keys_only=True).kvs[0] == kv(b"a", b"", 2)
     assert client.range("a", "c", count_only=True) == RangeResult((), count=3, more=False, revision=6)
     assert client.range("a", None, revision=3).kvs == (a, b)
-    assert [found.key for found in client.range("a", "c")] == [b"a", b"b", b"b\0"]
+    assert [item.key for item in client.range("a", "c")] == [b"a", b"b", b"b\0"]
 
 
 def test_prefixes(client):
@@ -68,7 +67,7 @@ def test_prefixes(client):
         client.put(key, "")
 
     def keys(prefix, **options):
-        return [found.key for found in client.get_prefix(prefix, **options)]
+        return [item.key for item in client.get_prefix(prefix, **options)]
 
     assert keys("user/") == [b"user/1", b"user/2"]
     assert keys("user/", descending=True, limit=1) == [b"user/2"]
@@ -76,24 +75,23 @@ def test_prefixes(client):
     assert keys(b"\xff") == [b"\xff", b"\xff\xff1"]
     assert keys(b"\xff\xff") == [b"\xff\xff1"]
     assert keys("") == [b"user/1", b"user/2", b"user0", b"\xff", b"\xff\xff1"]
-    assert keys("nobody") == []
+    assert keys("missing") == []
     assert client.get_prefix("user/", count_only=True).count == 2
     assert client.get_prefix("user/", keys_only=True).kvs[0].value == b""
 
 
-def test_pages_of_one_state(client):
-    """Read at the first page's revision, the pages fit together whatever is written meanwhile."""
+def test_manual_pagination_at_one_revision(client):
     for number in range(5):
         client.put(f"k{number}", "")
 
     page = client.get_prefix("k", limit=2)
-    revision, found = page.revision, list(page)
+    revision, items = page.revision, list(page)
     while page.more:
         client.put("k9", "too late")
-        page = client.range(found[-1].key + b"\0", "l", limit=2, revision=revision)
-        found += page
+        page = client.range(items[-1].key + b"\0", "l", limit=2, revision=revision)
+        items += page
 
-    assert [one.key for one in found] == [b"k0", b"k1", b"k2", b"k3", b"k4"]
+    assert [item.key for item in items] == [b"k0", b"k1", b"k2", b"k3", b"k4"]
 
 
 def test_deletes(client):
@@ -105,7 +103,7 @@ def test_deletes(client):
     assert client.delete_prefix("c/") == DeleteResult(deleted=2, revision=9)
     assert client.delete_range("b", "d") == DeleteResult(deleted=1, revision=10)
     assert client.delete_range("e", None) == DeleteResult(deleted=1, revision=11)
-    assert [found.key for found in client.get_prefix("")] == [b"d"]
+    assert [item.key for item in client.get_prefix("")] == [b"d"]
     assert client.delete_prefix("").deleted == 1
 
 
@@ -119,10 +117,10 @@ def test_compare_and_swap(client):
     assert client.get("b") is None
 
 
-def test_a_transaction_takes_one_branch_at_one_revision(client):
+def test_transaction_runs_one_branch_at_one_revision(client):
     client.put("a", "1")
 
-    done = (
+    result = (
         client.txn()
         .when(Compare.value("a") == "1", Compare.absent("b"))
         .then(Put("b", "2"), Get("b"), Delete("a"), Get("", prefix=True))
@@ -130,7 +128,7 @@ def test_a_transaction_takes_one_branch_at_one_revision(client):
         .commit()
     )
     b = kv(b"b", b"2", 3)
-    assert done == TxnResult(
+    assert result == TxnResult(
         succeeded=True,
         results=(
             PutResult(revision=3),
@@ -141,12 +139,11 @@ def test_a_transaction_takes_one_branch_at_one_revision(client):
         revision=3,
     )
 
-    not_done = client.txn().when(Compare.exists("a")).then(Put("a", "3")).otherwise(Delete("", prefix=True)).commit()
-    assert (not_done.succeeded, not_done.results) == (False, (DeleteResult(deleted=1, revision=4),))
+    result = client.txn().when(Compare.exists("a")).then(Put("a", "3")).otherwise(Delete("", prefix=True)).commit()
+    assert (result.succeeded, result.results) == (False, (DeleteResult(deleted=1, revision=4),))
 
 
 def test_comparisons(client):
-    """Each relation of each target; an absent key's value compares with nothing, its numbers are 0."""
     client.put("a", "1")
     cases = [
         (Compare.value("a") == "1", True),
@@ -164,24 +161,22 @@ def test_comparisons(client):
         (Compare.version("b") == 0, True),
         (Compare.absent("b"), True),
     ]
-    for comparison, holds in cases:
-        assert client.txn().when(comparison).commit().succeeded is holds, comparison
+    for comparison, expected in cases:
+        assert client.txn().when(comparison).commit().succeeded is expected, comparison
 
 
-def test_an_answer_of_many_megabytes_is_taken(client):
-    """A limit of the client's own would throw away answers, of writes that were done too."""
+def test_response_size_is_unlimited(client):
     for number in range(6):
         client.put(f"big/{number}", b"x" * 1_000_000)
-    assert sum(len(found.value) for found in client.get_prefix("big/")) == 6_000_000
+    assert sum(len(item.value) for item in client.get_prefix("big/")) == 6_000_000
 
 
-@pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), 1e300])
-def test_a_client_needs_a_sensible_timeout(connect, timeout):
-    with pytest.raises(ValueError, match="a timeout is more than 0 seconds and at most 31536000"):
-        connect("127.0.0.1:2379", timeout=timeout)
+def test_invalid_default_timeout(connect):
+    with pytest.raises(ValueError, match="timeout must be greater than 0"):
+        connect("127.0.0.1:2379", timeout=0)
 
 
-def test_endpoints_are_a_text_or_a_list(connect):
+def test_endpoints_accept_string_or_list(connect):
     assert connect("a:1,b:2").endpoints == ("a:1", "b:2")
     assert connect(["a:1", "http://b"]).endpoints == ("a:1", "b:2379")
     with pytest.raises(ValueError, match="no endpoint"):

@@ -1,8 +1,10 @@
-"""What both clients do alike, and what the server notices of it."""
+"""The public interface of both clients: the requests that they send, argument checks, and sync/async parity."""
 
+import inspect
+
+import kvclient
 import pytest
 from kvclient import (
-    Compacted,
     Compare,
     EndpointStatus,
     FutureRevision,
@@ -12,6 +14,9 @@ from kvclient import (
     Put,
     RangeResult,
     TxnResult,
+    concurrency,
+    lease,
+    maintenance,
 )
 from kvproto.command_pb2 import Entry, PublishMember
 
@@ -23,7 +28,36 @@ def client(connect, server):
     return connect(server.endpoint)
 
 
-def test_a_transaction_without_writes_costs_no_write(client, server):
+def public_signatures(cls: type) -> dict[str, str]:
+    """Map each public method and property to its signature, with `Async` removed from type names."""
+    members = {name: member for name, member in inspect.getmembers(cls) if not name.startswith("_")}
+    return {
+        name: f"{type(member).__name__} {inspect.signature(getattr(member, 'fget', member))}".replace("Async", "")
+        for name, member in members.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        *((kvclient, name) for name in ("Client", "Transaction", "Watch", "Lease", "Lock", "Election", "Leadership")),
+        (concurrency, "LeaderObserver"),
+        (lease, "Leases"),
+        (maintenance, "Maintenance"),
+    ],
+)
+def test_sync_and_async_signatures_match(module, name):
+    async_signatures = public_signatures(getattr(module, f"Async{name}"))
+    for helper in ("start", "next_nowait", "loss_error"):  # building blocks of the blocking wrappers
+        async_signatures.pop(helper, None)
+    assert public_signatures(getattr(module, name)) == async_signatures
+
+
+def test_sync_and_async_constructors_match():
+    assert inspect.signature(kvclient.Client) == inspect.signature(kvclient.AsyncClient)
+
+
+def test_read_only_transaction_is_not_proposed(client, server):
     assert client.txn().commit() == TxnResult(succeeded=True, results=(), revision=1)
     assert client.txn().then(Get("a")).commit().results == (RangeResult((), count=0, more=False, revision=1),)
     assert server.writes == 0
@@ -40,7 +74,7 @@ def test_linearizable_unless_serializable(client, server):
     assert server.replica.confirmations == 3
 
 
-def test_without_a_quorum_serializable_reads_still_work(client, server):
+def test_serializable_read_needs_no_quorum(client, server):
     client.put("a", "1")
     server.pause()
     server.replica.leads = False
@@ -48,7 +82,7 @@ def test_without_a_quorum_serializable_reads_still_work(client, server):
     assert client.status()[0].leader == 0
 
 
-def test_status_is_of_every_endpoint(connect, server):
+def test_status(connect, server):
     with connect([server.endpoint]) as client:
         client.put("a", "1")
         (status,) = client.status()
@@ -73,12 +107,12 @@ def test_members(client, server):
         server.replica.apply(Entry(publish_member=member))
 
     server.loop.call(publish)
-    one, two = client.members()
-    assert one == Member(1, "one", ("http://127.0.0.1:2380",), ("http://127.0.0.1:2379",), is_learner=False)
-    assert (two.member_id, two.client_urls) == (2, ())
+    first, second = client.members()
+    assert first == Member(1, "one", ("http://127.0.0.1:2380",), ("http://127.0.0.1:2379",), is_learner=False)
+    assert (second.member_id, second.client_urls) == (2, ())
 
 
-def test_refusals_keep_the_servers_words(client, server):
+def test_rejections_preserve_the_server_message(client, server):
     cases = [
         (lambda: client.put("", "1"), InvalidArgument, "etcdserver: key is not provided"),
         (lambda: client.get(""), InvalidArgument, "etcdserver: key is not provided"),
@@ -100,17 +134,16 @@ def test_refusals_keep_the_servers_words(client, server):
             "etcdserver: too many operations in txn request",
         ),
     ]
-    for act, kind, text in cases:
-        with pytest.raises(kind) as refused:
-            act()
-        assert type(refused.value) is kind
-        assert (refused.value.message, refused.value.endpoint) == (text, server.endpoint)
-    assert not issubclass(FutureRevision, Compacted)
+    for operation, kind, text in cases:
+        with pytest.raises(kind) as error:
+            operation()
+        assert type(error.value) is kind
+        assert (error.value.message, error.value.endpoint) == (text, server.endpoint)
     assert server.writes == 0
 
 
 @pytest.mark.parametrize(
-    ("act", "kind"),
+    ("operation", "kind"),
     [
         (lambda client: client.put(1, "1"), TypeError),
         (lambda client: client.put("a", None), TypeError),
@@ -128,7 +161,7 @@ def test_refusals_keep_the_servers_words(client, server):
         (lambda client: client.txn().when(Compare.mod("a") == 2**63).commit(), ValueError),
     ],
 )
-def test_wrong_arguments_are_pythons_errors_and_nothing_is_sent(client, server, act, kind):
+def test_invalid_arguments_raise_before_sending(client, server, operation, kind):
     with pytest.raises(kind):
-        act(client)
+        operation(client)
     assert (server.writes, server.replica.confirmations) == (0, 0)

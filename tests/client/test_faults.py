@@ -1,6 +1,4 @@
-"""Servers that fail, hang, break and lie. Reads go on elsewhere; a write is sent again only where it certainly was not
-done, and otherwise the error says what is known. The servers count what reaches them.
-"""
+"""Unary RPCs against faulty servers: reads fail over, and writes are retried only if definitely not applied."""
 
 import time
 from functools import partial
@@ -16,7 +14,6 @@ from kvclient import (
     DeadlineExceeded,
     Delete,
     FutureRevision,
-    KvError,
     NoLeader,
     Put,
     ResourceExhausted,
@@ -35,6 +32,7 @@ from tests.client.servers import (
     Reject,
     Respond,
     api_server,
+    assert_no_grpc_cause,
     expect_error_at_deadline,
     scripted_server,
     unused_endpoint,
@@ -45,8 +43,8 @@ NO_LEADER = Reject(StatusCode.UNAVAILABLE, "etcdserver: no leader")
 NOT_PROPOSED = Reject(StatusCode.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
 TIMED_OUT = Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 LEADER_CHANGED = Reject(StatusCode.UNAVAILABLE, "etcdserver: leader changed")
-PUT_DONE = Respond(rpc.PutResponse(header={"revision": 2}).SerializeToString())
-FOUND = Respond(rpc.RangeResponse(header={"revision": 2}, kvs=[{"key": b"a", "value": b"1"}]).SerializeToString())
+PUT_OK = Respond(rpc.PutResponse(header={"revision": 2}).SerializeToString())
+RANGE_OK = Respond(rpc.RangeResponse(header={"revision": 2}, kvs=[{"key": b"a", "value": b"1"}]).SerializeToString())
 
 WRITES = {
     "put": lambda client: client.put("a", "1"),
@@ -57,7 +55,7 @@ WRITES = {
     "put in a txn": lambda client: client.txn().when(Compare.exists("a")).otherwise(Put("a", "1")).commit(),
     "delete in a txn": lambda client: client.txn().then(Delete("a")).commit(),
 }
-FATES = {  # what happens to a request that has come whole
+FAULTS = {  # injected after the whole request has been received
     "TCP reset": raw.reset,
     "TCP close": raw.close,
     "no HTTP/2": raw.garbage,
@@ -73,7 +71,7 @@ FATES = {  # what happens to a request that has come whole
     "HTTP 503": raw.http_status(503),
     "HTTP 429": raw.http_status(429),
     "no status": raw.trailers(("x-nothing", "0")),
-    "an unknown status": raw.trailers(("grpc-status", "77"), ("grpc-message", "what")),
+    "an unknown status": raw.trailers(("grpc-status", "77"), ("grpc-message", "unknown code")),
     "no body": raw.trailers(("grpc-status", "0")),
     "half a body": raw.trailers(("grpc-status", "0"), body=b"\0\0\0\0\7x"),
     "a broken message": raw.trailers(("grpc-status", "0"), body=b"\0\0\0\0\2\xff\xff"),
@@ -82,97 +80,92 @@ FATES = {  # what happens to a request that has come whole
 
 @pytest.fixture
 def connect(connect):
-    """These calls travel alone; what becomes of a session's: tests/client/session."""
+    """Force unary RPCs. The session stream is tested in tests/client/session."""
     return partial(connect, pipelined=False)
 
 
-@pytest.mark.parametrize("fate", [TIMED_OUT, LEADER_CHANGED, Reject(StatusCode.INTERNAL, "oh"), Respond(b"\xff\xff")])
-def test_a_write_without_an_answer_is_of_unknown_outcome_and_sent_once(connect, fate):
-    """Every kind of write; none of them goes to the endpoint that would have taken it."""
-    with scripted_server(fate) as first, scripted_server(PUT_DONE) as second:
-        for sent, (name, write) in enumerate(WRITES.items(), start=1):
-            with pytest.raises(UnknownOutcome) as unknown:
+@pytest.mark.parametrize(
+    "fault", [TIMED_OUT, LEADER_CHANGED, Reject(StatusCode.INTERNAL, "internal error"), Respond(b"\xff\xff")]
+)
+def test_write_with_unknown_outcome_is_sent_once(connect, fault):
+    with scripted_server(fault) as first, scripted_server(PUT_OK) as second:
+        for count, (name, write) in enumerate(WRITES.items(), start=1):
+            with pytest.raises(UnknownOutcome) as error:
                 write(connect([first.endpoint, second.endpoint]))
-            assert (len(first.calls), second.calls) == (sent, []), name
-            assert unknown.value.endpoint == first.endpoint
-            assert "whether the write was done is unknown" in str(unknown.value)
+            assert (len(first.calls), second.calls) == (count, []), name
+            assert error.value.endpoint == first.endpoint
+            assert "write outcome is unknown" in str(error.value)
 
 
-def test_a_write_that_reached_a_server_which_broke_is_sent_once(connect, server):
-    """Whatever HTTP/2 has to say about it: the request was there, whole."""
-    for name, fate in FATES.items():
-        with raw_server(fate) as broken:
-            try:
-                done = connect([broken.endpoint, server.endpoint]).put("a", "1")
-                raise AssertionError(f"{name}: {done}")
-            except UnknownOutcome:
-                assert (broken.requests, server.writes) == (1, 0), name
+def test_write_is_not_retried_after_transport_fault(connect, server):
+    for name, fault in FAULTS.items():
+        with raw_server(fault) as broken:
+            with pytest.raises(UnknownOutcome):
+                connect([broken.endpoint, server.endpoint]).put("a", "1")
+            assert (broken.requests, server.writes) == (1, 0), name
 
 
-def test_a_read_that_met_a_broken_server_is_answered_elsewhere(connect, server):
-    """Once per server that is not broken; where all are, the error says so."""
-    for asked, (name, fate) in enumerate(FATES.items(), start=1):
-        with raw_server(fate) as broken:
+def test_read_fails_over_after_transport_fault(connect, server):
+    for count, (name, fault) in enumerate(FAULTS.items(), start=1):
+        with raw_server(fault) as broken:
             assert connect([broken.endpoint, server.endpoint]).get("a") is None, name
-            assert (broken.requests, server.replica.confirmations) == (1, asked), name
+            assert (broken.requests, server.replica.confirmations) == (1, count), name
 
 
-def test_a_fault_of_every_server_is_seen_at_once(connect):
-    """It is not tried again until time is up, as a lost connection is."""
-    for fate in (
-        Reject(StatusCode.INTERNAL, "oh"),
+def test_server_error_is_tried_once_per_endpoint(connect):
+    for fault in (
+        Reject(StatusCode.INTERNAL, "internal error"),
         Respond(b"\xff"),
         Reject(StatusCode.RESOURCE_EXHAUSTED, "not etcd's"),
     ):
-        with scripted_server(fate) as one, scripted_server(fate) as other:
-            with pytest.raises(ServerFailed) as failed:
-                connect([one.endpoint, other.endpoint], timeout=20).get("a")
-            assert (len(one.calls), len(other.calls)) == (1, 1)
-            assert failed.value.endpoint == other.endpoint
+        with scripted_server(fault) as first, scripted_server(fault) as second:
+            with pytest.raises(ServerFailed) as error:
+                connect([first.endpoint, second.endpoint], timeout=20).get("a")
+            assert (len(first.calls), len(second.calls)) == (1, 1)
+            assert error.value.endpoint == second.endpoint
 
 
-@pytest.mark.parametrize("refusal", [NO_LEADER, NOT_PROPOSED], ids=["no leader", "not proposed"])
-def test_a_write_that_was_certainly_not_done_is_sent_again(connect, refusal):
-    """To the next endpoint, and round again, until one takes it."""
-    with scripted_server(refusal, refusal, PUT_DONE) as first, scripted_server(refusal) as second:
+@pytest.mark.parametrize("rejection", [NO_LEADER, NOT_PROPOSED], ids=["no leader", "not proposed"])
+def test_unproposed_write_is_retried_round_robin(connect, rejection):
+    with scripted_server(rejection, rejection, PUT_OK) as first, scripted_server(rejection) as second:
         assert connect([first.endpoint, second.endpoint]).put("a", "1").revision == 2
-        sent = {payload for _, payload in first.calls + second.calls}
+        payloads = {payload for _, payload in first.calls + second.calls}
     assert (len(first.calls), len(second.calls)) == (3, 2)
-    assert sent == {rpc.PutRequest(key=b"a", value=b"1").SerializeToString()}
+    assert payloads == {rpc.PutRequest(key=b"a", value=b"1").SerializeToString()}
 
 
-def test_without_a_leader_the_deadline_ends_it_and_nothing_was_done(connect):
-    with scripted_server(NO_LEADER) as one, scripted_server(NO_LEADER) as other:
-        client = connect([one.endpoint, other.endpoint])
-        for act in (
-            lambda time_s: client.put("a", "1", timeout=time_s),
-            lambda time_s: client.get("a", timeout=time_s),
+def test_no_leader_until_the_deadline(connect):
+    with scripted_server(NO_LEADER) as first, scripted_server(NO_LEADER) as second:
+        client = connect([first.endpoint, second.endpoint])
+        for operation in (
+            lambda timeout_s: client.put("a", "1", timeout=timeout_s),
+            lambda timeout_s: client.get("a", timeout=timeout_s),
         ):
-            no_leader = expect_error_at_deadline(act, NoLeader)
+            no_leader = expect_error_at_deadline(operation, NoLeader)
             assert isinstance(no_leader, Unavailable)
             assert no_leader.message == "etcdserver: no leader"
-        assert min(len(one.calls), len(other.calls)) >= 1
+        assert min(len(first.calls), len(second.calls)) >= 1
 
 
-def test_where_nobody_listens_nothing_was_done(connect):
-    with unused_endpoint() as nobody:
-        for act in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
+def test_connection_refused_is_unavailable(connect):
+    with unused_endpoint() as unreachable:
+        for operation in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
             with pytest.raises(Unavailable) as unavailable:
-                act(connect(nobody, timeout=0.3))
+                operation(connect(unreachable, timeout=0.3))
             assert type(unavailable.value) is Unavailable
             assert "Connection refused" in unavailable.value.message
-            assert unavailable.value.endpoint == nobody
+            assert unavailable.value.endpoint == unreachable
 
 
-def test_where_nobody_listens_the_next_endpoint_is_asked(connect, server):
-    with unused_endpoint() as nobody:
-        client = connect([nobody, server.endpoint])
+def test_fails_over_after_connection_refused(connect, server):
+    with unused_endpoint() as unreachable:
+        client = connect([unreachable, server.endpoint])
         assert client.put("a", "1").revision == 2
         assert client.get("a").value == b"1"
         assert server.writes == 1
 
 
-def test_a_name_that_does_not_exist_is_no_endpoint(connect, server):
+def test_fails_over_after_dns_failure(connect, server):
     client = connect(["does-not-exist.invalid:2379", server.endpoint])
     client.put("a", "1")
     assert server.writes == 1
@@ -180,36 +173,36 @@ def test_a_name_that_does_not_exist_is_no_endpoint(connect, server):
         connect("does-not-exist.invalid:2379", timeout=0.5).put("a", "1")
 
 
-def test_the_endpoint_that_answered_is_asked_first_next_time(connect):
-    with scripted_server(NO_LEADER) as first, scripted_server(PUT_DONE) as second:
+def test_last_successful_endpoint_is_preferred(connect):
+    with scripted_server(NO_LEADER) as first, scripted_server(PUT_OK) as second:
         client = connect([first.endpoint, second.endpoint])
         for _ in range(5):
             client.put("a", "1")
     assert (len(first.calls), len(second.calls)) == (1, 5)
 
 
-def test_a_read_leaves_an_endpoint_that_keeps_silent_in_time(connect):
-    with scripted_server(Hang()) as silent, scripted_server(FOUND) as talks:
-        client = connect([silent.endpoint, talks.endpoint], timeout=3.0)
+def test_read_fails_over_from_stalled_server(connect):
+    with scripted_server(Hang()) as stalled, scripted_server(RANGE_OK) as healthy:
+        client = connect([stalled.endpoint, healthy.endpoint], timeout=3.0)
         assert client.get("a").value == b"1"
-        assert client.get_prefix("a").kvs[0].value == b"1", "and the next one does not try it first"
-    assert (len(silent.calls), len(talks.calls)) == (1, 2)
+        assert client.get_prefix("a").kvs[0].value == b"1"
+    assert (len(stalled.calls), len(healthy.calls)) == (1, 2)
 
 
-def test_deadlines_hold(connect):
-    with scripted_server(Hang()) as silent:
-        client = connect(silent.endpoint)
-        expect_error_at_deadline(lambda time_s: client.get("a", timeout=time_s), DeadlineExceeded)
-        expect_error_at_deadline(lambda time_s: client.delete("a", timeout=time_s), UnknownOutcome)
-        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), UnknownOutcome)
-        began = time.monotonic()
+def test_calls_fail_at_their_deadline(connect):
+    with scripted_server(Hang()) as stalled:
+        client = connect(stalled.endpoint)
+        expect_error_at_deadline(lambda timeout_s: client.get("a", timeout=timeout_s), DeadlineExceeded)
+        expect_error_at_deadline(lambda timeout_s: client.delete("a", timeout=timeout_s), UnknownOutcome)
+        expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), UnknownOutcome)
+        started_at = time.monotonic()
         with pytest.raises(DeadlineExceeded):
-            connect(silent.endpoint, timeout=0.3).get("a")
-        assert time.monotonic() - began >= 0.29
+            connect(stalled.endpoint, timeout=0.3).get("a")
+        assert time.monotonic() - started_at >= 0.29
 
 
 def is_connected(client, endpoint: str) -> bool:
-    """What the client knows without trying: to try is to notice."""
+    """Inspect the channel state without making a call, which would itself detect a disconnect."""
     if isinstance(client, Client):
         channel = client._connections._channels[endpoint]
         return client._loop_thread.run(state(channel)) is grpc.ChannelConnectivity.READY
@@ -221,8 +214,7 @@ async def state(channel) -> grpc.ChannelConnectivity:
     return channel.get_state()
 
 
-def test_a_server_that_went_between_two_calls_costs_no_write_its_certainty(connect):
-    """The client notices while it is idle: the next write has no connection to be lost on."""
+def test_write_fails_over_after_idle_disconnect(connect):
     with api_server() as first, api_server() as second:
         client = connect([first.endpoint, second.endpoint])
         client.put("a", "1")
@@ -233,7 +225,7 @@ def test_a_server_that_went_between_two_calls_costs_no_write_its_certainty(conne
         assert (first.writes, second.writes) == (1, 1)
 
 
-def test_a_server_that_comes_back_is_used_again(connect, server):
+def test_reconnects_after_server_restart(connect, server):
     client = connect(server.endpoint, timeout=WAIT_S)
     client.put("a", "1")
     until_blocking(lambda: is_connected(client, server.endpoint))
@@ -246,7 +238,7 @@ def test_a_server_that_comes_back_is_used_again(connect, server):
     assert server.writes == 2
 
 
-def test_refusals_are_not_sent_again(connect):
+def test_rejections_are_not_retried(connect):
     cases = [
         (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests", ResourceExhausted),
         (StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", ResourceExhausted),
@@ -255,75 +247,71 @@ def test_refusals_are_not_sent_again(connect):
         (StatusCode.UNIMPLEMENTED, "", Unsupported),
     ]
     for code, text, kind in cases:
-        with scripted_server(Reject(code, text)) as first, scripted_server(PUT_DONE) as second:
-            for act in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
-                with pytest.raises(kind) as refused:
-                    act(connect([first.endpoint, second.endpoint]))
-                assert type(refused.value) is kind
-                assert refused.value.text == text
+        with scripted_server(Reject(code, text)) as first, scripted_server(PUT_OK) as second:
+            for operation in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
+                with pytest.raises(kind) as error:
+                    operation(connect([first.endpoint, second.endpoint]))
+                assert type(error.value) is kind
+                assert error.value.message == text
         assert (len(first.calls), second.calls) == (2, [])
 
 
-def test_a_request_above_grpcs_own_limit_was_refused(connect, server):
+def test_request_above_grpc_size_limit_is_rejected(connect, server):
     with pytest.raises(ResourceExhausted):
         connect(server.endpoint).put("a", b"x" * 3_000_000)
     assert server.writes == 0
 
 
-def test_whoever_needs_a_leader_says_so(connect):
-    """Then a node without one refuses at once, and what was refused at once may be sent elsewhere."""
-    with scripted_server(FOUND) as one:
-        client = connect(one.endpoint)
+def test_require_leader_metadata(connect):
+    with scripted_server(RANGE_OK) as first:
+        client = connect(first.endpoint)
         client.get("a")
         client.get("a", serializable=True)
         client.put("a", "1")
-    assert ["hasleader" in metadata for metadata in one.metadata] == [True, False, True]
+    assert ["hasleader" in metadata for metadata in first.metadata] == [True, False, True]
 
 
-def test_the_status_of_a_silent_or_absent_endpoint_is_an_error_among_the_others(connect, server):
-    with scripted_server(Hang()) as silent, scripted_server(Respond(b"\xff")) as lies, unused_endpoint() as nobody:
-        client = connect([silent.endpoint, nobody, lies.endpoint, server.endpoint], timeout=2.0)
+def test_status_reports_errors_per_endpoint(connect, server):
+    with (
+        scripted_server(Hang()) as stalled,
+        scripted_server(Respond(b"\xff")) as malformed,
+        unused_endpoint() as unreachable,
+    ):
+        client = connect([stalled.endpoint, unreachable, malformed.endpoint, server.endpoint], timeout=2.0)
         statuses = client.status()
     assert [status.endpoint for status in statuses] == list(client.endpoints)
     assert [type(status.error) for status in statuses] == [DeadlineExceeded, Unavailable, ServerFailed, type(None)]
     assert statuses[-1].member_id == 1
 
 
-def test_no_exception_of_grpc_is_behind_ours(connect):
-    """Not as cause, not as context: an error can be kept, printed and pickled without it."""
+def test_errors_do_not_chain_grpc_exceptions(connect):
     with (
-        scripted_server(TIMED_OUT, Reject(StatusCode.ABORTED, "oh"), Respond(b"\xff")) as one,
-        unused_endpoint() as nobody,
+        scripted_server(TIMED_OUT, Reject(StatusCode.ABORTED, "internal error"), Respond(b"\xff")) as first,
+        unused_endpoint() as unreachable,
     ):
-        client, lost = connect(one.endpoint, timeout=0.2), connect(nobody, timeout=0.2)
-        closed = connect(one.endpoint)
+        client, disconnected = connect(first.endpoint, timeout=0.2), connect(unreachable, timeout=0.2)
+        closed = connect(first.endpoint)
         closed.close()
-        acts = [
+        operations = [
             lambda: client.put("a", "1"),
             lambda: client.get("a"),
             lambda: client.get("a"),
-            lambda: lost.get("a"),
-            lambda: lost.put("a", "1"),
+            lambda: disconnected.get("a"),
+            lambda: disconnected.put("a", "1"),
             lambda: closed.get("a"),
             lambda: closed.put("a", "1"),
             closed.status,
         ]
-        for act in acts:
-            with pytest.raises(KvError) as error:
-                act()
-            link: BaseException | None = error.value
-            while link is not None:
-                assert not isinstance(link, grpc.RpcError)
-                assert not type(link).__module__.startswith(("grpc", "google"))
-                link = link.__cause__ or link.__context__
+        for operation in operations:
+            assert_no_grpc_cause(operation)
 
 
-def test_a_closed_client_sends_nothing(connect, server):
+def test_closed_client_sends_nothing(connect, server):
     client = connect(server.endpoint)
     client.put("a", "1")
     client.close()
     client.close()
-    for act in (lambda: client.put("a", "2"), lambda: client.get("a"), client.status, client.members):
+    for operation in (lambda: client.put("a", "2"), lambda: client.get("a"), client.status, client.members):
         with pytest.raises(ClientClosed):
-            act()
+            operation()
     assert (server.writes, server.replica.confirmations) == (1, 0)

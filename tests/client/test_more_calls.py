@@ -1,14 +1,12 @@
-"""Keys that end by themselves, large ranges, operators' calls: both clients, over everything that speaks the API."""
+"""The maintenance API against kvstore and etcd."""
 
 import hashlib
 
 import pytest
 from kvclient import Alarm, Compacted, Event, Put
 
-# --- a time to live --------------------------------------------------------------------------------------------------
 
-
-def test_a_key_with_a_time_to_live_ends_by_itself(client):
+def test_put_with_ttl_expires(client):
     client.put("session", "ada", ttl=2)
     with client.watch("session", start_revision=3) as watch:
         (lease,) = client.leases.all()
@@ -17,46 +15,39 @@ def test_a_key_with_a_time_to_live_ends_by_itself(client):
     assert client.leases.all() == ()
 
 
-def test_compare_and_swap_with_a_time_to_live(client):
-    """Where nothing is swapped, no lease is left behind."""
+def test_compare_and_swap_with_ttl(client):
     assert client.compare_and_swap("leader", None, "ada", ttl=60) is True
     assert client.compare_and_swap("leader", None, "grace", ttl=60) is False
     assert client.compare_and_swap("leader", "ada", "grace", ttl=60) is True
-    found = client.get("leader")
-    assert found.value == b"grace"
-    assert client.leases.time_to_live(found.lease).granted_ttl_s == 60
-    assert len(client.leases.all()) == 2, "the first one's has nothing to do, and ends in a minute"
+    item = client.get("leader")
+    assert item.value == b"grace"
+    assert client.leases.time_to_live(item.lease).granted_ttl_s == 60
+    assert len(client.leases.all()) == 2, "only the failed swap revokes its lease"
 
 
-def test_a_put_in_a_transaction_may_have_a_lease(client):
+def test_transaction_put_with_lease(client):
     lease = client.leases.grant(60).lease_id
     client.txn().then(Put("a", "1", lease=lease)).commit()
     assert client.get("a").lease == lease
 
 
-# --- large ranges ----------------------------------------------------------------------------------------------------
-
-
 @pytest.mark.slow
-def test_a_scan_sees_one_state_however_long_it_takes(client):
+def test_scan_reads_a_single_revision(client):
     for start in range(0, 1000, 100):
         client.txn().then(*(Put(f"k/{number:04}", b"x" * 3000) for number in range(start, start + 100))).commit()
-    found = []
+    keys = []
     for kv in client.scan("k/"):
-        if not found:
+        if not keys:
             client.delete_prefix("k/")
             client.put("k/9999", "too late")
-        found.append(kv.key)
-    assert found == [b"k/%04d" % number for number in range(1000)]
+        keys.append(kv.key)
+    assert keys == [b"k/%04d" % number for number in range(1000)]
     assert [kv.key for kv in client.scan("k/")] == [b"k/9999"]
     assert [kv.value for kv in client.scan("", keys_only=True)] == [b""]
-    assert list(client.scan("nobody")) == []
+    assert list(client.scan("missing")) == []
 
 
-# --- operators -------------------------------------------------------------------------------------------------------
-
-
-def test_compaction_ends_what_needs_the_past(client):
+def test_compaction_fails_older_reads_and_watches(client):
     for value in "123":
         client.put("a", value)
     client.maintenance.compact(3, physical=True)
@@ -70,7 +61,7 @@ def test_compaction_ends_what_needs_the_past(client):
         client.maintenance.compact(3)
 
 
-def test_hashes_are_of_one_revision(client, store):
+def test_hash_kv(client, store):
     client.put("a", "1")
     (first,) = client.maintenance.hash_kv()
     client.put("a", "2")
@@ -80,22 +71,22 @@ def test_hashes_are_of_one_revision(client, store):
     assert client.maintenance.hash_kv(2) == (first,)
 
 
-def test_there_is_no_alarm(client):
+def test_alarms_on_a_healthy_cluster(client):
     assert client.maintenance.alarms() == ()
     client.maintenance.disarm(Alarm(member_id=1, name="NOSPACE"))
 
 
-def test_defragmenting_keeps_everything(client):
+def test_defragment_preserves_data(client):
     client.put("a", "1")
     client.maintenance.defragment()
     assert client.get("a").value == b"1"
 
 
-def test_a_snapshot_is_saved_whole(client, tmp_path):
+def test_snapshot_has_valid_checksum(client, tmp_path):
     client.put("a", "1")
     steps = []
     path = tmp_path / "backup.db"
-    size = client.maintenance.snapshot(path, progress=lambda done, left: steps.append((done, left)))
+    size = client.maintenance.snapshot(path, progress=lambda *byte_counts: steps.append(byte_counts))
     data = path.read_bytes()
     assert len(data) == size == steps[-1][0]
     assert hashlib.sha256(data[:-32]).digest() == data[-32:]

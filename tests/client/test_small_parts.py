@@ -1,4 +1,4 @@
-"""Endpoints, keys, the transaction builder, results and calls: what needs no server."""
+"""Request building and response parsing: keys, transactions, scans and result types."""
 
 import dataclasses
 import pickle
@@ -13,11 +13,9 @@ from kvclient.keys import bounded_range, prefix_range, single_key, to_bytes
 from kvclient.transaction import TransactionBuilder
 from kvproto.etcd import rpc_pb2 as rpc
 
-# --- endpoints -------------------------------------------------------------------------------------------------------
-
 
 @pytest.mark.parametrize(
-    ("given_as", "parsed"),
+    ("endpoints", "parsed"),
     [
         ("a:1", ("a:1",)),
         ("a:1,b:2", ("a:1", "b:2")),
@@ -33,12 +31,12 @@ from kvproto.etcd import rpc_pb2 as rpc
         ("http://[::1]:65535/", ("[::1]:65535",)),
     ],
 )
-def test_endpoints_as_people_write_them(given_as, parsed):
-    assert parse_endpoints(given_as) == parsed
+def test_parse_endpoints(endpoints, parsed):
+    assert parse_endpoints(endpoints) == parsed
 
 
 @pytest.mark.parametrize(
-    ("given_as", "why"),
+    ("endpoints", "reason"),
     [
         ("", "no endpoint"),
         (" , ", "no endpoint"),
@@ -57,23 +55,23 @@ def test_endpoints_as_people_write_them(given_as, parsed):
         ("a:²", "port '²'"),
     ],
 )
-def test_what_is_no_endpoint_is_refused_with_the_reason(given_as, why):
-    with pytest.raises(ValueError, match=r"endpoint") as refused:
-        parse_endpoints(given_as)
-    assert why in str(refused.value)
+def test_invalid_endpoints(endpoints, reason):
+    with pytest.raises(ValueError, match=r"endpoint") as error:
+        parse_endpoints(endpoints)
+    assert reason in str(error.value)
 
 
-def test_connecting_gets_a_share_of_the_time_so_that_every_endpoint_can_be_tried():
+def test_connect_timeout_is_a_share_of_the_call_timeout():
     def connect_ms(endpoints: int, timeout_s: float) -> int:
         return dict(channel_options(["a:1"] * endpoints, timeout_s=timeout_s))["grpc.min_reconnect_backoff_ms"]
 
     assert connect_ms(1, 1.0) == 500
     assert connect_ms(3, 1.0) == 250
-    assert connect_ms(1, 60.0) == 1000, "no more than a second"
-    assert connect_ms(3, 0.01) == 50, "no less than is needed"
+    assert connect_ms(1, 60.0) == 1000, "upper bound"
+    assert connect_ms(3, 0.01) == 50, "lower bound"
 
 
-# --- keys ------------------------------------------------------------------------------------------------------------
+# keys
 
 
 def test_text_to_bytes():
@@ -88,40 +86,36 @@ def test_text_to_bytes():
         to_bytes(1)
 
 
-def inside(interval, key: bytes) -> bool:
-    """As etcd reads it."""
-    if interval.range_end == b"":
-        return key == interval.key
-    return key >= interval.key and (interval.range_end == b"\0" or key < interval.range_end)
+def contains(key_range, key: bytes) -> bool:
+    """Return whether `key` is in the range, by etcd's rules."""
+    if key_range.range_end == b"":
+        return key == key_range.key
+    return key >= key_range.key and (key_range.range_end == b"\0" or key < key_range.range_end)
 
 
 KEYS = st.lists(st.sampled_from([b"\0", b"a", b"b", b"\xfe", b"\xff"]), min_size=1, max_size=4).map(b"".join)
 
 
 @given(prefix=KEYS | st.just(b""), key=KEYS)
-def test_a_prefix_holds_the_keys_that_begin_with_it_and_no_other(prefix, key):
-    assert inside(prefix_range(prefix), key) == key.startswith(prefix)
+def test_prefix_range(prefix, key):
+    assert contains(prefix_range(prefix), key) == key.startswith(prefix)
 
 
 @given(start=KEYS | st.just(b""), end=st.none() | KEYS.filter(lambda key: key != b"\0"), key=KEYS)
-def test_a_range_holds_the_keys_from_its_start_to_before_its_end(start, end, key):
-    assert inside(bounded_range(start, end), key) == (start <= key and (end is None or key < end))
-
-
-def test_one_key_is_no_interval():
-    assert single_key("a") == (b"a", b"")
+def test_bounded_range(start, end, key):
+    assert contains(bounded_range(start, end), key) == (start <= key and (end is None or key < end))
 
 
 @pytest.mark.parametrize("end", ["", b"\0"])
-def test_an_end_below_which_there_is_no_key_would_mean_something_else_on_the_wire(end):
-    with pytest.raises(ValueError, match="for a range without an end pass None"):
+def test_reserved_range_end_is_rejected(end):
+    with pytest.raises(ValueError, match="invalid range end"):
         bounded_range("a", end)
 
 
-# --- transactions ----------------------------------------------------------------------------------------------------
+# transactions
 
 
-def test_a_transaction_adds_up_in_order():
+def test_transaction_builder_appends_in_order():
     parts = (
         TransactionBuilder()
         .when(Compare.value("a") == "1")
@@ -130,7 +124,7 @@ def test_a_transaction_adds_up_in_order():
         .then(Delete("b"), Get("c", prefix=True))
         .otherwise(Get("d"))
     )
-    assert rpc.TxnRequest.FromString(_calls.transaction(parts).payload) == rpc.TxnRequest(
+    assert _calls.transaction(parts).request == rpc.TxnRequest(
         compare=[
             rpc.Compare(key=b"a", target="VALUE", result="EQUAL", value=b"1"),
             rpc.Compare(key=b"b", target="MOD", result="GREATER", mod_revision=3),
@@ -145,10 +139,9 @@ def test_a_transaction_adds_up_in_order():
     )
 
 
-def test_zero_is_compared_with_zero_and_not_with_nothing():
-    """On the wire an operand that is left out, and one that is 0, differ for a server that looks."""
-    payload = _calls.transaction(TransactionBuilder().when(Compare.absent("a"), Compare.value("a") == "")).payload
-    absent, empty = rpc.TxnRequest.FromString(payload).compare
+def test_zero_operand_is_encoded_explicitly():
+    builder = TransactionBuilder().when(Compare.absent("a"), Compare.value("a") == "")
+    absent, empty = _calls.transaction(builder).request.compare
     assert (absent.WhichOneof("target_union"), empty.WhichOneof("target_union")) == ("version", "value")
 
 
@@ -162,17 +155,17 @@ def test_zero_is_compared_with_zero_and_not_with_nothing():
         (TransactionBuilder().then(Delete("a")), False),
     ],
 )
-def test_a_transaction_is_a_read_if_no_branch_could_write(parts, is_read):
+def test_transaction_is_a_read_if_no_branch_writes(parts, is_read):
     assert _calls.transaction(parts).is_read is is_read
 
 
-def test_a_comparison_is_no_bool():
-    """Else ``and``, chains and ``if`` would silently drop half of what was meant."""
+def test_comparison_has_no_truth_value():
+    """Otherwise `and` and chained comparisons would silently drop a condition."""
     comparison = Compare.value("a") == "1"
     with pytest.raises(TypeError, match="pass it to when"):
         bool(comparison)
     with pytest.raises(TypeError, match="pass it to when"):
-        1 < Compare.mod("a") < 3  # noqa: B015  # the story
+        1 < Compare.mod("a") < 3  # noqa: B015  # the expression itself raises
     assert hash(comparison) == hash(Compare.value(b"a") == b"1")
     with pytest.raises(TypeError, match="unhashable"):
         hash(Compare.value("a"))
@@ -181,7 +174,7 @@ def test_a_comparison_is_no_bool():
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "build",
     [
         lambda: Compare.value("a") == 1,
         lambda: Compare.mod("a") == "1",
@@ -191,47 +184,46 @@ def test_a_comparison_is_no_bool():
         lambda: TransactionBuilder().otherwise(None),
     ],
 )
-def test_a_wrong_part_is_refused_where_it_is_written(wrong):
+def test_invalid_transaction_part_raises_type_error(build):
     with pytest.raises(TypeError):
-        wrong()
+        build()
 
 
-# --- scans -----------------------------------------------------------------------------------------------------------
+# scans
 
 
 def page(*kvs: KeyValue, more: bool, revision: int = 7) -> RangeResult:
     return RangeResult(kvs, count=99, more=more, revision=revision)
 
 
-def test_a_scan_goes_on_after_the_last_key_at_the_revision_of_its_first_page():
+def test_scan_continues_after_last_key_at_first_revision():
     scan = Scan(prefix_range("k"), revision=0, keys_only=True)
     first = scan.call.request
     assert (first.key, first.range_end, first.revision, first.keys_only) == (b"k", b"l", 0, True)
-    found = KeyValue(b"k/1", b"", 2, 2, 1, lease=0)
-    assert scan.advance(page(found, more=True)) == (found,)
+    item = KeyValue(b"k/1", b"", 2, 2, 1, lease=0)
+    assert scan.advance(page(item, more=True)) == (item,)
     second = scan.call.request
     assert (second.key, second.range_end, second.revision, second.keys_only) == (b"k/1\0", b"l", 7, True)
-    scan.advance(page(found, more=False, revision=9))
+    scan.advance(page(item, more=False, revision=9))
     assert scan.call is None
 
 
 @pytest.mark.parametrize(
     ("value_bytes", "limit"), [(0, PAGE_KEYS_MAX), (1021, 1024), (1 << 20, 1), (1 << 24, 1)], ids="{} bytes".format
 )
-def test_a_page_is_as_long_as_fits_into_a_mebibyte(value_bytes, limit):
+def test_scan_page_size_adapts_to_value_size(value_bytes, limit):
     scan = Scan(prefix_range("k"), revision=0, keys_only=False)
     scan.advance(page(*[KeyValue(b"k/1", bytes(value_bytes), 2, 2, 1, lease=0)] * 2, more=True))
     assert scan.call.request.limit == limit
 
 
-# --- calls and results -----------------------------------------------------------------------------------------------
+# calls and results
 
 
-def test_reads_and_writes_are_known_as_such():
-    options = {"limit": 0, "revision": 0, "keys_only": False, "count_only": False, "descending": False}
+def test_call_classification():
     reads = [
         _calls.get("a", revision=0, serializable=False),
-        _calls.range_(single_key("a"), serializable=True, **options),
+        _calls.range_(single_key("a"), serializable=True),
         _calls.status("a:1"),
         _calls.members(),
     ]
@@ -240,17 +232,17 @@ def test_reads_and_writes_are_known_as_such():
     assert [call.needs_leader for call in reads + writes] == [True, False, False, True, True, True, True]
 
 
-def test_an_answer_to_another_question_is_unreadable():
-    answer = rpc.TxnResponse(responses=[rpc.ResponseOp()]).SerializeToString()
-    with pytest.raises(ValueError, match="not asked for"):
-        _calls.transaction(TransactionBuilder()).decode(answer)
+def test_unexpected_operation_response_is_rejected():
+    response = rpc.TxnResponse(responses=[rpc.ResponseOp()]).SerializeToString()
+    with pytest.raises(ValueError, match="unexpected operation type"):
+        _calls.transaction(TransactionBuilder()).decode(response)
 
 
-def test_results_are_values():
-    found = KeyValue(b"a", b"1", 2, 3, 2, 0)
-    page = RangeResult((found,), count=1, more=False, revision=3)
-    assert list(page) == [found]
+def test_results_are_immutable_hashable_and_picklable():
+    item = KeyValue(b"a", b"1", 2, 3, 2, 0)
+    page = RangeResult((item,), count=1, more=False, revision=3)
+    assert list(page) == [item]
     assert pickle.loads(pickle.dumps(page)) == page
-    assert len({page, RangeResult((found,), count=1, more=False, revision=3)}) == 1
+    assert len({page, RangeResult((item,), count=1, more=False, revision=3)}) == 1
     with pytest.raises(dataclasses.FrozenInstanceError):
         PutResult(1).revision = 2

@@ -8,27 +8,25 @@ from kvclient import Client
 
 from tests.client.servers import WAIT_S
 from tests.client.session.stream_servers import stream_server
-from tests.client.test_concurrency import python
 
 
-def test_a_thread_that_goes_on_with_something_else_holds_up_nobody(closing):
-    """All answers come in one message. Whoever has his waits until everybody has."""
+def test_thread_blocking_after_its_call_does_not_stall_wakeups(close_later):
     with stream_server() as server, ThreadPoolExecutor(8) as pool:
         client = Client(server.endpoint, timeout=WAIT_S)
-        everybody = threading.Barrier(8)
+        barrier = threading.Barrier(8)
 
         def work(thread: int) -> None:
             for number in range(20):
                 client.put(f"{thread}/{number}", "1")
-                everybody.wait(WAIT_S)
+                barrier.wait(WAIT_S)
 
         list(pool.map(work, range(8)))
         assert server.store.applied == 160
-        assert len(server.batches) < 160 / 2, "they call together, and travel together"
-        closing(client)
+        assert len(server.batches) < 160 / 2, "concurrent calls must share batches"
+        close_later(client)
 
 
-INTERRUPTED_AGAIN_AND_AGAIN = """
+REPEATED_INTERRUPT_SCRIPT = """
 import signal, sys, threading, kvclient
 
 def interrupt(*_):
@@ -42,14 +40,13 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
     threads = [threading.Thread(target=work, args=(thread,)) for thread in range(4)]
     for thread in threads:
         thread.start()
-    interrupts = answers = 0
+    interrupts = 0
     signal.signal(signal.SIGALRM, interrupt)
     while any(thread.is_alive() for thread in threads):
         try:
             signal.setitimer(signal.ITIMER_REAL, 0.0007)
             while True:
                 client.put("main", "1")
-                answers += 1
         except KeyboardInterrupt:
             interrupts += 1
     print(interrupts > 0, client.get_prefix("", count_only=True).count >= 600)
@@ -57,8 +54,6 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 
 
 @pytest.mark.slow
-def test_a_main_thread_that_is_interrupted_anywhere_holds_up_nobody():
-    """Signals strike wherever they like, between two steps of a call too: the other threads' calls all end well."""
+def test_interrupting_main_thread_does_not_stall_wakeups():
     with stream_server() as server:
-        done = python(INTERRUPTED_AGAIN_AND_AGAIN, server.endpoint)
-        assert (done.returncode, done.stdout, done.stderr) == (0, "True True\n", "")
+        assert run_python(REPEATED_INTERRUPT_SCRIPT, server.endpoint) == "True True\n"

@@ -1,4 +1,4 @@
-"""The text form of a transaction: what kv-client's ``txn`` reads."""
+"""The parser for the input of `kv-client txn`."""
 
 import pytest
 from hypothesis import given
@@ -7,30 +7,30 @@ from kvclient import Compare, Delete, Get, Put
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 
 
-def parsed(text: bytes):
+def parse(text: bytes):
     parts = parse_transaction(text)
     return parts.comparisons, parts.success, parts.failure
 
 
 def test_three_blocks():
     text = b'value("k") = "v"\nmod("k") > 3\n\nput k v\n\nget k\ndel k\n'
-    assert parsed(text) == (
+    assert parse(text) == (
         [Compare.value("k") == "v", Compare.mod("k") > 3],
         [Put("k", "v")],
         [Get("k"), Delete("k")],
     )
 
 
-def test_blocks_may_be_empty_and_those_at_the_end_left_out():
-    assert parsed(b"") == ([], [], [])
-    assert parsed(b"version(k) = 0") == ([Compare.absent("k")], [], [])
-    assert parsed(b"\nput k v") == ([], [Put("k", "v")], [])
-    assert parsed(b"\n\nget k") == ([], [], [Get("k")])
-    assert parsed(b"\n\nget k\n\n\n\n") == ([], [], [Get("k")])
+def test_blocks_may_be_empty_or_omitted():
+    assert parse(b"") == ([], [], [])
+    assert parse(b"version(k) = 0") == ([Compare.absent("k")], [], [])
+    assert parse(b"\nput k v") == ([], [Put("k", "v")], [])
+    assert parse(b"\n\nget k") == ([], [], [Get("k")])
+    assert parse(b"\n\nget k\n\n\n\n") == ([], [], [Get("k")])
 
 
-def test_comments_indentation_and_carriage_returns_mean_nothing():
-    assert parsed(b"# take it\r\n  version(k) = 0\r\n\t\r\n  # then\r\n  put k v\r\n") == (
+def test_comments_and_whitespace_are_ignored():
+    assert parse(b"# take it\r\n  version(k) = 0\r\n\t\r\n  # then\r\n  put k v\r\n") == (
         [Compare.absent("k")],
         [Put("k", "v")],
         [],
@@ -54,7 +54,7 @@ def test_comments_indentation_and_carriage_returns_mean_nothing():
     ],
 )
 def test_comparisons(line, comparison):
-    assert parsed(line) == ([comparison], [], [])
+    assert parse(line) == ([comparison], [], [])
 
 
 @pytest.mark.parametrize(
@@ -74,27 +74,31 @@ def test_comparisons(line, comparison):
     ],
 )
 def test_operations(line, operation):
-    assert parsed(b"\n" + line + b"\n\nget after") == ([], [operation], [Get("after")])
+    assert parse(b"\n" + line + b"\n\nget after") == ([], [operation], [Get("after")])
 
 
-def quoted(raw: bytes) -> bytes:
+def shell_quote(raw: bytes) -> bytes:
     return b"'" + raw.replace(b"'", b"'\"'\"'") + b"'"
 
 
 @given(key=st.binary(min_size=1), value=st.binary())
-def test_quoted_as_in_a_shell_any_bytes_pass(key, value):
-    """Line breaks, NUL and what is no UTF-8 among them."""
-    text = b"value(%b) = %b\n\nput %b %b\n" % (quoted(key), quoted(value), quoted(key), quoted(value))
-    (comparison,), (put,), _ = parsed(text)
+def test_quoted_bytes_round_trip(key, value):
+    text = b"value(%b) = %b\n\nput %b %b\n" % (
+        shell_quote(key),
+        shell_quote(value),
+        shell_quote(key),
+        shell_quote(value),
+    )
+    (comparison,), (put,), _ = parse(text)
     assert comparison == (Compare.value(key) == value)
     assert (put.key.encode("utf-8", "surrogateescape"), put.value.encode("utf-8", "surrogateescape")) == (key, value)
 
 
 @given(text=st.binary() | st.text("valueputgk()=<>!'\"\\ \n#-0123").map(str.encode))
-def test_any_text_is_a_transaction_or_says_why_not(text):
+def test_any_input_parses_or_reports_a_line_number(text):
     try:
         parse_transaction(text)
-        said = "line 0"
+        message = "line 0"
     except TxnSyntaxError as error:
-        said = str(error)
-    assert said.startswith("line ")
+        message = str(error)
+    assert message.startswith("line ")

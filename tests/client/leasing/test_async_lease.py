@@ -3,12 +3,10 @@
 import asyncio
 
 import pytest
-from kvclient import AsyncClient, LeaseLost
-from kvclient import concurrency as lock_module
+from kvclient import AsyncClient, LeaseLost, concurrency
 
 
-def test_the_block_is_cancelled_when_the_lease_is_lost(loop, store):
-    """So nothing in it goes on that the lease was to guard."""
+def test_lease_loss_cancels_the_async_block(loop, store):
     steps = []
 
     async def work(client: AsyncClient) -> None:
@@ -16,20 +14,20 @@ def test_the_block_is_cancelled_when_the_lease_is_lost(loop, store):
             await client.leases.revoke(lease.lease_id)
             steps.append("revoked")
             await asyncio.Event().wait()
-            steps.append("went on")
+            steps.append("continued")
 
-    async def story() -> None:
+    async def scenario() -> None:
         async with AsyncClient(store) as client:
-            with pytest.raises(LeaseLost, match="the servers know it no more"):
+            with pytest.raises(LeaseLost, match="expired or revoked"):
                 await work(client)
             assert steps == ["revoked"]
 
-    loop.run(story())
+    loop.run(scenario())
 
 
-@pytest.mark.parametrize("entry", ["begin", "__aenter__"])
+@pytest.mark.parametrize("entry", ["acquire", "__aenter__"])
 def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, entry):
-    send = lock_module.run_idempotent
+    send = concurrency.run_idempotent
     enqueued = asyncio.Event()
 
     async def withhold_response(*args, **kwargs):
@@ -39,11 +37,11 @@ def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, 
 
     async def scenario() -> None:
         async with AsyncClient(store) as client:
-            monkeypatch.setattr(lock_module, "run_idempotent", withhold_response)
-            acquiring = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
+            monkeypatch.setattr(concurrency, "run_idempotent", withhold_response)
+            task = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
             await enqueued.wait()
-            while not acquiring.done():  # cancels the cleanup too
-                acquiring.cancel()
+            while not task.done():  # cancels the cleanup too
+                task.cancel()
                 await asyncio.sleep(0)
             monkeypatch.undo()
 

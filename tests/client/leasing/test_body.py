@@ -1,4 +1,4 @@
-"""A block under ``async with`` is cancelled when what it counts on is lost; others may still cancel it."""
+"""A block under `async with` is cancelled when what it counts on is lost; others may still cancel it."""
 
 import asyncio
 
@@ -6,66 +6,66 @@ import pytest
 from kvclient.lease import CancelScope
 
 
-async def run(block, *, cancels: bool) -> bool:
-    """``block`` under a ``Body``; whether it was the body that ended it."""
-    body = CancelScope()
+async def run_in_scope(block, *, cancels: bool) -> bool:
+    """Run `block` in a `CancelScope` and return whether the scope cancelled it."""
+    scope = CancelScope()
     if cancels:
-        body.cancel()
+        scope.cancel()
     try:
         await block()
     except asyncio.CancelledError as error:
-        if not await body.exit(type(error)):
+        if not await scope.exit(type(error)):
             raise
         return True
     except ValueError as error:
-        await body.exit(type(error))
+        await scope.exit(type(error))
         raise
-    return await body.exit(None)
+    return await scope.exit(None)
 
 
-async def forever() -> None:
+async def wait_forever() -> None:
     await asyncio.Event().wait()
 
 
-async def nothing() -> None:
+async def return_immediately() -> None:
     pass
 
 
-async def fails() -> None:
-    raise ValueError("the block's own")
+async def raise_error() -> None:
+    raise ValueError("block failed")
 
 
-def test_a_block_that_waits_is_cancelled():
-    assert asyncio.run(run(forever, cancels=True)) is True
+def test_cancel_scope_interrupts_waiting_block():
+    assert asyncio.run(run_in_scope(wait_forever, cancels=True)) is True
 
 
-def test_a_block_that_is_left_alone_ends_by_itself():
-    assert asyncio.run(run(nothing, cancels=False)) is False
+def test_cancel_scope_exits_normally():
+    assert asyncio.run(run_in_scope(return_immediately, cancels=False)) is False
 
 
-def test_a_block_that_was_through_is_not_interrupted_and_neither_is_what_comes_after_it():
-    async def story() -> None:
-        assert await run(nothing, cancels=True) is False
+def test_cancel_scope_absorbs_undelivered_cancellation():
+    async def scenario() -> None:
+        assert await run_in_scope(return_immediately, cancels=True) is False
         await asyncio.sleep(0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_the_blocks_own_error_is_the_one_that_is_raised():
-    async def story() -> None:
-        with pytest.raises(ValueError, match="the block's own"):
-            await run(fails, cancels=True)
+def test_cancel_scope_preserves_block_error():
+    async def scenario() -> None:
+        with pytest.raises(ValueError, match="block failed"):
+            await run_in_scope(raise_error, cancels=True)
         await asyncio.sleep(0)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("cancels", [True, False])
-def test_somebody_elses_cancellation_passes(cancels):
-    async def story() -> None:
-        task = asyncio.create_task(run(forever, cancels=cancels))
+def test_cancel_scope_propagates_external_cancellation(cancels):
+    async def scenario() -> None:
+        task = asyncio.create_task(run_in_scope(wait_forever, cancels=cancels))
         asyncio.get_running_loop().call_soon(task.cancel)
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    asyncio.run(story())
+    asyncio.run(scenario())

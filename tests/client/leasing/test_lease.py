@@ -1,4 +1,4 @@
-"""Leases as their owners know them, with both clients, over everything that speaks the API."""
+"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope."""
 
 import time
 
@@ -8,7 +8,7 @@ from kvclient import LeaseLost, NotFound
 TTL_S = 2
 
 
-def test_keys_live_as_long_as_the_block(client):
+def test_keys_are_deleted_when_the_block_exits(client):
     with client.lease(TTL_S) as lease:
         client.put("worker", "here", lease=lease.lease_id)
         assert lease.is_held
@@ -17,15 +17,13 @@ def test_keys_live_as_long_as_the_block(client):
     assert client.get("worker") is None
 
 
-def test_a_lease_is_kept_alive_for_longer_than_its_time(client):
-    """It would end after two seconds; the servers count from the last time that they were asked."""
+def test_keep_alive_outlasts_the_ttl(client):
     with client.lease(TTL_S) as lease:
         assert not lease.wait_until_lost(timeout=TTL_S + 0.5)
         assert client.leases.time_to_live(lease.lease_id).ttl_s > 0
 
 
-def test_the_owner_is_told_that_his_lease_is_lost(client):
-    """By whoever ended it: at the latest when more time is asked for."""
+def test_revoked_lease_raises_lease_lost(client):
 
     def work() -> None:
         with client.lease(TTL_S) as lease:
@@ -33,12 +31,12 @@ def test_the_owner_is_told_that_his_lease_is_lost(client):
             assert lease.wait_until_lost()
             assert not lease.is_held
 
-    with pytest.raises(LeaseLost, match="of 2 s is lost: the servers know it no more"):
+    with pytest.raises(LeaseLost, match="was lost: expired or revoked"):
         work()
 
 
 @pytest.mark.needs("etcd")
-def test_without_servers_a_lease_is_lost_before_they_can_end_it(connect, real_etcd):
+def test_lease_expires_locally_when_server_is_down(connect, real_etcd):
     def work() -> None:
         with client.lease(TTL_S) as lease:
             real_etcd.kill()
@@ -47,24 +45,24 @@ def test_without_servers_a_lease_is_lost_before_they_can_end_it(connect, real_et
             assert lease.wait_until_lost()
 
     client = connect(real_etcd.endpoint)
-    with pytest.raises(LeaseLost, match="nobody kept it alive in time"):
+    with pytest.raises(LeaseLost, match="keep-alive failed"):
         work()
 
 
-def test_the_single_calls(client):
-    granted = client.leases.grant(60)
-    assert granted.granted_ttl_s == 60
-    client.put("a", "1", lease=granted.lease_id)
-    left = client.leases.time_to_live(granted.lease_id, keys=True)
-    assert (left.lease_id, left.granted_ttl_s, left.keys) == (granted.lease_id, 60, (b"a",))
-    assert 0 < left.ttl_s <= 60
-    assert client.leases.keep_alive(granted.lease_id) == 60
-    assert client.leases.all() == (granted.lease_id,)
-    assert client.leases.revoke(granted.lease_id) == 3
+def test_low_level_lease_calls(client):
+    lease = client.leases.grant(60)
+    assert lease.granted_ttl_s == 60
+    client.put("a", "1", lease=lease.lease_id)
+    status = client.leases.time_to_live(lease.lease_id, keys=True)
+    assert (status.lease_id, status.granted_ttl_s, status.keys) == (lease.lease_id, 60, (b"a",))
+    assert 0 < status.ttl_s <= 60
+    assert client.leases.keep_alive(lease.lease_id) == 60
+    assert client.leases.all() == (lease.lease_id,)
+    assert client.leases.revoke(lease.lease_id) == 3
     assert client.get("a") is None
 
 
-def test_a_lease_that_is_not_there(client):
+def test_unknown_lease(client):
     assert client.leases.time_to_live(7) is None
     assert client.leases.keep_alive(7) == 0
     with pytest.raises(NotFound, match="etcdserver: requested lease not found"):
@@ -73,6 +71,6 @@ def test_a_lease_that_is_not_there(client):
         client.put("a", "1", lease=7)
 
 
-def test_a_lease_lives_for_a_second_at_least(client):
+def test_ttl_must_be_positive(client):
     with pytest.raises(ValueError, match="at least 1 second"):
         client.lease(0)

@@ -1,4 +1,4 @@
-"""Calls for the engine, and what it says of them: nobody waits, so the handle is a list of outcomes."""
+"""A driver for `SessionEngine` with a fake clock, and builders for calls and session messages."""
 
 from dataclasses import dataclass, field
 from random import Random
@@ -6,29 +6,27 @@ from typing import Any
 
 from kvclient import _calls
 from kvclient._retry import Failure
-from kvclient._session.engine import SessionEngine
+from kvclient._session.engine import DisconnectReason, SessionEngine
 from kvclient._session.pending import PendingCall
 from kvclient.errors import Code
 from kvclient.keys import single_key
 from kvclient.transaction import Compare, Put, TransactionBuilder
 from kvproto.session_pb2 import ClientBatch, Error, Opened, ServerBatch
 
-from tests.client.session.runs import add_puts, apart
-
-SILENCE_S = 1.0
+STALL_TIMEOUT_S = 1.0
 LOST = Failure(Code.UNAVAILABLE, "Socket closed", "a:1")
 NO_LEADER = "etcdserver: no leader"
+EXPIRED = Error(code=5, message="kvstore: session expired", session_expired=True, outcome_unknown=True)
 
 
 @dataclass
 class Outcomes:
-    """What the engine said of one call."""
+    """Replaces a call's future and records every result or error delivered to it."""
 
     all: list[Any] = field(default_factory=list)
 
     @property
-    def one(self) -> Any:
-        """The only one."""
+    def only(self) -> Any:
         assert len(self.all) == 1, self.all
         return self.all[0]
 
@@ -50,11 +48,13 @@ def txn(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
     return PendingCall.from_call(_calls.transaction(parts), deadline=deadline, future=Outcomes())
 
 
-class Driven:
-    """An engine, a clock, and short words for what a stream does."""
+class EngineDriver:
+    """Feeds stream events and time to an engine and delivers its results to the calls."""
 
-    def __init__(self, *, alone: bool = False) -> None:
-        self.engine = SessionEngine(endpoint="a:1", stall_timeout_s=SILENCE_S, single_endpoint=alone, rng=Random(1))
+    def __init__(self, *, single_endpoint: bool = False) -> None:
+        self.engine = SessionEngine(
+            endpoint="a:1", stall_timeout_s=STALL_TIMEOUT_S, single_endpoint=single_endpoint, rng=Random(1)
+        )
         self.now = 1000.0
 
     def submit(self, *pending: PendingCall) -> None:
@@ -63,21 +63,30 @@ class Driven:
             self.engine.submit(call)
 
     def open(self, session: int = 7, *, requests_max: int = 100, bytes_max: int = 1 << 20) -> int:
-        """A stream is opened; returns the session that the client asked for."""
-        asked = self.engine.open_request(self.now)
-        assert (asked.HasField("open"), len(asked.entries), len(asked.reads)) == (True, 0, 0)
+        """Open a stream and return the session id that the engine requested."""
+        request = self.engine.open_request(self.now)
+        assert (request.HasField("open"), len(request.entries), len(request.reads)) == (True, 0, 0)
         opened = Opened(session=session, requests_max=requests_max, bytes_max=bytes_max)
         self.engine.on_opened(opened, endpoint="a:1", now=self.now)
-        self.settle()
-        return asked.open.session
+        self.deliver()
+        return request.open.session
+
+    def start(self, *calls: PendingCall) -> None:
+        """Submit `calls`, open session 7 and put them in flight."""
+        self.submit(*calls)
+        self.open()
+        self.take()
+
+    def disconnect_reason(self) -> DisconnectReason | None:
+        return self.engine.disconnect_reason(self.now)
 
     def take(self) -> ClientBatch | None:
-        """Runs are taken apart."""
+        """Return the next batch, expanded to one entry per call."""
         batch = self.engine.take_batch(self.now)
-        return apart(batch) if batch is not None else None
+        return expand_batch(batch) if batch is not None else None
 
-    def sent(self) -> list[int]:
-        """The sequences in the next batch, which is there and is all writes."""
+    def take_sequences(self) -> list[int]:
+        """Return the sequence numbers in the next batch, which must contain only writes."""
         batch = self.take()
         assert batch is not None
         assert not batch.reads
@@ -85,36 +94,33 @@ class Driven:
 
     def receive(self, batch: ServerBatch) -> None:
         self.engine.on_batch(batch, self.now)
-        self.settle()
+        self.deliver()
 
-    def answer_puts(self, **revisions: int) -> None:
-        """``_1=5``: the put with sequence 1 made revision 5."""
+    def ack_puts(self, revisions: dict[int, int]) -> None:
+        """Acknowledge puts, given a map from sequence number to revision."""
         batch = ServerBatch()
-        for name, revision in revisions.items():
-            add_puts(batch, int(name[1:]), revision)
+        for sequence, revision in revisions.items():
+            add_puts(batch, sequence, revision)
         self.receive(batch)
 
-    def refuse(self, sequence: int, refusal: Error) -> None:
+    def reject(self, sequence: int, rejection: Error) -> None:
         batch = ServerBatch()
-        batch.writes.add(sequence=sequence).error.CopyFrom(refusal)
+        batch.writes.add(sequence=sequence).error.CopyFrom(rejection)
         self.receive(batch)
 
-    def lose(self, failure: Failure | None = LOST) -> None:
+    def lose_stream(self, failure: Failure | None = LOST) -> None:
         self.engine.on_stream_lost(failure, self.now)
-        self.settle()
+        self.deliver()
 
     def wait(self, seconds: float) -> None:
         self.now += seconds
         self.engine.tick(self.now)
-        self.settle()
+        self.deliver()
 
-    def settle(self) -> None:
+    def deliver(self) -> None:
         for call, outcome in (*self.engine.take_results(), *self.engine.take_errors()):
             call.future.all.append(outcome)
 
 
 def unavailable(text: str = NO_LEADER, *, unknown: bool = False) -> Error:
     return Error(code=14, message=text, outcome_unknown=unknown)
-
-
-EXPIRED = Error(code=5, message="kvstore: session expired", session_expired=True, outcome_unknown=True)

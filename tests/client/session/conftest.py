@@ -1,20 +1,20 @@
-"""What the stories of sessions begin with."""
+"""Fixtures for the session tests."""
 
 import pytest
 from kvclient import _transport
 from kvclient._session import pipeline
 
 from tests.client.servers import WAIT_S
-from tests.client.session.calls import Driven
+from tests.client.session.calls import EngineDriver
 
 
 @pytest.fixture
-def driven() -> Driven:
-    return Driven()
+def driver() -> EngineDriver:
+    return EngineDriver()
 
 
 @pytest.fixture
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server that is slow because this machine is busy is not left for another one: stories count who was asked."""
+def no_stall_failover(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a slow test machine from triggering failovers, which would change the request counts."""
     monkeypatch.setattr(pipeline, "OPEN_TIMEOUT_S", WAIT_S)
     monkeypatch.setattr(_transport, "STALL_TIMEOUT_MAX_S", WAIT_S)

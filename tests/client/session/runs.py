@@ -4,24 +4,22 @@ from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.sim.workloads.actions import expand_entries
 
-__all__ = ["add_puts", "apart"]
 
-
-def apart(batch: ClientBatch) -> ClientBatch:
-    """The same batch with an entry for each write, and each get among the reads."""
-    singles = ClientBatch()
-    singles.CopyFrom(batch)
-    del singles.entries[:]
-    singles.entries.extend(expand_entries(batch.entries))
-    singles.ClearField("gets")
+def expand_batch(batch: ClientBatch) -> ClientBatch:
+    """Return a copy of `batch` with its columnar puts and gets expanded to one entry per call."""
+    expanded = ClientBatch()
+    expanded.CopyFrom(batch)
+    del expanded.entries[:]
+    expanded.entries.extend(expand_entries(batch.entries))
+    expanded.ClearField("gets")
     for number, key in zip(batch.gets.numbers, batch.gets.keys, strict=True):
-        singles.reads.add(number=number).range.key = key
-    return singles
+        expanded.reads.add(number=number).range.key = key
+    return expanded
 
 
-def add_puts(answers: ServerBatch, sequence: int, revision: int, count: int = 1) -> ServerBatch:
-    """So many puts, from this sequence on, were answered with the revisions from this one on."""
-    answers.put_sequences.append(sequence)
-    answers.put_revisions.append(revision)
-    answers.put_counts.append(count)
-    return answers
+def add_puts(responses: ServerBatch, sequence: int, revision: int, count: int = 1) -> ServerBatch:
+    """Add results for `count` consecutive puts, starting at `sequence` and `revision`."""
+    responses.put_sequences.append(sequence)
+    responses.put_revisions.append(revision)
+    responses.put_counts.append(count)
+    return responses

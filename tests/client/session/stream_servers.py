@@ -1,8 +1,4 @@
-"""Session servers on real loopback ports, scripted: each answers batches from a small store that several can share.
-
-``Store`` does what replicas do: applies each (session, sequence) once. ``StreamServer`` is one node before it; what it
-does with a batch can be replaced, batch by batch.
-"""
+"""Scripted session servers on loopback ports. Servers that share a `Store` behave like the nodes of one cluster."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -17,127 +13,128 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, Read, ServerBatch
 
 from tests.client.servers import shared_loop
-from tests.client.session.runs import add_puts, apart
-
-__all__ = ["Reset", "Store", "StreamServer", "silence", "stream_server", "wait_for"]
+from tests.client.session.runs import add_puts, expand_batch
 
 
 @dataclass(frozen=True)
 class Reset:
-    """The stream ends with this status."""
+    """Ends the stream with this status."""
 
     code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE
     text: str = "etcdserver: going away"
 
 
-Answer = ServerBatch | Reset | None
-Act = Callable[["StreamServer", ClientBatch], Answer]
+Reply = ServerBatch | Reset | None
+Handler = Callable[["StreamServer", ClientBatch], Reply]
 
 
 class Store:
-    """Keys, and which request was answered how."""
+    """A key-value store that applies each (session, sequence) once."""
 
     def __init__(self) -> None:
         self.revision = 1
-        self.opened = 0
+        self.last_session = 0
         self.values: dict[bytes, bytes] = {}
-        self.answers: dict[tuple[int, int], rpc.PutResponse | rpc.DeleteRangeResponse | rpc.TxnResponse] = {}
+        self.responses: dict[tuple[int, int], rpc.PutResponse | rpc.DeleteRangeResponse | rpc.TxnResponse] = {}
         self.sessions: set[int] = set()
         self.applied = 0
 
     def open(self, session: int) -> int:
         if session:
             return session
-        self.opened += 1
-        self.sessions.add(self.opened)
-        return self.opened
+        self.last_session += 1
+        self.sessions.add(self.last_session)
+        return self.last_session
 
-    def answer(self, batch: ClientBatch) -> ServerBatch:
-        """The last answer comes first, and plain puts in columns."""
-        answers = ServerBatch()
+    def execute(self, batch: ClientBatch) -> ServerBatch:
+        """Apply a batch and respond in reverse order."""
+        responses = ServerBatch()
         for entry in reversed(batch.entries):
             if entry.session not in self.sessions:
-                refusal = answers.writes.add(sequence=entry.sequence).error
-                refusal.code, refusal.message, refusal.session_expired = 5, "kvstore: session expired", True
+                rejection = responses.writes.add(sequence=entry.sequence).error
+                rejection.code, rejection.message, rejection.session_expired = 5, "kvstore: session expired", True
                 continue
-            answer = self._write(entry)
-            if isinstance(answer, rpc.PutResponse):
-                add_puts(answers, entry.sequence, answer.header.revision)
-            elif isinstance(answer, rpc.DeleteRangeResponse):
-                answers.writes.add(sequence=entry.sequence, delete_range=answer)
+            response = self._write(entry)
+            if isinstance(response, rpc.PutResponse):
+                add_puts(responses, entry.sequence, response.header.revision)
+            elif isinstance(response, rpc.DeleteRangeResponse):
+                responses.writes.add(sequence=entry.sequence, delete_range=response)
             else:
-                answers.writes.add(sequence=entry.sequence, txn=answer)
+                responses.writes.add(sequence=entry.sequence, txn=response)
         for read in reversed(batch.reads):
-            self._read(read, answers)
-        answers.header.revision = self.revision
-        return answers
+            self._read(read, responses)
+        responses.header.revision = self.revision
+        return responses
 
     def _write(self, entry: Entry) -> rpc.PutResponse | rpc.DeleteRangeResponse | rpc.TxnResponse:
-        known = self.answers.get((entry.session, entry.sequence))
-        if known is not None:
-            return known
+        cached = self.responses.get((entry.session, entry.sequence))
+        if cached is not None:
+            return cached
         self.applied += 1
         self.revision += 1
-        answer: rpc.PutResponse | rpc.DeleteRangeResponse | rpc.TxnResponse
+        response: rpc.PutResponse | rpc.DeleteRangeResponse | rpc.TxnResponse
         match entry.WhichOneof("command"):
             case "put":
                 self.values[entry.put.key] = entry.put.value
-                answer = rpc.PutResponse()
+                response = rpc.PutResponse()
             case "delete_range":
-                answer = rpc.DeleteRangeResponse(deleted=self.values.pop(entry.delete_range.key, None) is not None)
+                response = rpc.DeleteRangeResponse(deleted=self.values.pop(entry.delete_range.key, None) is not None)
             case _:
-                answer = self._txn(entry.txn)
-        answer.header.revision = self.revision
-        self.answers[entry.session, entry.sequence] = answer
-        return answer
+                response = self._txn(entry.txn)
+        response.header.revision = self.revision
+        self.responses[entry.session, entry.sequence] = response
+        return response
 
     def _txn(self, txn: rpc.TxnRequest) -> rpc.TxnResponse:
-        """Of comparisons only those that the clients' compare_and_swap makes."""
-        holds = all(
+        """Execute a transaction. Supports only the comparisons of `compare_and_swap`."""
+        succeeded = all(
             self.values.get(compare.key) == compare.value
             if compare.target == rpc.Compare.VALUE
             else (compare.key not in self.values)
             for compare in txn.compare
         )
-        answer = rpc.TxnResponse(succeeded=holds)
-        for operation in txn.success if holds else txn.failure:
+        response = rpc.TxnResponse(succeeded=succeeded)
+        for operation in txn.success if succeeded else txn.failure:
             self.values[operation.request_put.key] = operation.request_put.value
-            answer.responses.add().response_put.header.revision = self.revision
-        return answer
+            response.responses.add().response_put.header.revision = self.revision
+        return response
 
-    def _read(self, read: Read, answers: ServerBatch) -> None:
-        answer = answers.reads.add(number=read.number)
+    def _read(self, read: Read, responses: ServerBatch) -> None:
+        response = responses.reads.add(number=read.number)
         if read.HasField("txn"):
-            answer.txn.succeeded = True
+            response.txn.succeeded = True
             return
-        answer.range.header.revision = self.revision
+        response.range.header.revision = self.revision
         first, end = read.range.key, read.range.range_end
         for key in sorted(self.values):
             if key == first or (end and first <= key and (key < end or end == b"\0")):
-                answer.range.kvs.add(key=key, value=self.values[key])
-                answer.range.count += 1
+                response.range.kvs.add(key=key, value=self.values[key])
+                response.range.count += 1
 
 
-def serve(server: "StreamServer", batch: ClientBatch) -> Answer:
-    """As a good server does."""
-    return server.store.answer(batch)
+def serve(server: "StreamServer", batch: ClientBatch) -> Reply:
+    return server.store.execute(batch)
 
 
-def silence(server: "StreamServer", batch: ClientBatch) -> Answer:
-    """Never an answer, and nothing is done."""
+def ignore_batch(server: "StreamServer", batch: ClientBatch) -> Reply:
     return None
 
 
 @dataclass
 class StreamServer:
-    """``acts``: what to do with the first batches; then ``serve``, or the last of them if ``for_ever``.
+    """One scripted node.
 
-    ``first``: goes with the answer to open, or instead of it.
+    Attributes:
+        handlers: One handler for each of the first batches; later batches are served normally.
+        repeat: Use the first handler for every batch.
+        first: Merged into the response to Open. A `Reset` replaces that response, and None withholds it.
+        opens: The session id requested by each stream.
+        streams: The number of streams currently open.
     """
 
     store: Store = field(default_factory=Store)
-    acts: list[Act] = field(default_factory=list)
-    for_ever: bool = False
+    handlers: list[Handler] = field(default_factory=list)
+    repeat: bool = False
     first: ServerBatch | Reset | None = field(default_factory=ServerBatch)
     requests_max: int = 4096
     port: int = 0
@@ -153,11 +150,11 @@ class StreamServer:
 
     @property
     def writes(self) -> list[tuple[int, int]]:
-        """(session, sequence) of all that came, copies too."""
+        """The (session, sequence) of every write received, including retries."""
         return [(entry.session, entry.sequence) for batch in self.batches for entry in batch.entries]
 
     def push(self, batch: ServerBatch | Reset) -> None:
-        """A word from the server that nobody asked for."""
+        """Send an unsolicited message."""
         shared_loop().call(lambda: self.pushes.put_nowait(batch))
 
     async def stream(self, requests: AsyncIterator[bytes], context: "grpc.aio.ServicerContext") -> None:
@@ -169,29 +166,29 @@ class StreamServer:
             self.changed.set()
 
     async def _serve(self, requests: AsyncIterator[bytes], context: "grpc.aio.ServicerContext") -> None:
-        opening = ClientBatch.FromString(await anext(aiter(requests)))
-        self.opens.append(opening.open.session)
+        open_request = ClientBatch.FromString(await anext(aiter(requests)))
+        self.opens.append(open_request.open.session)
         self.changed.set()
-        await self._send(self._opened(opening), context)
-        pushing = asyncio.create_task(self._push(context))
+        await self._send(self._open_response(open_request), context)
+        push_task = asyncio.create_task(self._push(context))
         try:
             async for payload in requests:
-                batch = apart(ClientBatch.FromString(payload))
+                batch = expand_batch(ClientBatch.FromString(payload))
                 self.batches.append(batch)
-                act = serve
-                if self.acts:
-                    act = self.acts[0] if self.for_ever else self.acts.pop(0)
+                handler = serve
+                if self.handlers:
+                    handler = self.handlers[0] if self.repeat else self.handlers.pop(0)
                 self.changed.set()
-                await self._send(act(self, batch), context)
+                await self._send(handler(self, batch), context)
         finally:
-            pushing.cancel()
+            push_task.cancel()
 
-    def _opened(self, opening: ClientBatch) -> Answer:
+    def _open_response(self, open_request: ClientBatch) -> Reply:
         if not isinstance(self.first, ServerBatch):
             return self.first
         opened = ServerBatch()
         opened.CopyFrom(self.first)
-        opened.opened.session = self.store.open(opening.open.session)
+        opened.opened.session = self.store.open(open_request.open.session)
         opened.opened.requests_max = self.requests_max
         opened.opened.bytes_max = 1 << 24
         return opened
@@ -200,10 +197,10 @@ class StreamServer:
         while True:
             await self._send(await self.pushes.get(), context)
 
-    async def _send(self, answer: Answer, context: "grpc.aio.ServicerContext") -> None:
-        match answer:
+    async def _send(self, response: Reply, context: "grpc.aio.ServicerContext") -> None:
+        match response:
             case ServerBatch():
-                await context.write(answer.SerializeToString())
+                await context.write(response.SerializeToString())
             case Reset(code, text):
                 await context.abort(code, text)
 
@@ -219,27 +216,27 @@ class _Routes(grpc.GenericRpcHandler):
 
 
 @contextmanager
-def stream_server(store: Store | None = None, *acts: Act, **options) -> Iterator[StreamServer]:
+def stream_server(store: Store | None = None, *handlers: Handler, **options) -> Iterator[StreamServer]:
     loop = shared_loop()
 
     async def start() -> tuple[StreamServer, grpc.aio.Server]:
-        made = StreamServer(store or Store(), list(acts), **options)
+        fake = StreamServer(store or Store(), list(handlers), **options)
         server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
-        server.add_generic_rpc_handlers((_Routes(made),))
-        made.port = server.add_insecure_port("127.0.0.1:0")
+        server.add_generic_rpc_handlers((_Routes(fake),))
+        fake.port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
-        return made, server
+        return fake, server
 
-    made, server = loop.run(start())
-    made.stop = lambda: loop.run(server.stop(None))
+    fake, server = loop.run(start())
+    fake.stop = lambda: loop.run(server.stop(None))
     try:
-        yield made
+        yield fake
     finally:
         loop.run(server.stop(None))
 
 
 def wait_for(server: StreamServer, condition: Callable[[], bool]) -> None:
-    """Until something has happened at the server that makes it true."""
+    """Block until `condition` is true, checking after each server event."""
 
     async def wait() -> None:
         while not condition():

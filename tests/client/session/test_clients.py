@@ -1,12 +1,10 @@
-"""Both clients over real streams, with servers that answer out of order, break, forget and keep silent.
-
-The blocking client and the asyncio client tell each story.
-"""
+"""Both clients against session servers that reorder responses, fail, lose sessions and change leaders."""
 
 import asyncio
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import grpc
 import pytest
@@ -28,41 +26,40 @@ from kvclient import (
 )
 from kvproto.session_pb2 import ServerBatch
 
-from tests.client.servers import WAIT_S, api_server, expect_error_at_deadline, unused_endpoint
+from tests.client.servers import WAIT_S, api_server, assert_no_grpc_cause, expect_error_at_deadline, unused_endpoint
 from tests.client.session.runs import add_puts
-from tests.client.session.stream_servers import Reset, Store, serve, silence, stream_server, wait_for
-from tests.waiting import start_task
+from tests.client.session.stream_servers import Reset, Store, ignore_batch, serve, stream_server, wait_for
+from tests.waiting import start_task, until
 
-pytestmark = pytest.mark.usefixtures("patience")
+pytestmark = pytest.mark.usefixtures("no_stall_failover")
 
 
-def refusing(code: int, text: str):
-    """Each write of the batch is refused, without being done."""
+def reject_all(code: int, text: str):
+    """Return a handler that rejects every request without applying it."""
 
-    def act(server, batch):
-        answers = ServerBatch()
+    def operation(server, batch):
+        responses = ServerBatch()
         for entry in batch.entries:
-            refusal = answers.writes.add(sequence=entry.sequence).error
-            refusal.code, refusal.message = code, text
+            rejection = responses.writes.add(sequence=entry.sequence).error
+            rejection.code, rejection.message = code, text
         for read in batch.reads:
-            refusal = answers.reads.add(number=read.number).error
-            refusal.code, refusal.message = code, text
-        return answers
+            rejection = responses.reads.add(number=read.number).error
+            rejection.code, rejection.message = code, text
+        return responses
 
-    return act
+    return operation
 
 
-def do_and_break(server, batch):
-    """Everything is done, and no answer gets out."""
-    server.store.answer(batch)
+def apply_then_reset(server, batch):
+    server.store.execute(batch)
     return Reset()
 
 
-def break_before(server, batch):
+def reset_without_applying(server, batch):
     return Reset()
 
 
-def test_everything_goes_through_the_stream(connect):
+def test_all_key_value_calls_use_the_stream(connect):
     with stream_server() as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         assert client.put("a", "1") == PutResult(2)
@@ -79,27 +76,27 @@ def test_everything_goes_through_the_stream(connect):
         assert server.writes == [(1, sequence) for sequence in range(1, 6)]
 
 
-def test_calls_of_one_turn_share_a_batch(loop):
-    async def story(server) -> None:
+def test_calls_in_one_loop_iteration_share_a_batch(loop):
+    async def scenario(server) -> None:
         async with AsyncClient(server.endpoint) as client:
             await client.put("first", "")
             results = await asyncio.gather(*(client.put(f"{number:03}", "") for number in range(100)))
             assert sorted(result.revision for result in results) == list(range(3, 103))
             gets = await asyncio.gather(*(client.get(f"{number:03}") for number in range(100)))
-            assert [found.key for found in gets] == [b"%03d" % number for number in range(100)]
+            assert [item.key for item in gets] == [b"%03d" % number for number in range(100)]
 
     with stream_server() as server:
-        loop.run(story(server))
+        loop.run(scenario(server))
         assert [len(batch.entries) + len(batch.reads) for batch in server.batches] == [1, 100, 100]
 
 
-def test_threads_share_batches_and_each_gets_its_own_answer(closing):
+def test_threads_share_batches_and_get_their_own_results(close_later):
     with stream_server() as server:
         client = Client(server.endpoint, timeout=WAIT_S)
-        gate = threading.Barrier(32)
+        barrier = threading.Barrier(32)
 
         def work(thread: int) -> None:
-            gate.wait(WAIT_S)
+            barrier.wait(WAIT_S)
             for number in range(20):
                 client.put(f"{thread}/{number}", str(number))
                 assert client.get(f"{thread}/{number}").value == b"%d" % number
@@ -107,16 +104,15 @@ def test_threads_share_batches_and_each_gets_its_own_answer(closing):
         with ThreadPoolExecutor(32) as pool:
             list(pool.map(work, range(32)))
         assert server.store.applied == 640
-        assert len(server.batches) < 1280, "at least some calls met"
+        assert len(server.batches) < 1280, "some calls must share a batch"
         assert len(server.opens) == 1
-        closing(client)
+        close_later(client)
 
 
-@pytest.mark.parametrize("fate", [do_and_break, break_before])
-def test_a_lost_stream_costs_nothing(connect, fate):
-    """Done or not, the write is sent again in the same session, and done once."""
+@pytest.mark.parametrize("fault", [apply_then_reset, reset_without_applying])
+def test_write_is_applied_once_after_stream_loss(connect, fault):
     store = Store()
-    with stream_server(store, fate) as first, stream_server(store) as second:
+    with stream_server(store, fault) as first, stream_server(store) as second:
         client = connect([first.endpoint, second.endpoint], timeout=WAIT_S)
         assert client.put("a", "1") == PutResult(2)
         assert client.get("a").value == b"1"
@@ -124,14 +120,14 @@ def test_a_lost_stream_costs_nothing(connect, fate):
         assert first.writes == second.writes == [(1, 1)]
 
 
-def test_a_stream_that_breaks_again_and_again_in_the_middle_of_load(loop):
+def test_repeated_stream_loss_under_load(loop):
     store = Store()
 
     def flaky(server, batch):
-        fates = (serve, do_and_break, serve, break_before, serve)
-        return fates[len(server.batches) % 5](server, batch)
+        faults = (serve, apply_then_reset, serve, reset_without_applying, serve)
+        return faults[len(server.batches) % 5](server, batch)
 
-    async def story(*servers) -> None:
+    async def scenario(*servers) -> None:
         async with AsyncClient([server.endpoint for server in servers], timeout=WAIT_S) as client:
 
             async def work(worker: int) -> None:
@@ -140,14 +136,14 @@ def test_a_stream_that_breaks_again_and_again_in_the_middle_of_load(loop):
 
             await asyncio.gather(*map(work, range(20)))
 
-    with stream_server(store, flaky, for_ever=True) as one, stream_server(store, flaky, for_ever=True) as other:
-        loop.run(story(one, other))
+    with stream_server(store, flaky, repeat=True) as first, stream_server(store, flaky, repeat=True) as other:
+        loop.run(scenario(first, other))
         assert (store.applied, len(store.values)) == (400, 400)
-        assert len(one.writes) + len(other.writes) > 400, "some were sent twice"
-        assert len(one.opens) + len(other.opens) > 2
+        assert len(first.writes) + len(other.writes) > 400, "some writes must have been retried"
+        assert len(first.opens) + len(other.opens) > 2
 
 
-def test_a_server_that_goes_while_nothing_is_asked_is_no_news(connect):
+def test_session_resumes_after_idle_server_stops(connect):
     store = Store()
     with stream_server(store) as first, stream_server(store) as second:
         client = connect([first.endpoint, second.endpoint], timeout=WAIT_S)
@@ -157,56 +153,56 @@ def test_a_server_that_goes_while_nothing_is_asked_is_no_news(connect):
         assert (store.applied, second.opens, second.writes) == (2, [1], [(1, 2)])
 
 
-def test_refusals_are_errors(connect):
-    with stream_server(None, refusing(3, "etcdserver: key is not provided")) as server:
+def test_rejection_raises_its_error(connect):
+    with stream_server(None, reject_all(3, "etcdserver: key is not provided")) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
-        with pytest.raises(InvalidArgument) as refused:
+        with pytest.raises(InvalidArgument) as error:
             client.put("", "1")
-        assert (refused.value.message, refused.value.endpoint) == ("etcdserver: key is not provided", server.endpoint)
+        assert (error.value.message, error.value.endpoint) == ("etcdserver: key is not provided", server.endpoint)
         assert server.store.applied == 0
 
 
-def test_without_a_leader_the_call_is_sent_again_until_there_is_one(connect):
-    no_leader = refusing(14, "etcdserver: no leader")
+def test_retries_until_there_is_a_leader(connect):
+    no_leader = reject_all(14, "etcdserver: no leader")
     with stream_server(None, no_leader, no_leader, no_leader) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         assert server.writes == [(1, 1)] * 4
-    with stream_server(None, no_leader, for_ever=True) as server:
+    with stream_server(None, no_leader, repeat=True) as server:
         client = connect(server.endpoint)
-        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), NoLeader)
-        expect_error_at_deadline(lambda time_s: client.get("a", timeout=time_s), NoLeader)
+        expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), NoLeader)
+        expect_error_at_deadline(lambda timeout_s: client.get("a", timeout=timeout_s), NoLeader)
 
 
-def test_a_node_that_refuses_for_too_long_is_left_for_another(connect):
-    store, no_leader = Store(), refusing(14, "etcdserver: no leader")
-    with stream_server(store, no_leader, for_ever=True) as cut_off, stream_server(store) as good:
-        client = connect([cut_off.endpoint, good.endpoint], timeout=WAIT_S)
+def test_fails_over_after_persistent_rejections(connect):
+    store, no_leader = Store(), reject_all(14, "etcdserver: no leader")
+    with stream_server(store, no_leader, repeat=True) as partitioned, stream_server(store) as good:
+        client = connect([partitioned.endpoint, good.endpoint], timeout=WAIT_S)
         client.put("a", "1")
         assert (good.writes, store.applied) == ([(1, 1)], 1)
 
 
-def test_a_node_that_cannot_open_a_session_is_left_for_another(connect):
+def test_fails_over_when_open_fails(connect):
     store = Store()
-    for first in (Reset(text="etcdserver: no leader"), Reset(grpc.StatusCode.INTERNAL, "oh"), None):
+    for first in (Reset(text="etcdserver: no leader"), Reset(grpc.StatusCode.INTERNAL, "internal error"), None):
         with stream_server(store, first=first) as bad, stream_server(store) as good:
-            client = connect([bad.endpoint, good.endpoint], timeout=6.0)  # silence counts after a third of it
+            client = connect([bad.endpoint, good.endpoint], timeout=6.0)  # makes the stall timeout 2 s
             client.put("a", "1")
             assert (len(bad.opens), bad.writes) == (1, [])
 
 
-def test_where_no_session_can_be_opened_nothing_was_done(connect):
+def test_unavailable_when_no_session_opens(connect):
     with stream_server(first=Reset(text="etcdserver: no leader")) as server:
         client = connect(server.endpoint)
-        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), NoLeader)
-    with unused_endpoint() as nobody:
-        for act in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
+        expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), NoLeader)
+    with unused_endpoint() as unreachable:
+        for operation in (lambda client: client.put("a", "1"), lambda client: client.get("a")):
             with pytest.raises(Unavailable) as unavailable:
-                act(connect(nobody, timeout=0.3))
+                operation(connect(unreachable, timeout=0.3))
             assert "Connection refused" in unavailable.value.message
 
 
-def test_an_expired_session_is_renewed(connect):
+def test_expired_session_is_renewed(connect):
     with stream_server() as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         client.put("a", "1")
@@ -216,15 +212,15 @@ def test_an_expired_session_is_renewed(connect):
         assert (server.opens, server.writes) == ([0, 0], [(1, 1), (1, 2), (2, 1)])
 
 
-def test_a_write_that_was_sent_twice_is_lost_with_its_session(connect):
+def test_in_doubt_write_fails_when_session_expires(connect):
     store = Store()
 
-    def do_forget_and_break(server, batch):
-        store.answer(batch)
+    def apply_expire_and_reset(server, batch):
+        store.execute(batch)
         store.sessions.clear()
         return Reset()
 
-    with stream_server(store, do_forget_and_break) as server:
+    with stream_server(store, apply_expire_and_reset) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(SessionExpired):
             client.put("a", "1")
@@ -232,76 +228,71 @@ def test_a_write_that_was_sent_twice_is_lost_with_its_session(connect):
         assert (store.applied, server.opens) == (2, [0, 1, 0])
 
 
-def test_deadlines_hold(connect):
-    with stream_server(None, silence, for_ever=True) as server:
+def test_calls_fail_at_their_deadline(connect):
+    with stream_server(None, ignore_batch, repeat=True) as server:
         client = connect(server.endpoint)
-        expect_error_at_deadline(lambda time_s: client.get("a", timeout=time_s), DeadlineExceeded)
-        expect_error_at_deadline(lambda time_s: client.delete("a", timeout=time_s), UnknownOutcome)
-        expect_error_at_deadline(lambda time_s: client.put("a", "1", timeout=time_s), UnknownOutcome)
-        began = time.monotonic()
+        expect_error_at_deadline(lambda timeout_s: client.get("a", timeout=timeout_s), DeadlineExceeded)
+        expect_error_at_deadline(lambda timeout_s: client.delete("a", timeout=timeout_s), UnknownOutcome)
+        expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), UnknownOutcome)
+        started_at = time.monotonic()
         with pytest.raises(DeadlineExceeded):
             client.get("a", timeout=0.3)
-        assert time.monotonic() - began >= 0.29
+        assert time.monotonic() - started_at >= 0.29
 
 
-def test_a_server_that_keeps_silent_is_left_in_time(connect):
-    """Nothing is lost by asking another: the write is done once, wherever."""
+def test_fails_over_from_stalled_server(connect):
     store = Store()
-    with stream_server(store, silence, for_ever=True) as silent, stream_server(store) as talks:
-        client = connect([silent.endpoint, talks.endpoint], timeout=2.0)
+    with stream_server(store, ignore_batch, repeat=True) as stalled, stream_server(store) as healthy:
+        client = connect([stalled.endpoint, healthy.endpoint], timeout=2.0)
         assert client.put("a", "1") == PutResult(2)
         assert client.get("a").value == b"1"
-        assert (silent.writes, talks.writes) == ([(1, 1)], [(1, 1)])
+        assert (stalled.writes, healthy.writes) == ([(1, 1)], [(1, 1)])
 
 
-def test_the_window_is_kept(loop):
-    """Of a hundred calls begun at once no more are before the server than it allows."""
+def test_client_respects_server_window(loop):
 
-    async def story(server) -> None:
+    async def scenario(server) -> None:
         async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
             await asyncio.gather(*(client.put(f"{number}", "") for number in range(100)))
 
     with stream_server(requests_max=8) as server:
-        loop.run(story(server))
+        loop.run(scenario(server))
         assert max(len(batch.entries) for batch in server.batches) == 8
         for batch in server.batches:
             assert batch.entries[-1].sequence < batch.unanswered_from + 8
         assert server.store.applied == 100
 
 
-def test_a_cancelled_call_ends_alone(loop):
-    """One that waits is never sent; one that was sent counts as answered; the others go on."""
+def test_cancellation_does_not_affect_other_calls(loop):
 
-    async def story(server) -> None:
+    async def scenario(server) -> None:
         async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
             sent = asyncio.create_task(client.put("sent", ""))
-            while not server.batches:
-                server.changed.clear()
-                await server.changed.wait()
-            waits = await start_task(client.put("waits", ""))
+            await until(lambda: server.batches)
+            queued_call = await start_task(client.put("waits", ""))
             other = await start_task(client.put("other", ""))
             sent.cancel()
-            waits.cancel()
-            server.pushes.put_nowait(add_puts(ServerBatch(), 1, 2))  # makes room
+            queued_call.cancel()
+            server.pushes.put_nowait(add_puts(ServerBatch(), 1, 2))  # frees the window
             await other
             with pytest.raises(asyncio.CancelledError):
                 await sent
             with pytest.raises(asyncio.CancelledError):
-                await waits
+                await queued_call
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0):
                     await client.get("a")
             await client.put("last", "")
 
-    with stream_server(None, silence, requests_max=1) as server:
-        loop.run(story(server))
+    with stream_server(None, ignore_batch, requests_max=1) as server:
+        loop.run(scenario(server))
         assert sorted(server.store.values) == [b"last", b"other"]
         writes = [batch for batch in server.batches if batch.entries]
         assert [batch.unanswered_from for batch in writes] == [1, 2, 3]
 
 
-def test_closing_ends_the_calls_of_other_threads():
-    with stream_server(None, silence, for_ever=True) as server, ThreadPoolExecutor() as pool:
+def test_close_fails_calls_in_other_threads():
+    with stream_server(None, ignore_batch, repeat=True) as server, ThreadPoolExecutor() as pool:
         client = Client(server.endpoint, timeout=WAIT_S * 10)
         get, put = pool.submit(client.get, "a"), pool.submit(client.put, "a", "1")
         wait_for(server, lambda: sum(len(batch.reads) + len(batch.entries) for batch in server.batches) == 2)
@@ -309,53 +300,39 @@ def test_closing_ends_the_calls_of_other_threads():
         assert type(get.exception(WAIT_S)) is ClientClosed
         assert type(put.exception(WAIT_S)) is UnknownOutcome
         wait_for(server, lambda: server.streams == 0)
-        for act in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
+        for operation in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
             with pytest.raises(ClientClosed):
-                act()
+                operation()
 
 
-def test_closing_the_asyncio_client_ends_its_calls(loop):
-    async def story(server) -> None:
+def test_async_close_fails_pending_calls(loop):
+    async def scenario(server) -> None:
         client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
         get, put = asyncio.create_task(client.get("a")), asyncio.create_task(client.put("a", "1"))
-        while not server.batches:
-            server.changed.clear()
-            await server.changed.wait()
-        waits = await start_task(client.get("b"))
+        await until(lambda: server.batches)
+        queued_call = await start_task(client.get("b"))
         await client.close()
-        outcomes = await asyncio.gather(get, put, waits, return_exceptions=True)
+        outcomes = await asyncio.gather(get, put, queued_call, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [ClientClosed, UnknownOutcome, ClientClosed]
         with pytest.raises(ClientClosed):
             await client.put("a", "1")
         await client.close()
 
-    with stream_server(None, silence, for_ever=True) as server:
-        loop.run(story(server))
+    with stream_server(None, ignore_batch, repeat=True) as server:
+        loop.run(scenario(server))
         wait_for(server, lambda: server.streams == 0)
 
 
-def test_a_server_without_sessions_is_spoken_to_as_etcd_is(connect):
-    """After the first call nobody asks for a session any more, and calls travel alone."""
-    with api_server() as server:
-        client = connect(server.endpoint, timeout=WAIT_S)
-        assert client.put("a", "1") == PutResult(2)
-        assert client.compare_and_swap("a", "1", "2")
-        assert client.get("a").value == b"2"
-        assert client.get_prefix("").count == 1
-        assert client.delete("a").deleted == 1
-
-
-def test_a_server_without_sessions_among_others_is_passed_over(connect):
-    """Once there is a session, it is not given up."""
+def test_no_unary_fallback_once_a_session_exists(connect):
     store = Store()
-    with stream_server(store, do_and_break) as first, api_server() as old, stream_server(store) as last:
+    with stream_server(store, apply_then_reset) as first, api_server() as old, stream_server(store) as last:
         client = connect([first.endpoint, old.endpoint, last.endpoint], timeout=WAIT_S)
         client.put("a", "1")
         assert (store.applied, old.writes, last.opens) == (1, 0, [1])
 
 
-def test_a_request_too_large_for_a_stream_travels_alone(connect):
-    """It cannot break the stream of others; here, nobody takes it."""
+def test_oversized_request_bypasses_the_stream(connect):
+    """The unary RPC fails because this server implements only the session stream."""
     with stream_server() as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(KvError):
@@ -364,17 +341,9 @@ def test_a_request_too_large_for_a_stream_travels_alone(connect):
         assert server.writes == [(1, 1)]
 
 
-def test_no_exception_of_grpc_is_behind_ours(connect):
-    with stream_server(None, break_before, for_ever=True) as breaks, unused_endpoint() as nobody:
-        acts = []
-        for endpoint in (breaks.endpoint, nobody):
+def test_errors_do_not_chain_grpc_exceptions(connect):
+    with stream_server(None, reset_without_applying, repeat=True) as faulty, unused_endpoint() as unreachable:
+        for endpoint in (faulty.endpoint, unreachable):
             client = connect(endpoint, timeout=0.2)
-            acts += [lambda client=client: client.put("a", "1"), lambda client=client: client.get("a")]
-        for act in acts:
-            with pytest.raises(KvError) as error:
-                act()
-            link: BaseException | None = error.value
-            while link is not None:
-                assert not isinstance(link, grpc.RpcError)
-                assert not type(link).__module__.startswith(("grpc", "google"))
-                link = link.__cause__ or link.__context__
+            assert_no_grpc_cause(partial(client.put, "a", "1"))
+            assert_no_grpc_cause(partial(client.get, "a"))

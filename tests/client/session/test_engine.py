@@ -1,10 +1,9 @@
-"""The engine's calls from their beginning to their end, one story each. ``Driven`` is the stream, the clock and whoever
-waits."""
+"""The lifecycle of a call in `SessionEngine`: batching, responses, deadlines, cancellation and shutdown."""
 
 import pytest
 from kvclient import errors
 from kvclient._retry import CLOSED_DURING_CALL, Failure
-from kvclient._session import engine as rules
+from kvclient._session import engine
 from kvclient.errors import Code
 from kvclient.results import DeleteResult, KeyValue, PutResult
 from kvproto.session_pb2 import ServerBatch
@@ -13,11 +12,11 @@ from tests.client.session.calls import LOST, delete, get, put, txn, unavailable
 from tests.client.session.runs import add_puts
 
 
-def test_everything_that_waits_goes_out_in_one_batch(driven):
-    driven.submit(put("a", "1"), get("a"), delete("b"), txn("c"), put("d", "2"))
-    assert driven.take() is None, "nothing is sent before a session is opened"
-    assert driven.open(7) == 0, "a new session is asked for"
-    batch = driven.take()
+def test_queued_calls_share_one_batch(driver):
+    driver.submit(put("a", "1"), get("a"), delete("b"), txn("c"), put("d", "2"))
+    assert driver.take() is None, "nothing is sent before a session is opened"
+    assert driver.open(7) == 0, "the engine requests a new session"
+    batch = driver.take()
     assert [(e.session, e.sequence, e.WhichOneof("command")) for e in batch.entries] == [
         (7, 1, "put"),
         (7, 2, "delete_range"),
@@ -27,145 +26,133 @@ def test_everything_that_waits_goes_out_in_one_batch(driven):
     assert [(r.number, r.range.key) for r in batch.reads] == [(1, b"a")]
     assert (batch.entries[3].put.key, batch.entries[3].put.value) == (b"d", b"2")
     assert (batch.unanswered_from, batch.HasField("open")) == (1, False)
-    assert driven.take() is None
+    assert driver.take() is None
 
 
-def test_answers_come_in_any_order(driven):
-    calls = first, second, removed, found = put(), put(), delete(), get()
-    driven.submit(*calls)
-    driven.open()
-    driven.take()
-    driven.answer_puts(_2=11)
+def test_responses_may_arrive_out_of_order(driver):
+    calls = first, second, deletion, read = put(), put(), delete(), get()
+    driver.start(*calls)
+    driver.ack_puts({2: 11})
     assert [call.future.all for call in calls] == [[], [PutResult(11)], [], []]
     batch = add_puts(ServerBatch(), 1, 10)
     batch.writes.add(sequence=3).delete_range.deleted = 1
     batch.reads.add(number=1).range.kvs.add(key=b"k", value=b"v", mod_revision=9)
-    driven.receive(batch)
-    assert (first.future.one, second.future.one) == (PutResult(10), PutResult(11))
-    assert removed.future.one == DeleteResult(deleted=1, revision=0)
-    assert found.future.one == KeyValue(b"k", b"v", 0, 9, 0, 0)
-    driven.receive(batch)
-    driven.wait(200)
-    assert all(len(call.future.all) == 1 for call in calls), "each call is answered once"
+    driver.receive(batch)
+    assert (first.future.only, second.future.only) == (PutResult(10), PutResult(11))
+    assert deletion.future.only == DeleteResult(deleted=1, revision=0)
+    assert read.future.only == KeyValue(b"k", b"v", 0, 9, 0, 0)
+    driver.receive(batch)
+    driver.wait(200)
+    assert all(len(call.future.all) == 1 for call in calls), "each call completes once"
 
 
-def test_a_write_that_was_never_sent_was_certainly_not_done(driven):
+def test_unsent_calls_time_out_as_unavailable(driver):
     write, read = put(deadline=3), get(deadline=3)
-    driven.submit(write, read)
-    driven.lose(LOST)
-    driven.wait(4)
-    assert type(write.future.one) is errors.Unavailable
-    assert type(read.future.one) is errors.Unavailable
-    assert (write.future.one.message, write.future.one.endpoint) == (LOST.message, LOST.endpoint)
-    driven.open()
-    assert driven.take() is None
+    driver.submit(write, read)
+    driver.lose_stream(LOST)
+    driver.wait(4)
+    assert type(write.future.only) is errors.Unavailable
+    assert type(read.future.only) is errors.Unavailable
+    assert (write.future.only.message, write.future.only.endpoint) == (LOST.message, LOST.endpoint)
+    driver.open()
+    assert driver.take() is None
 
 
-def test_without_a_leader_a_session_cannot_be_opened(driven):
+def test_timeout_reports_why_open_failed(driver):
     write = put(deadline=3)
-    driven.submit(write)
-    driven.lose(Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1"))
-    driven.wait(4)
-    assert type(write.future.one) is errors.NoLeader
+    driver.submit(write)
+    driver.lose_stream(Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1"))
+    driver.wait(4)
+    assert type(write.future.only) is errors.NoLeader
 
 
-def test_a_write_that_was_sent_is_of_unknown_outcome_at_its_deadline(driven):
+def test_in_flight_write_times_out_with_unknown_outcome(driver):
     write, read = put(deadline=3), get(deadline=3)
-    driven.submit(write, read)
-    driven.open()
-    driven.take()
-    assert driven.engine.next_deadline() <= driven.now + 3
-    driven.wait(3)
-    assert type(write.future.one) is errors.UnknownOutcome
-    assert type(read.future.one) is errors.DeadlineExceeded
-    driven.submit(put())
-    assert driven.take().unanswered_from == 2, "nobody wants the answer any more"
+    driver.start(write, read)
+    assert driver.engine.next_deadline() <= driver.now + 3
+    driver.wait(3)
+    assert type(write.future.only) is errors.UnknownOutcome
+    assert type(read.future.only) is errors.DeadlineExceeded
+    driver.submit(put())
+    assert driver.take().unanswered_from == 2, "the server may discard the first response"
 
 
-def test_so_is_one_that_was_on_a_lost_stream(driven):
+def test_in_doubt_write_times_out_with_unknown_outcome(driver):
     write = put(deadline=3)
-    driven.submit(write)
-    driven.open()
-    driven.take()
-    driven.lose()
-    driven.wait(3)
-    assert type(write.future.one) is errors.UnknownOutcome
-    driven.open()
-    assert driven.take() is None, "and it is not sent again"
+    driver.start(write)
+    driver.lose_stream()
+    driver.wait(3)
+    assert type(write.future.only) is errors.UnknownOutcome
+    driver.open()
+    assert driver.take() is None, "a failed write is not retried"
 
 
-def test_a_cancelled_call_that_waits_is_not_sent(driven):
+def test_cancelled_queued_call_is_not_sent(driver):
     first, second = put(), put()
-    driven.submit(first, second)
-    driven.engine.abandon(first)
-    assert driven.engine.needs_stream
-    driven.engine.abandon(second)
-    assert not driven.engine.needs_stream
-    driven.open()
-    assert driven.take() is None
-    driven.wait(200)
+    driver.submit(first, second)
+    driver.engine.abandon(first)
+    assert driver.engine.needs_stream
+    driver.engine.abandon(second)
+    assert not driver.engine.needs_stream
+    driver.open()
+    assert driver.take() is None
+    driver.wait(200)
     assert first.future.all == []
 
 
-@pytest.mark.parametrize("where", ["on the stream", "on a lost stream", "refused"])
-def test_a_cancelled_call_that_was_sent_counts_as_answered(driven, where):
+@pytest.mark.parametrize("where", ["on the stream", "on a lost stream", "rejected"])
+def test_cancelled_write_counts_as_acknowledged(driver, where):
     call = put()
-    driven.submit(call)
-    driven.open()
-    driven.take()
+    driver.start(call)
     if where == "on a lost stream":
-        driven.lose()
-        driven.open()
-    elif where == "refused":
-        driven.refuse(1, unavailable())
-    driven.engine.abandon(call)
-    driven.submit(put())
-    driven.wait(0.3)
-    batch = driven.take()
+        driver.lose_stream()
+        driver.open()
+    elif where == "rejected":
+        driver.reject(1, unavailable())
+    driver.engine.abandon(call)
+    driver.submit(put())
+    driver.wait(0.3)
+    batch = driver.take()
     assert ([e.sequence for e in batch.entries], batch.unanswered_from) == ([2], 2)
-    driven.answer_puts(_1=4, _2=5)
+    driver.ack_puts({1: 4, 2: 5})
     assert call.future.all == []
 
 
-def test_an_answer_to_something_else_leaves_the_fate_unknown(driven):
-    write, read, removed = put(), get(), delete()
-    driven.submit(write, read, removed)
-    driven.open()
-    driven.take()
+def test_mismatched_response_type_fails_the_call(driver):
+    write, read, deletion = put(), get(), delete()
+    driver.start(write, read, deletion)
     batch = add_puts(ServerBatch(), 2, 4)
     batch.writes.add(sequence=1).txn.succeeded = True
     batch.reads.add(number=1).txn.succeeded = True
-    driven.receive(batch)
-    assert [type(call.future.one) for call in (write, read, removed)] == [
+    driver.receive(batch)
+    assert [type(call.future.only) for call in (write, read, deletion)] == [
         errors.UnknownOutcome,
         errors.ServerFailed,
         errors.UnknownOutcome,
     ]
 
 
-def test_the_end_is_honest(driven):
-    sent, read, doubted, waits = put(), get(), put(), put()
-    driven.submit(doubted)
-    driven.open()
-    driven.take()
-    driven.lose()
-    driven.open()
-    driven.submit(sent, read)
-    driven.take()
-    driven.submit(waits)
-    driven.engine.end(Failure(Code.CANCELLED, CLOSED_DURING_CALL, "a:1"))
-    driven.settle()
-    assert [type(call.future.one) for call in (doubted, sent, read, waits)] == [
+def test_shutdown_reports_unknown_outcome_only_for_sent_writes(driver):
+    sent, read, in_doubt, queued_call = put(), get(), put(), put()
+    driver.start(in_doubt)
+    driver.lose_stream()
+    driver.open()
+    driver.submit(sent, read)
+    driver.take()
+    driver.submit(queued_call)
+    driver.engine.fail_all(Failure(Code.CANCELLED, CLOSED_DURING_CALL, "a:1"))
+    driver.deliver()
+    assert [type(call.future.only) for call in (in_doubt, sent, read, queued_call)] == [
         errors.UnknownOutcome,
         errors.UnknownOutcome,
         errors.ClientClosed,
         errors.ClientClosed,
     ]
-    driven.wait(200)
+    driver.wait(200)
 
 
 @pytest.mark.slow
-def test_no_more_calls_may_wait_than_have_room(driven):
-    driven.submit(*(put() for _ in range(rules.QUEUED_CALLS_MAX)))
+def test_queue_is_bounded(driver):
+    driver.submit(*(put() for _ in range(engine.QUEUED_CALLS_MAX)))
     with pytest.raises(errors.ResourceExhausted):
-        driven.submit(put())
+        driver.submit(put())

@@ -1,29 +1,20 @@
 """Both clients go to the leader, whose sessions answer soonest, and stay where they are where that leads nowhere."""
 
-import pytest
 from kvproto.session_pb2 import ServerBatch
 
 from tests.client.servers import WAIT_S, unused_endpoint
 from tests.client.session.stream_servers import Store, stream_server, wait_for
 
-pytestmark = pytest.mark.usefixtures("patience")
-
 
 def leader_at(endpoint: str) -> ServerBatch:
-    batch = ServerBatch()
-    batch.leader.node_id = 2
-    batch.leader.client_urls.append(f"http://{endpoint}")
-    return batch
+    return ServerBatch(leader={"node_id": 2, "client_urls": [f"http://{endpoint}"]})
 
 
 def leader_here() -> ServerBatch:
-    batch = ServerBatch()
-    batch.leader.node_id = 2
-    batch.leader.is_this_node = True
-    return batch
+    return ServerBatch(leader={"node_id": 2, "is_this_node": True})
 
 
-def test_the_client_goes_to_the_leader(connect):
+def test_client_switches_to_the_leader(connect):
     store, here = Store(), leader_here()
     with (
         stream_server(store, first=here) as leader,
@@ -34,33 +25,32 @@ def test_the_client_goes_to_the_leader(connect):
         wait_for(leader, lambda: leader.streams == 1)
         wait_for(follower, lambda: follower.streams == 0)
         client.put("a", "2")
-        assert leader.opens == [1], "with its session"
+        assert leader.opens == [1], "the session is resumed"
         assert leader.writes[-1] == (1, 2)
         assert store.applied == 2
 
 
-def test_the_client_follows_a_leader_that_changes(connect):
+def test_client_follows_leader_change(connect):
     store = Store()
-    with stream_server(store, first=leader_here()) as one, stream_server(store, first=leader_here()) as other:
-        client = connect(one.endpoint, timeout=WAIT_S)
+    with stream_server(store, first=leader_here()) as first, stream_server(store, first=leader_here()) as other:
+        client = connect(first.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        one.push(leader_at(other.endpoint))
-        wait_for(one, lambda: one.streams == 0)
+        first.push(leader_at(other.endpoint))
+        wait_for(first, lambda: first.streams == 0)
         client.put("a", "2")
-        assert (one.writes, other.writes) == ([(1, 1)], [(1, 2)])
+        assert (first.writes, other.writes) == ([(1, 1)], [(1, 2)])
 
 
-def test_a_leader_that_cannot_be_reached_is_left_alone(connect):
-    """The client stays where it is served, and does not try again with every hint."""
-    with unused_endpoint() as nobody, stream_server(first=leader_at(nobody)) as follower:
+def test_client_stays_when_leader_is_unreachable(connect):
+    with unused_endpoint() as unreachable, stream_server(first=leader_at(unreachable)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         for _ in range(5):
             client.put("a", "1")
-            follower.push(leader_at(nobody))
+            follower.push(leader_at(unreachable))
         assert (follower.opens, follower.store.applied) == ([0], 5)
 
 
-def test_an_address_that_leads_to_somebody_else_is_left_alone(connect):
+def test_wrong_leader_hint_is_tried_once(connect):
     store = Store()
     with stream_server(store) as other, stream_server(store, first=leader_at(other.endpoint)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)

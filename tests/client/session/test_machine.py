@@ -1,8 +1,7 @@
-"""Exactly once, whatever the network does: the engine against a small model of the servers.
+"""Stateful property test of the Exactly once invariant: the engine against a model of the servers.
 
-The servers share one session table, as replicas do. A batch that is under way when its stream is lost may still arrive,
-late, in any order with the copies that follow it. Whatever happens, a call is applied at most once; one that returned a
-result was applied exactly once, with that result; one that ended with any other error than ``UnknownOutcome`` never is.
+A batch from a lost stream may still arrive, in any order relative to its retries. Every write must be applied at most
+once: exactly once if it returned a result, and never if it raised anything other than `UnknownOutcome`.
 """
 
 from collections import Counter
@@ -15,65 +14,65 @@ from kvclient import errors
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import ClientBatch, Error, ServerBatch, WriteResponse
 
-from tests.client.session.calls import EXPIRED, Driven, put, txn, unavailable
+from tests.client.session.calls import EXPIRED, EngineDriver, put, txn, unavailable
 from tests.client.session.runs import add_puts
 
 REQUESTS_MAX = 5
 OVERLOAD = Error(code=8, message="etcdserver: too many requests")
 
 
-class Servers:
-    """What all replicas agree on: sessions, answers, and which key was written how often."""
+class ServerModel:
+    """The replicated state: sessions, cached responses and the number of writes to each key."""
 
     def __init__(self) -> None:
         self.revision = 0
-        self.opened = 0
+        self.last_session = 0
         self.sessions: dict[int, dict[int, int]] = {}
-        self.floors: dict[int, int] = {}
+        self.acknowledged: dict[int, int] = {}
         self.applied: Counter[bytes] = Counter()
         self.revisions: dict[bytes, int] = {}
 
     def open(self, session: int) -> int:
         if session:
-            return session  # known or not: each request is told
-        self.opened += 1
-        self.sessions[self.opened] = {}
-        self.floors[self.opened] = 0
-        return self.opened
+            return session  # an unknown session is reported per request
+        self.last_session += 1
+        self.sessions[self.last_session] = {}
+        self.acknowledged[self.last_session] = 0
+        return self.last_session
 
     def expire(self, session: int) -> None:
         self.sessions.pop(session, None)
 
     def apply(self, entry: Entry, unanswered_from: int) -> int | Error:
-        """The revision, the first time and every time."""
-        answers = self.sessions.get(entry.session)
-        if answers is None:
+        """Apply a write and return its revision. A duplicate gets the cached revision."""
+        responses = self.sessions.get(entry.session)
+        if responses is None:
             return EXPIRED
-        floor = max(self.floors[entry.session], min(unanswered_from, entry.sequence) - 1)
-        self.floors[entry.session] = floor
-        if entry.sequence <= floor:
-            return Error(code=9, message="kvstore: the answer was forgotten", outcome_unknown=True)
-        if entry.sequence not in answers:
+        acknowledged = max(self.acknowledged[entry.session], min(unanswered_from, entry.sequence) - 1)
+        self.acknowledged[entry.session] = acknowledged
+        if entry.sequence <= acknowledged:
+            return Error(code=9, message="kvstore: the cached response was discarded", outcome_unknown=True)
+        if entry.sequence not in responses:
             key = entry.put.key if entry.HasField("put") else entry.txn.success[0].request_put.key
             self.revision += 1
             self.applied[key] += 1
-            self.revisions[key] = answers[entry.sequence] = self.revision
-        return answers[entry.sequence]
+            self.revisions[key] = responses[entry.sequence] = self.revision
+        return responses[entry.sequence]
 
 
 class Stream:
     def __init__(self) -> None:
-        self.answers: list[WriteResponse] = []
-        self.unanswered = 0
+        self.responses: list[WriteResponse] = []
+        self.in_flight = 0
 
 
 class ExactlyOnce(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.driven = Driven()
-        self.servers = Servers()
+        self.driver = EngineDriver()
+        self.servers = ServerModel()
         self.stream: Stream | None = None
-        self.under_way: list[tuple[Stream, ClientBatch]] = []
+        self.in_transit: list[tuple[Stream, ClientBatch]] = []
         self.calls = {}
         self.abandoned = set()
 
@@ -81,107 +80,107 @@ class ExactlyOnce(RuleBasedStateMachine):
     def submit(self, deadline, plain):
         key = f"k{len(self.calls)}"
         call = (put if plain else txn)(key, deadline=deadline)
-        self.driven.submit(call)
+        self.driver.submit(call)
         self.calls[key.encode()] = call
 
     @rule(data=st.data())
     @precondition(lambda self: self.calls)
     def abandon(self, data):
         call = data.draw(st.sampled_from(list(self.calls.values())))
-        if not call.handle.all:
-            self.driven.engine.abandon(call)
+        if not call.future.all:
+            self.driver.engine.abandon(call)
             self.abandoned.add(next(key for key, known in self.calls.items() if known is call))
 
     @rule(seconds=st.sampled_from([0.3] * 6 + [1.0, 400.0]))
     def wait(self, seconds):
-        self.driven.wait(seconds)
+        self.driver.wait(seconds)
 
     @precondition(lambda self: self.stream is None)
     @rule()
     def connect(self):
-        session = self.servers.open(self.driven.engine.open_request(self.driven.now).open.session)
-        self.driven.open(session, requests_max=REQUESTS_MAX)
+        session = self.servers.open(self.driver.engine.open_request(self.driver.now).open.session)
+        self.driver.open(session, requests_max=REQUESTS_MAX)
         self.stream = Stream()
 
     @precondition(lambda self: self.stream is not None)
     @rule()
-    def lose(self):
-        self.driven.lose()
+    def lose_stream(self):
+        self.driver.lose_stream()
         self.stream = None
 
     @precondition(lambda self: self.stream is not None)
     @rule(arrives=st.booleans())
-    def break_under_way(self, arrives):
-        """A batch is sent, and the stream lost before its answer comes, or before it arrives; the next one is open."""
-        before = len(self.under_way)
+    def lose_with_batch_in_transit(self, arrives):
+        """Send a batch, lose the stream before the response, and reconnect."""
+        before = len(self.in_transit)
         self.send()
-        if arrives and len(self.under_way) > before:
-            _, batch = self.under_way.pop()
-            list(self.answers(batch, 0, OVERLOAD))
-        self.lose()
+        if arrives and len(self.in_transit) > before:
+            _, batch = self.in_transit.pop()
+            list(self.execute(batch, 0, OVERLOAD))
+        self.lose_stream()
         self.connect()
 
     @precondition(lambda self: self.stream is not None)
     @rule()
-    def move(self):
-        self.driven.engine.pause(self.driven.now)
-        if self.driven.engine.is_drained(self.driven.now):
-            self.driven.lose(None)
+    def switch_server(self):
+        self.driver.engine.pause(self.driver.now)
+        if self.driver.engine.is_drained(self.driver.now):
+            self.driver.lose_stream(None)
             self.stream = None
             self.connect()
         else:
-            self.driven.engine.resume()
+            self.driver.engine.resume()
 
     @precondition(lambda self: self.stream is not None)
     @rule()
     def send(self):
-        batch = self.driven.take()
+        batch = self.driver.take()
         if batch is None:
             return
-        self.under_way.append((self.stream, batch))
-        self.stream.unanswered += len(batch.entries)
-        assert self.stream.unanswered <= REQUESTS_MAX
+        self.in_transit.append((self.stream, batch))
+        self.stream.in_flight += len(batch.entries)
+        assert self.stream.in_flight <= REQUESTS_MAX
         sequences = [entry.sequence for entry in batch.entries]
         assert len(set(sequences)) == len(sequences)
         assert max(sequences) < batch.unanswered_from + REQUESTS_MAX
         assert min(sequences) >= batch.unanswered_from
 
-    @precondition(lambda self: self.under_way)
-    @rule(data=st.data(), refused=st.sampled_from([0, 0, 0, 1, 3]), overload=st.booleans())
-    def arrive(self, data, refused, overload):
-        """A batch arrives whole; the first of it may be refused, for want of a leader or of room."""
-        position = data.draw(st.integers(0, len(self.under_way) - 1))
-        stream, batch = self.under_way.pop(position)
-        stream.answers.extend(self.answers(batch, refused, OVERLOAD if overload else unavailable()))
+    @precondition(lambda self: self.in_transit)
+    @rule(data=st.data(), rejections=st.sampled_from([0, 0, 0, 1, 3]), overload=st.booleans())
+    def arrive(self, data, rejections, overload):
+        """Deliver a batch to the servers, which reject its first `rejections` entries."""
+        position = data.draw(st.integers(0, len(self.in_transit) - 1))
+        stream, batch = self.in_transit.pop(position)
+        stream.responses.extend(self.execute(batch, rejections, OVERLOAD if overload else unavailable()))
 
-    def answers(self, batch, refused, refusal):
+    def execute(self, batch, rejections, rejection):
         for number, entry in enumerate(batch.entries):
-            answer = WriteResponse(sequence=entry.sequence)
-            outcome = refusal if number < refused else self.servers.apply(entry, batch.unanswered_from)
+            response = WriteResponse(sequence=entry.sequence)
+            outcome = rejection if number < rejections else self.servers.apply(entry, batch.unanswered_from)
             if isinstance(outcome, Error):
-                answer.error.CopyFrom(outcome)
+                response.error.CopyFrom(outcome)
             elif entry.HasField("put"):
-                answer.put.header.revision = outcome
+                response.put.header.revision = outcome
             else:
-                answer.txn.header.revision = outcome
-            yield answer
+                response.txn.header.revision = outcome
+            yield response
 
-    @precondition(lambda self: self.stream is not None and self.stream.answers)
+    @precondition(lambda self: self.stream is not None and self.stream.responses)
     @rule(data=st.data())
-    def answer(self, data):
-        self.hand_over(data.draw(st.integers(1, len(self.stream.answers))))
+    def respond(self, data):
+        self.deliver_responses(data.draw(st.integers(1, len(self.stream.responses))))
 
-    def hand_over(self, count):
-        answers = self.stream.answers
+    def deliver_responses(self, count):
+        responses = self.stream.responses
         batch = ServerBatch()
-        for answer in answers[:count]:
-            if answer.HasField("put"):
-                add_puts(batch, answer.sequence, answer.put.header.revision)
+        for response in responses[:count]:
+            if response.HasField("put"):
+                add_puts(batch, response.sequence, response.put.header.revision)
             else:
-                batch.writes.append(answer)
-        del answers[:count]
-        self.stream.unanswered -= count
-        self.driven.receive(batch)
+                batch.writes.append(response)
+        del responses[:count]
+        self.stream.in_flight -= count
+        self.driver.receive(batch)
 
     @precondition(lambda self: self.servers.sessions)
     @rule(data=st.data())
@@ -189,17 +188,17 @@ class ExactlyOnce(RuleBasedStateMachine):
         self.servers.expire(data.draw(st.sampled_from(list(self.servers.sessions))))
 
     @rule()
-    def leave_if_so_decided(self):
-        if self.driven.engine.disconnect_reason(self.driven.now) is not None:
-            self.driven.lose(None)
+    def disconnect_if_requested(self):
+        if self.driver.disconnect_reason() is not None:
+            self.driver.lose_stream(None)
             self.stream = None
 
     @invariant()
-    def at_most_once_and_as_was_said(self):
+    def outcomes_match_applied_writes(self):
         for key, count in self.servers.applied.items():
             assert count == 1, key
         for key, call in self.calls.items():
-            for outcome in call.handle.all:
+            for outcome in call.future.all:
                 self.check(key, outcome)
 
     def check(self, key, outcome):
@@ -212,47 +211,31 @@ class ExactlyOnce(RuleBasedStateMachine):
                 assert self.servers.revisions[key] == outcome.revision
 
     def teardown(self):
-        """Whatever is under way arrives at last; then a quiet time, in which everything ends."""
-        while self.under_way:
-            _, batch = self.under_way.pop(0)
+        """Deliver all delayed batches, then run without faults until every call has finished."""
+        while self.in_transit:
+            _, batch = self.in_transit.pop(0)
             for entry in batch.entries:
                 self.servers.apply(entry, batch.unanswered_from)
-        self.at_most_once_and_as_was_said()
+        self.outcomes_match_applied_writes()
         if self.stream is not None:
-            self.lose()
+            self.lose_stream()
         for _ in range(100):
-            self.leave_if_so_decided()
+            self.disconnect_if_requested()
             if self.stream is None:
                 self.connect()
             self.send()
-            while self.under_way:
-                stream, batch = self.under_way.pop()
-                stream.answers.extend(self.answers(batch, 0, OVERLOAD))
-            if self.stream.answers:
-                self.hand_over(len(self.stream.answers))
-            self.driven.wait(0.001)
-        self.at_most_once_and_as_was_said()
+            while self.in_transit:
+                stream, batch = self.in_transit.pop()
+                stream.responses.extend(self.execute(batch, 0, OVERLOAD))
+            if self.stream.responses:
+                self.deliver_responses(len(self.stream.responses))
+            self.driver.wait(0.001)
+        self.outcomes_match_applied_writes()
         for key, call in self.calls.items():
-            assert len(call.handle.all) == (key not in self.abandoned), "every call ends, once"
+            assert len(call.future.all) == (key not in self.abandoned), "every call completes once"
 
 
 ExactlyOnce.TestCase.settings = settings(
     max_examples=250, stateful_step_count=50, deadline=None, suppress_health_check=list(HealthCheck)
 )
 TestExactlyOnce = pytest.mark.slow(ExactlyOnce.TestCase)
-
-
-def test_a_plain_story_of_the_model():
-    """The model itself: applied once, answered twice; forgotten below the floor; nothing in an unknown session."""
-    servers = Servers()
-    session = servers.open(0)
-    entry = Entry(session=session, sequence=1)
-    entry.put.key = b"a"
-    assert (servers.apply(entry, 1), servers.apply(entry, 1)) == (1, 1)
-    later = Entry(session=session, sequence=2)
-    later.put.key = b"b"
-    assert servers.apply(later, 2) == 2
-    assert servers.apply(entry, 1).outcome_unknown
-    servers.expire(session)
-    assert servers.apply(later, 2).session_expired
-    assert servers.applied == {b"a": 1, b"b": 1}

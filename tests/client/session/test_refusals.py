@@ -1,4 +1,4 @@
-"""What a refusal says of a call, and how long a server that refuses is borne with."""
+"""How `SessionEngine` handles rejections: error mapping, retries with backoff, and failover."""
 
 import pytest
 from kvclient import errors
@@ -7,7 +7,7 @@ from kvclient._session.in_flight import FAILOVER_AFTER_S, WRITE_RETRY_MARGIN_S
 from kvclient.results import PutResult
 from kvproto.session_pb2 import Error, ServerBatch
 
-from tests.client.session.calls import EXPIRED, Driven, get, put, unavailable
+from tests.client.session.calls import EXPIRED, EngineDriver, get, put, unavailable
 
 
 @pytest.mark.parametrize(
@@ -18,182 +18,150 @@ from tests.client.session.calls import EXPIRED, Driven, get, put, unavailable
         (8, "etcdserver: too many requests", errors.ResourceExhausted),
         (8, "etcdserver: mvcc: database space exceeded", errors.ResourceExhausted),
         (11, "etcdserver: mvcc: required revision has been compacted", errors.Compacted),
-        (13, "oh", errors.Unavailable),
-        (99, "what", errors.Unavailable),
+        (13, "internal error", errors.Unavailable),
+        (99, "unknown code", errors.Unavailable),
     ],
 )
-def test_a_refusal_says_that_nothing_was_done(driven, code, text, kind):
+def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
     call = put()
-    driven.submit(call)
-    driven.open()
-    driven.take()
-    driven.refuse(1, Error(code=code, message=text))
-    assert type(call.future.one) is kind
-    assert call.future.one.text == text
-    driven.submit(put())
-    assert driven.take().unanswered_from == 2
+    driver.start(call)
+    driver.reject(1, Error(code=code, message=text))
+    assert type(call.future.only) is kind
+    assert call.future.only.message == text
+    driver.submit(put())
+    assert driver.take().unanswered_from == 2
 
 
-def test_a_refused_copy_says_nothing_of_another(driven):
-    """Unless no copy could have been taken."""
-    for code, kind in ((8, errors.UnknownOutcome), (3, errors.InvalidArgument)):
-        driven = Driven()
-        call = put()
-        driven.submit(call)
-        driven.open()
-        driven.take()
-        driven.lose()
-        driven.open()
-        driven.take()
-        driven.refuse(1, Error(code=code, message="etcdserver: no"))
-        assert type(call.future.one) is kind
-
-
-def test_too_expensive_is_final_even_for_a_resent_write(driven):
+@pytest.mark.parametrize(
+    ("code", "text", "kind"),
+    [
+        (8, "etcdserver: too many requests", errors.UnknownOutcome),
+        (3, "etcdserver: key is not provided", errors.InvalidArgument),
+        (8, "etcdserver: request is too expensive: the response would exceed", errors.ResourceExhausted),
+    ],
+)
+def test_rejected_retry_is_definite_only_if_it_covers_all_attempts(driver, code, text, kind):
     call = put()
-    driven.submit(call)
-    driven.open()
-    driven.take()
-    driven.lose()
-    driven.open()
-    driven.take()
-    driven.refuse(1, Error(code=8, message="etcdserver: request is too expensive: the response would exceed"))
-    assert type(call.future.one) is errors.ResourceExhausted
+    driver.start(call)
+    driver.lose_stream()
+    driver.open()
+    driver.take()
+    driver.reject(1, Error(code=code, message=text))
+    assert type(call.future.only) is kind
 
 
-def test_a_fate_that_the_server_does_not_know_is_unknown(driven):
+def test_server_reported_unknown_outcome(driver):
     call = put()
-    driven.submit(call)
-    driven.open()
-    driven.take()
-    driven.refuse(1, Error(code=9, message="kvstore: forgotten", outcome_unknown=True))
-    assert type(call.future.one) is errors.UnknownOutcome
+    driver.start(call)
+    driver.reject(1, Error(code=9, message="kvstore: response discarded", outcome_unknown=True))
+    assert type(call.future.only) is errors.UnknownOutcome
 
 
 @pytest.mark.parametrize("unknown", [False, True])
-def test_a_write_refused_for_now_is_sent_again_after_a_pause(driven, unknown):
-    """In the same session under the same number: if the first copy was applied after all, its answer comes."""
+def test_unavailable_write_is_retried_with_the_same_sequence(driver, unknown):
     call = put()
-    driven.submit(call)
-    driven.open()
-    driven.take()
-    driven.refuse(1, unavailable(unknown=unknown))
-    assert driven.take() is None
-    assert driven.now < driven.engine.next_deadline() <= driven.now + 0.02
-    driven.wait(0.02)
-    assert driven.sent() == [1]
-    driven.answer_puts(_1=5)
-    assert call.future.one == PutResult(5)
+    driver.start(call)
+    driver.reject(1, unavailable(unknown=unknown))
+    assert driver.take() is None
+    assert driver.now < driver.engine.next_deadline() <= driver.now + 0.02
+    driver.wait(0.02)
+    assert driver.take_sequences() == [1]
+    driver.ack_puts({1: 5})
+    assert call.future.only == PutResult(5)
 
 
 @pytest.mark.parametrize(("unknown", "kind"), [(False, errors.NoLeader), (True, errors.UnknownOutcome)])
-def test_refused_until_its_deadline(unknown, kind):
-    driven = Driven(alone=True)
+def test_write_rejected_until_its_deadline(unknown, kind):
+    driver = EngineDriver(single_endpoint=True)
     call = put(deadline=2)
-    driven.submit(call)
-    driven.open()
-    driven.take()
-    sendings = 1
+    driver.start(call)
+    attempts = 1
     while not call.future.all:
-        driven.refuse(1, unavailable(unknown=unknown))
-        driven.wait(0.25)
-        sendings += driven.take() is not None
-    assert sendings > 3
-    assert type(call.future.one) is kind
+        driver.reject(1, unavailable(unknown=unknown))
+        driver.wait(0.25)
+        attempts += driver.take() is not None
+    assert attempts > 3
+    assert type(call.future.only) is kind
 
 
-def test_a_refused_write_is_not_sent_again_at_its_very_deadline():
-    """The answer could hardly come in time, and a write that certainly was not done would end in doubt."""
-    driven = Driven(alone=True)
+def test_rejected_write_is_not_retried_near_its_deadline():
+    """A late response would turn a definite failure into an unknown outcome."""
+    driver = EngineDriver(single_endpoint=True)
     call = put(deadline=2)
-    driven.submit(call)
-    driven.open()
-    driven.take()
-    driven.wait(2 - WRITE_RETRY_MARGIN_S)
-    driven.refuse(1, unavailable())
-    driven.wait(WRITE_RETRY_MARGIN_S / 2)
-    assert driven.take() is None
-    driven.wait(WRITE_RETRY_MARGIN_S)
-    assert type(call.future.one) is errors.NoLeader
+    driver.start(call)
+    driver.wait(2 - WRITE_RETRY_MARGIN_S)
+    driver.reject(1, unavailable())
+    driver.wait(WRITE_RETRY_MARGIN_S / 2)
+    assert driver.take() is None
+    driver.wait(WRITE_RETRY_MARGIN_S)
+    assert type(call.future.only) is errors.NoLeader
 
 
-def test_nor_is_it_when_its_stream_is_lost_meanwhile(driven):
-    """No copy is under way, so that the loss puts nothing in doubt."""
+def test_no_late_retry_after_stream_loss(driver):
     call, later = put("a", deadline=2), put("b", deadline=3)
-    driven.submit(call, later)
-    driven.open()
-    driven.take()
-    driven.wait(2 - WRITE_RETRY_MARGIN_S)
-    driven.refuse(1, unavailable())
-    driven.refuse(2, unavailable())
-    driven.lose()
-    driven.wait(WRITE_RETRY_MARGIN_S / 2)
-    driven.open()
-    assert driven.sent() == [2]
-    driven.wait(WRITE_RETRY_MARGIN_S)
-    assert type(call.future.one) is errors.NoLeader
-    driven.answer_puts(_2=5)
-    assert later.future.one == PutResult(5)
+    driver.start(call, later)
+    driver.wait(2 - WRITE_RETRY_MARGIN_S)
+    driver.reject(1, unavailable())
+    driver.reject(2, unavailable())
+    driver.lose_stream()
+    driver.wait(WRITE_RETRY_MARGIN_S / 2)
+    driver.open()
+    assert driver.take_sequences() == [2]
+    driver.wait(WRITE_RETRY_MARGIN_S)
+    assert type(call.future.only) is errors.NoLeader
+    driver.ack_puts({2: 5})
+    assert later.future.only == PutResult(5)
 
 
-def test_nor_when_its_session_is_renewed_meanwhile(driven):
+def test_no_late_retry_after_session_renewal(driver):
     call, later = put("a", deadline=2), put("b", deadline=3)
-    driven.submit(call, later)
-    driven.open(7)
-    driven.take()
-    driven.wait(2 - WRITE_RETRY_MARGIN_S)
-    driven.refuse(1, EXPIRED)
-    driven.refuse(2, EXPIRED)
-    driven.lose(None)
-    driven.wait(WRITE_RETRY_MARGIN_S / 2)
-    driven.open(8)
-    assert [(e.session, e.put.key) for e in driven.take().entries] == [(8, b"b")]
-    driven.wait(WRITE_RETRY_MARGIN_S)
-    assert type(call.future.one) is errors.Unavailable
+    driver.start(call, later)
+    driver.wait(2 - WRITE_RETRY_MARGIN_S)
+    driver.reject(1, EXPIRED)
+    driver.reject(2, EXPIRED)
+    driver.lose_stream(None)
+    driver.wait(WRITE_RETRY_MARGIN_S / 2)
+    driver.open(8)
+    assert [(e.session, e.put.key) for e in driver.take().entries] == [(8, b"b")]
+    driver.wait(WRITE_RETRY_MARGIN_S)
+    assert type(call.future.only) is errors.Unavailable
 
 
-def test_a_doubted_write_is_sent_again_until_its_deadline(driven):
-    """There is no certainty to lose, and the answer to another copy may come in time."""
-    on_lost_stream, refused = put(deadline=2), put(deadline=2)
-    driven.submit(on_lost_stream, refused)
-    driven.open()
-    driven.take()
-    driven.wait(2 - WRITE_RETRY_MARGIN_S)
-    driven.refuse(2, unavailable(unknown=True))
-    driven.lose()
-    driven.wait(WRITE_RETRY_MARGIN_S / 2)
-    driven.open()
-    assert driven.sent() == [1, 2]
-    driven.answer_puts(_1=5, _2=6)
-    assert (on_lost_stream.future.one, refused.future.one) == (PutResult(5), PutResult(6))
+def test_in_doubt_write_is_retried_until_its_deadline(driver):
+    on_lost_stream, rejected_call = put(deadline=2), put(deadline=2)
+    driver.start(on_lost_stream, rejected_call)
+    driver.wait(2 - WRITE_RETRY_MARGIN_S)
+    driver.reject(2, unavailable(unknown=True))
+    driver.lose_stream()
+    driver.wait(WRITE_RETRY_MARGIN_S / 2)
+    driver.open()
+    assert driver.take_sequences() == [1, 2]
+    driver.ack_puts({1: 5, 2: 6})
+    assert (on_lost_stream.future.only, rejected_call.future.only) == (PutResult(5), PutResult(6))
 
 
-def test_a_read_refused_for_now_is_asked_again(driven):
+def test_unavailable_read_is_retried(driver):
     call = get()
-    driven.submit(call)
-    driven.open()
-    driven.take()
+    driver.start(call)
     batch = ServerBatch()
     batch.reads.add(number=1).error.CopyFrom(unavailable("etcdserver: request timed out"))
-    driven.receive(batch)
-    driven.wait(0.02)
-    assert [read.number for read in driven.take().reads] == [2]
+    driver.receive(batch)
+    driver.wait(0.02)
+    assert [read.number for read in driver.take().reads] == [2]
     batch = ServerBatch()
     batch.reads.add(number=2).range.SetInParent()
-    driven.receive(batch)
-    assert call.future.one is None
+    driver.receive(batch)
+    assert call.future.only is None
 
 
-def test_a_server_without_a_leader_is_left_for_another(driven):
-    for alone in (False, True):
-        driven = Driven(alone=alone)
-        driven.submit(put())
-        driven.open()
-        driven.take()
-        began = driven.now
-        while driven.now < began + FAILOVER_AFTER_S:
-            driven.refuse(1, unavailable())
-            assert driven.engine.leave(driven.now) is None
-            driven.wait(0.25)
-            assert driven.take() is not None
-        assert driven.engine.leave(driven.now) is (None if alone else DisconnectReason.NO_LEADER)
+def test_failover_from_leaderless_server_needs_another_endpoint():
+    for single_endpoint in (False, True):
+        driver = EngineDriver(single_endpoint=single_endpoint)
+        driver.start(put())
+        started_at = driver.now
+        while driver.now < started_at + FAILOVER_AFTER_S:
+            driver.reject(1, unavailable())
+            assert driver.disconnect_reason() is None
+            driver.wait(0.25)
+            assert driver.take() is not None
+        assert driver.disconnect_reason() is (None if single_endpoint else DisconnectReason.NO_LEADER)

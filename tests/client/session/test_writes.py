@@ -1,4 +1,4 @@
-"""Sequences and their floor, over lost streams and from one session to the next."""
+"""Sequence numbers and acknowledgements across lost streams and session renewals."""
 
 import pytest
 from kvclient import errors
@@ -9,143 +9,125 @@ from kvclient.results import PutResult
 from tests.client.session.calls import EXPIRED, get, put, txn, unavailable
 
 
-def test_the_lowest_unanswered_sequence_is_told(driven):
-    driven.open()
-    driven.submit(put(), put(), put())
-    driven.take()
-    driven.answer_puts(_2=5)
-    driven.submit(put())
-    assert driven.take().unanswered_from == 1
-    driven.answer_puts(_1=6, _3=7, _4=8)
-    driven.submit(put())
-    assert driven.take().unanswered_from == 5
-    driven.answer_puts(_5=9)
-    driven.submit(get())
-    assert driven.take().unanswered_from == 6
+def test_batch_reports_first_unacknowledged_sequence(driver):
+    driver.open()
+    driver.submit(put(), put(), put())
+    driver.take()
+    driver.ack_puts({2: 5})
+    driver.submit(put())
+    assert driver.take().unanswered_from == 1
+    driver.ack_puts({1: 6, 3: 7, 4: 8})
+    driver.submit(put())
+    assert driver.take().unanswered_from == 5
+    driver.ack_puts({5: 9})
+    driver.submit(get())
+    assert driver.take().unanswered_from == 6
 
 
-def test_what_a_lost_stream_had_goes_out_again_under_the_same_numbers(driven):
+def test_retries_keep_session_and_sequence(driver):
     calls = [put("a"), put("b"), get("c"), txn("d")]
-    driven.submit(*calls)
-    driven.open(7)
-    driven.take()
-    driven.answer_puts(_1=5)
-    driven.submit(put("e"))
-    driven.lose()
-    assert driven.open(7) == 7, "the same session"
-    again = driven.take()
-    assert [(e.session, e.sequence, e.WhichOneof("command")) for e in again.entries] == [
+    driver.start(*calls)
+    driver.ack_puts({1: 5})
+    driver.submit(put("e"))
+    driver.lose_stream()
+    assert driver.open(7) == 7, "the session is resumed"
+    batch = driver.take()
+    assert [(e.session, e.sequence, e.WhichOneof("command")) for e in batch.entries] == [
         (7, 2, "put"),
         (7, 3, "txn"),
         (7, 4, "put"),
     ]
-    assert [r.range.key for r in again.reads] == [b"c"]
-    assert again.unanswered_from == 2
+    assert [r.range.key for r in batch.reads] == [b"c"]
+    assert batch.unanswered_from == 2
 
 
-def test_an_expired_session_is_renewed_where_nothing_is_in_doubt(driven):
-    """A copy that is the only one and was refused goes into the next session as if it were new."""
+def test_unapplied_writes_move_to_the_renewed_session(driver):
     calls = [put("a"), put("b"), put("c")]
-    driven.submit(*calls)
-    driven.open(7)
-    driven.take()
-    driven.refuse(1, EXPIRED)
-    assert driven.engine.leave(driven.now) is None, "not before it is known what becomes of the others"
-    driven.submit(put("d"))
-    assert driven.take() is None
-    driven.answer_puts(_2=5)
-    driven.refuse(3, EXPIRED)
-    assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
-    driven.lose(None)
-    assert driven.open(8) == 0, "a new one is asked for"
-    batch = driven.take()
+    driver.start(*calls)
+    driver.reject(1, EXPIRED)
+    assert driver.disconnect_reason() is None, "the stream must drain first"
+    driver.submit(put("d"))
+    assert driver.take() is None
+    driver.ack_puts({2: 5})
+    driver.reject(3, EXPIRED)
+    assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
+    driver.lose_stream(None)
+    assert driver.open(8) == 0, "the engine requests a new session"
+    batch = driver.take()
     assert [(e.session, e.sequence, e.put.key) for e in batch.entries] == [(8, 1, b"a"), (8, 2, b"c"), (8, 3, b"d")]
     assert [call.future.all for call in calls] == [[], [PutResult(5)], []]
 
 
-def test_a_doubted_write_that_ends_with_its_session_takes_no_other_with_it(driven):
-    """The writes of the next session have new sequences, which may be those of the last one's."""
-    doubted, refused = put("a"), put("b")
-    driven.submit(doubted, refused)
-    driven.open(7)
-    driven.take()
-    driven.refuse(2, unavailable())
-    driven.lose()
-    driven.open(8)
-    assert type(doubted.future.one) is errors.SessionExpired
-    driven.engine.abandon(doubted)
-    assert [(e.session, e.sequence, e.put.key) for e in driven.take().entries] == [(8, 1, b"b")]
-    driven.lose()
-    driven.open(8)
-    assert driven.sent() == [1]
-    driven.answer_puts(_1=5)
-    assert refused.future.one == PutResult(5)
+def test_abandoning_expired_write_spares_reused_sequence(driver):
+    in_doubt, rejected_call = put("a"), put("b")
+    driver.start(in_doubt, rejected_call)
+    driver.reject(2, unavailable())
+    driver.lose_stream()
+    driver.open(8)
+    assert type(in_doubt.future.only) is errors.SessionExpired
+    driver.engine.abandon(in_doubt)
+    assert [(e.session, e.sequence, e.put.key) for e in driver.take().entries] == [(8, 1, b"b")]
+    driver.lose_stream()
+    driver.open(8)
+    assert driver.take_sequences() == [1]
+    driver.ack_puts({1: 5})
+    assert rejected_call.future.only == PutResult(5)
 
 
-def test_what_was_sent_twice_has_expired_with_its_session(driven):
+def test_in_doubt_write_fails_with_session_expired(driver):
     call = put()
-    driven.submit(call)
-    driven.open(7)
-    driven.take()
-    driven.lose()
-    driven.open(7)
-    driven.take()
-    driven.refuse(1, EXPIRED)
-    assert type(call.future.one) is errors.SessionExpired
-    assert isinstance(call.future.one, errors.UnknownOutcome)
-    assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
+    driver.start(call)
+    driver.lose_stream()
+    driver.open(7)
+    driver.take()
+    driver.reject(1, EXPIRED)
+    assert type(call.future.only) is errors.SessionExpired
+    assert isinstance(call.future.only, errors.UnknownOutcome)
+    assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
 
 
-def test_a_renewal_does_not_wait_for_ever_for_the_rest(driven):
+def test_renewal_drain_times_out(driver):
     first, second = put("a"), put("b")
-    driven.submit(first, second)
-    driven.open(7)
-    driven.take()
-    driven.refuse(1, EXPIRED)
-    driven.wait(DRAIN_TIMEOUT_S)
-    assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
-    driven.lose(None)
-    assert type(second.future.one) is errors.SessionExpired
-    driven.open(8)
-    assert driven.sent() == [1]
+    driver.start(first, second)
+    driver.reject(1, EXPIRED)
+    driver.wait(DRAIN_TIMEOUT_S)
+    assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
+    driver.lose_stream(None)
+    assert type(second.future.only) is errors.SessionExpired
+    driver.open(8)
+    assert driver.take_sequences() == [1]
 
 
-def test_a_server_that_opens_another_session_has_lost_the_old_one(driven):
-    sent, waits = put(), put()
-    driven.submit(sent)
-    driven.open(7)
-    driven.take()
-    driven.lose()
-    driven.submit(waits)
-    driven.open(8)
-    assert type(sent.future.one) is errors.SessionExpired
-    assert [(e.session, e.sequence) for e in driven.take().entries] == [(8, 1)]
+def test_different_session_id_expires_the_old_session(driver):
+    sent, queued_call = put(), put()
+    driver.start(sent)
+    driver.lose_stream()
+    driver.submit(queued_call)
+    driver.open(8)
+    assert type(sent.future.only) is errors.SessionExpired
+    assert [(e.session, e.sequence) for e in driver.take().entries] == [(8, 1)]
 
 
 @pytest.mark.parametrize("connected", [True, False])
-def test_a_session_that_was_idle_for_long_is_not_used_again(driven, connected):
-    driven.submit(put())
-    driven.open(7)
-    driven.take()
-    driven.answer_puts(_1=5)
+def test_idle_session_is_renewed_before_a_write(driver, connected):
+    driver.start(put())
+    driver.ack_puts({1: 5})
     if not connected:
-        driven.lose()
-    driven.wait(IDLE_MAX_S + 1)
-    driven.submit(put("late"))
+        driver.lose_stream()
+    driver.wait(IDLE_MAX_S + 1)
+    driver.submit(put("late"))
     if connected:
-        assert driven.take() is None
-        assert driven.engine.leave(driven.now) is DisconnectReason.RENEW_SESSION
-        driven.lose(None)
-    assert driven.open(8) == 0
-    assert [(e.session, e.sequence, e.put.key) for e in driven.take().entries] == [(8, 1, b"late")]
+        assert driver.take() is None
+        assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
+        driver.lose_stream(None)
+    assert driver.open(8) == 0
+    assert [(e.session, e.sequence, e.put.key) for e in driver.take().entries] == [(8, 1, b"late")]
 
 
-def test_reading_does_not_renew(driven):
-    driven.submit(put())
-    driven.open(7)
-    driven.take()
-    driven.answer_puts(_1=5)
-    driven.wait(IDLE_MAX_S + 1)
-    driven.submit(get())
-    assert len(driven.take().reads) == 1
-    assert driven.engine.leave(driven.now) is None
+def test_read_does_not_renew_idle_session(driver):
+    driver.start(put())
+    driver.ack_puts({1: 5})
+    driver.wait(IDLE_MAX_S + 1)
+    driver.submit(get())
+    assert len(driver.take().reads) == 1
+    assert driver.disconnect_reason() is None

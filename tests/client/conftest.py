@@ -9,7 +9,7 @@ import pytest
 from kvclient import AsyncClient, Client
 
 from kvstore.testing.cluster import InProcessCluster
-from tests.client.cli import CliRunner
+from tests.client.cli.runner import CliRunner
 from tests.client.etcd import EtcdProcess, etcd
 from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
 

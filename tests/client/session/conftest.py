@@ -5,7 +5,7 @@ from kvclient import _transport
 from kvclient._session import pipeline
 
 from tests.client.servers import WAIT_S
-from tests.client.session.calls import EngineDriver
+from tests.client.session.driver import EngineDriver
 
 
 @pytest.fixture

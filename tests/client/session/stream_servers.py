@@ -13,7 +13,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, Read, ServerBatch
 
 from tests.client.servers import shared_loop
-from tests.client.session.runs import add_puts, expand_batch
+from tests.client.session.driver import add_puts, expand_batch
 
 
 @dataclass(frozen=True)

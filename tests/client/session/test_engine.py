@@ -8,8 +8,7 @@ from kvclient.errors import Code
 from kvclient.results import DeleteResult, KeyValue, PutResult
 from kvproto.session_pb2 import ServerBatch
 
-from tests.client.session.calls import LOST, delete, get, put, txn, unavailable
-from tests.client.session.runs import add_puts
+from tests.client.session.driver import LOST, add_puts, delete, get, put, txn, unavailable
 
 
 def test_queued_calls_share_one_batch(driver):

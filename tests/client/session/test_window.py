@@ -7,7 +7,7 @@ from kvclient._session.pending import REQUEST_BYTES_MAX
 from kvclient.results import PutResult
 from kvproto.session_pb2 import ServerBatch
 
-from tests.client.session.calls import STALL_TIMEOUT_S, EngineDriver, get, put
+from tests.client.session.driver import STALL_TIMEOUT_S, EngineDriver, get, put
 
 
 def test_window_limits_the_sequence_span(driver):

@@ -6,7 +6,7 @@ from kvclient._session.engine import DisconnectReason
 from kvclient._session.in_flight import DRAIN_TIMEOUT_S, IDLE_MAX_S
 from kvclient.results import PutResult
 
-from tests.client.session.calls import EXPIRED, get, put, txn, unavailable
+from tests.client.session.driver import EXPIRED, get, put, txn, unavailable
 
 
 def test_batch_reports_first_unacknowledged_sequence(driver):

@@ -8,7 +8,7 @@ import sys
 import pytest
 from kvclient import Client
 
-from tests.client.cli import COMMAND, CliRunner, error_line
+from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.parametrize("store", ["kvstore"], indirect=True)

@@ -2,7 +2,15 @@
 
 from random import Random
 
-from kvclient._transport import BAD_HINT_ENDPOINT_TTL_S, BAD_HINT_TTL_S, BAD_HINTS_MAX, EndpointSelector
+import pytest
+from kvclient._transport import (
+    BAD_HINT_ENDPOINT_TTL_S,
+    BAD_HINT_TTL_S,
+    BAD_HINTS_MAX,
+    EndpointSelector,
+    channel_options,
+    parse_endpoints,
+)
 
 
 def make_selector(*endpoints: str, first: int = 0) -> EndpointSelector:
@@ -57,3 +65,60 @@ def test_bad_hints_are_bounded():
     for number in range(10_000):
         selector.mark_bad_hint(f"h{number}:1", now=0.0)
     assert len(selector._bad_hints) <= BAD_HINTS_MAX
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "parsed"),
+    [
+        ("a:1", ("a:1",)),
+        ("a:1,b:2", ("a:1", "b:2")),
+        (" a:1 , b:2 ,", ("a:1", "b:2")),
+        (["a:1", "b:2,c:3"], ("a:1", "b:2", "c:3")),
+        (("a:1" for _ in range(1)), ("a:1",)),
+        ("a:1,a:1,b:2", ("a:1", "b:2")),
+        ("a", ("a:2379",)),
+        ("http://a:1", ("a:1",)),
+        ("HTTP://a/", ("a:2379",)),
+        ("[::1]:1", ("[::1]:1",)),
+        ("[::1]", ("[::1]:2379",)),
+        ("http://[::1]:65535/", ("[::1]:65535",)),
+    ],
+)
+def test_parse_endpoints(endpoints, parsed):
+    assert parse_endpoints(endpoints) == parsed
+
+
+@pytest.mark.parametrize(
+    ("endpoints", "reason"),
+    [
+        ("", "no endpoint"),
+        (" , ", "no endpoint"),
+        ([], "no endpoint"),
+        ("https://a:1", "only http://"),
+        ("unix:///tmp/socket", "only http://"),
+        (":1", "not host:port"),
+        ("::1", "needs brackets"),
+        ("a/b:1", "not host:port"),
+        ("http://a:1/v3", "not host:port"),
+        ("a:", "port ''"),
+        ("a:0", "port '0'"),
+        ("a:65536", "port '65536'"),
+        ("a:x", "port 'x'"),
+        ("a:-1", "port '-1'"),
+        ("a:²", "port '²'"),
+    ],
+)
+def test_invalid_endpoints(endpoints, reason):
+    with pytest.raises(ValueError, match=r"endpoint") as error:
+        parse_endpoints(endpoints)
+    assert reason in str(error.value)
+
+
+def test_connect_timeout_is_a_share_of_the_call_timeout():
+    def connect_ms(endpoints: int, timeout_s: float) -> int:
+        return dict(channel_options(["a:1"] * endpoints, timeout_s=timeout_s))["grpc.min_reconnect_backoff_ms"]
+
+    assert connect_ms(1, 1.0) == 500
+    assert connect_ms(3, 1.0) == 250
+    assert connect_ms(1, 60.0) == 1000, "upper bound"
+    assert connect_ms(3, 0.01) == 50, "lower bound"

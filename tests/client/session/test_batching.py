@@ -4,8 +4,7 @@ from kvclient._session.pending import PUT_BATCH_MAX
 from kvclient.results import KeyValue, PutResult
 from kvproto.session_pb2 import GetResults, ServerBatch
 
-from tests.client.session.calls import delete, get, put
-from tests.client.session.runs import add_puts
+from tests.client.session.driver import add_puts, delete, get, put
 
 
 def take_put_batches(driver) -> list[tuple[int, int]]:

@@ -7,7 +7,7 @@ from kvclient._session.in_flight import FAILOVER_AFTER_S, WRITE_RETRY_MARGIN_S
 from kvclient.results import PutResult
 from kvproto.session_pb2 import Error, ServerBatch
 
-from tests.client.session.calls import EXPIRED, EngineDriver, get, put, unavailable
+from tests.client.session.driver import EXPIRED, EngineDriver, get, put, unavailable
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from kvclient.cli import main
 from kvproto.command_pb2 import Entry, PublishMember
 
-from tests.client.cli import error_line
+from tests.client.cli.runner import error_line
 
 EVERY_BYTE = bytes(range(1, 256))
 

@@ -1,7 +1,17 @@
 """Key-value semantics of both clients against kvstore, and of the asyncio client against etcd."""
 
 import pytest
-from kvclient import Compare, Delete, DeleteResult, Get, KeyValue, Put, PutResult, RangeResult, TxnResult
+from kvclient import (
+    Compare,
+    Delete,
+    DeleteResult,
+    Get,
+    KeyValue,
+    Put,
+    PutResult,
+    RangeResult,
+    TxnResult,
+)
 
 
 def kv(key: bytes, value: bytes, created: int, modified: int | None = None, version: int = 1) -> KeyValue:
@@ -181,3 +191,19 @@ def test_endpoints_accept_string_or_list(connect):
     assert connect(["a:1", "http://b"]).endpoints == ("a:1", "b:2379")
     with pytest.raises(ValueError, match="no endpoint"):
         connect("")
+
+
+@pytest.mark.slow
+def test_scan_reads_a_single_revision(client):
+    for start in range(0, 1000, 100):
+        client.txn().then(*(Put(f"k/{number:04}", b"x" * 3000) for number in range(start, start + 100))).commit()
+    keys = []
+    for kv in client.scan("k/"):
+        if not keys:
+            client.delete_prefix("k/")
+            client.put("k/9999", "too late")
+        keys.append(kv.key)
+    assert keys == [b"k/%04d" % number for number in range(1000)]
+    assert [kv.key for kv in client.scan("k/")] == [b"k/9999"]
+    assert [kv.value for kv in client.scan("", keys_only=True)] == [b""]
+    assert list(client.scan("missing")) == []

@@ -9,7 +9,7 @@ from grpc import StatusCode
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from tests.client import raw_server as raw
-from tests.client.cli import COMMAND, CliRunner, error_line
+from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.client.raw_server import raw_server
 from tests.client.servers import WAIT_S, Hang, Reject, scripted_server, unused_endpoint
 

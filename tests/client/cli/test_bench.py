@@ -8,7 +8,7 @@ import pytest
 from kvclient.cli.bench import KINDS, Histogram
 from kvproto.session_pb2 import ClientBatch
 
-from tests.client.cli import CliRunner, error_line
+from tests.client.cli.runner import CliRunner, error_line
 from tests.client.servers import unused_endpoint
 from tests.client.session.stream_servers import ServerBatch, StreamServer, stream_server
 

@@ -14,8 +14,7 @@ from kvclient import errors
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import ClientBatch, Error, ServerBatch, WriteResponse
 
-from tests.client.session.calls import EXPIRED, EngineDriver, put, txn, unavailable
-from tests.client.session.runs import add_puts
+from tests.client.session.driver import EXPIRED, EngineDriver, add_puts, put, txn, unavailable
 
 REQUESTS_MAX = 5
 OVERLOAD = Error(code=8, message="etcdserver: too many requests")

@@ -1,0 +1,197 @@
+"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope."""
+
+import asyncio
+import time
+
+import pytest
+from kvclient import AsyncClient, Event, LeaseLost, NotFound, Put
+from kvclient.lease import CancelScope, LeaseDeadline
+
+TTL_S = 2
+
+
+def test_keys_are_deleted_when_the_block_exits(client):
+    with client.lease(TTL_S) as lease:
+        client.put("worker", "here", lease=lease.lease_id)
+        assert lease.is_held
+        assert client.get("worker").lease == lease.lease_id
+    assert not lease.is_held
+    assert client.get("worker") is None
+
+
+def test_keep_alive_outlasts_the_ttl(client):
+    with client.lease(TTL_S) as lease:
+        assert not lease.wait_until_lost(timeout=TTL_S + 0.5)
+        assert client.leases.time_to_live(lease.lease_id).ttl_s > 0
+
+
+def test_revoked_lease_raises_lease_lost(client):
+
+    def work() -> None:
+        with client.lease(TTL_S) as lease:
+            client.leases.revoke(lease.lease_id)
+            assert lease.wait_until_lost()
+            assert not lease.is_held
+
+    with pytest.raises(LeaseLost, match="was lost: expired or revoked"):
+        work()
+
+
+@pytest.mark.needs("etcd")
+def test_lease_expires_locally_when_server_is_down(connect, real_etcd):
+    def work() -> None:
+        with client.lease(TTL_S) as lease:
+            real_etcd.kill()
+            time.sleep(TTL_S)  # the last renewal was requested before the kill; oversleeping is harmless
+            assert not lease.is_held
+            assert lease.wait_until_lost()
+
+    client = connect(real_etcd.endpoint)
+    with pytest.raises(LeaseLost, match="keep-alive failed"):
+        work()
+
+
+def test_low_level_lease_calls(client):
+    lease = client.leases.grant(60)
+    assert lease.granted_ttl_s == 60
+    client.put("a", "1", lease=lease.lease_id)
+    status = client.leases.time_to_live(lease.lease_id, keys=True)
+    assert (status.lease_id, status.granted_ttl_s, status.keys) == (lease.lease_id, 60, (b"a",))
+    assert 0 < status.ttl_s <= 60
+    assert client.leases.keep_alive(lease.lease_id) == 60
+    assert client.leases.all() == (lease.lease_id,)
+    assert client.leases.revoke(lease.lease_id) == 3
+    assert client.get("a") is None
+
+
+def test_unknown_lease(client):
+    assert client.leases.time_to_live(7) is None
+    assert client.leases.keep_alive(7) == 0
+    with pytest.raises(NotFound, match="etcdserver: requested lease not found"):
+        client.leases.revoke(7)
+    with pytest.raises(NotFound, match="etcdserver: requested lease not found"):
+        client.put("a", "1", lease=7)
+
+
+def test_ttl_must_be_positive(client):
+    with pytest.raises(ValueError, match="at least 1 second"):
+        client.lease(0)
+
+
+def test_lease_loss_cancels_the_async_block(loop, store):
+    steps = []
+
+    async def work(client: AsyncClient) -> None:
+        async with client.lease(2) as lease:
+            await client.leases.revoke(lease.lease_id)
+            steps.append("revoked")
+            await asyncio.Event().wait()
+            steps.append("continued")
+
+    async def scenario() -> None:
+        async with AsyncClient(store) as client:
+            with pytest.raises(LeaseLost, match="expired or revoked"):
+                await work(client)
+            assert steps == ["revoked"]
+
+    loop.run(scenario())
+
+
+def test_put_with_ttl_expires(client):
+    client.put("session", "ada", ttl=2)
+    with client.watch("session", start_revision=3) as watch:
+        (lease,) = client.leases.all()
+        assert client.get("session").lease == lease
+        assert next(watch) == Event(b"session", 3, kv=None)
+    assert client.leases.all() == ()
+
+
+def test_compare_and_swap_with_ttl(client):
+    assert client.compare_and_swap("leader", None, "ada", ttl=60) is True
+    assert client.compare_and_swap("leader", None, "grace", ttl=60) is False
+    assert client.compare_and_swap("leader", "ada", "grace", ttl=60) is True
+    item = client.get("leader")
+    assert item.value == b"grace"
+    assert client.leases.time_to_live(item.lease).granted_ttl_s == 60
+    assert len(client.leases.all()) == 2, "only the failed swap revokes its lease"
+
+
+def test_transaction_put_with_lease(client):
+    lease = client.leases.grant(60).lease_id
+    client.txn().then(Put("a", "1", lease=lease)).commit()
+    assert client.get("a").lease == lease
+
+
+def test_deadline_counts_from_the_request_time():
+    deadline = LeaseDeadline()
+    deadline.reset(9, requested_at=100.0)
+    assert (deadline.expires_at, deadline.renew_at) == (109.0, 103.0)
+    deadline.reset(9, requested_at=103.0)
+    assert (deadline.expires_at, deadline.renew_at) == (112.0, 106.0)
+    deadline.reset(0, requested_at=106.0)
+    assert deadline.expires_at == 106.0
+
+
+async def run_in_scope(block, *, cancels: bool) -> bool:
+    """Run `block` in a `CancelScope` and return whether the scope cancelled it."""
+    scope = CancelScope()
+    if cancels:
+        scope.cancel()
+    try:
+        await block()
+    except asyncio.CancelledError as error:
+        if not await scope.exit(type(error)):
+            raise
+        return True
+    except ValueError as error:
+        await scope.exit(type(error))
+        raise
+    return await scope.exit(None)
+
+
+async def wait_forever() -> None:
+    await asyncio.Event().wait()
+
+
+async def return_immediately() -> None:
+    pass
+
+
+async def raise_error() -> None:
+    raise ValueError("block failed")
+
+
+def test_cancel_scope_interrupts_waiting_block():
+    assert asyncio.run(run_in_scope(wait_forever, cancels=True)) is True
+
+
+def test_cancel_scope_exits_normally():
+    assert asyncio.run(run_in_scope(return_immediately, cancels=False)) is False
+
+
+def test_cancel_scope_absorbs_undelivered_cancellation():
+    async def scenario() -> None:
+        assert await run_in_scope(return_immediately, cancels=True) is False
+        await asyncio.sleep(0)
+
+    asyncio.run(scenario())
+
+
+def test_cancel_scope_preserves_block_error():
+    async def scenario() -> None:
+        with pytest.raises(ValueError, match="block failed"):
+            await run_in_scope(raise_error, cancels=True)
+        await asyncio.sleep(0)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("cancels", [True, False])
+def test_cancel_scope_propagates_external_cancellation(cancels):
+    async def scenario() -> None:
+        task = asyncio.create_task(run_in_scope(wait_forever, cancels=cancels))
+        asyncio.get_running_loop().call_soon(task.cancel)
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(scenario())

@@ -1,0 +1,406 @@
+"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals, fork and exit."""
+
+import asyncio
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
+
+from tests.client.servers import WAIT_S, Hang, scripted_server, unused_endpoint
+from tests.client.session.stream_servers import ignore_batch, stream_server
+from tests.waiting import until
+
+
+def test_threads_share_a_client(server, close_later):
+    client = Client(server.endpoint, timeout=WAIT_S)
+    barrier = threading.Barrier(16)
+
+    def work(thread: int) -> None:
+        barrier.wait(WAIT_S)
+        for number in range(10):
+            client.put(f"{thread}/{number}", str(number))
+            assert client.get(f"{thread}/{number}").value == b"%d" % number
+
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(work, range(16)))
+    assert (server.writes, client.get_prefix("", count_only=True).count) == (160, 160)
+    assert len(client._connections._channels) == 1
+    close_later(client)
+
+
+def test_concurrent_compare_and_swap_loses_no_increment(server, close_later):
+    client = Client(server.endpoint, timeout=WAIT_S)
+    client.put("n", "0")
+
+    def increment(_: int) -> None:
+        while True:
+            value = client.get("n").value
+            if client.compare_and_swap("n", value, str(int(value) + 1)):
+                return
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(increment, range(20)))
+    assert client.get("n").value == b"20"
+    close_later(client)
+
+
+def test_close_fails_calls_in_other_threads(server):
+    server.pause()
+    client = Client(server.endpoint, timeout=WAIT_S * 10)
+    with ThreadPoolExecutor() as pool:
+        operations = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
+        get, put, members = (pool.submit(operation) for operation in operations)
+        while server.replica.waiting < 3:
+            server.wait_for_request()
+        client.close()
+        assert type(get.exception(WAIT_S)) is ClientClosed
+        assert type(put.exception(WAIT_S)) is UnknownOutcome
+        assert type(members.exception(WAIT_S)) is ClientClosed
+
+
+def test_close_fails_pending_status():
+    with scripted_server(Hang()) as stalled, ThreadPoolExecutor() as pool:
+        client = Client(stalled.endpoint, timeout=WAIT_S * 10)
+        future = pool.submit(client.status)
+        assert stalled.arrived.wait(WAIT_S)
+        client.close()
+        (status,) = future.result(WAIT_S)
+        assert type(status.error) is ClientClosed
+
+
+def test_close_racing_with_calls_raises_only_client_closed(server):
+    for _ in range(10):
+        client = Client(server.endpoint, pipelined=False)
+        barrier = threading.Barrier(5)
+
+        def work(client=client, barrier=barrier) -> str:
+            barrier.wait(WAIT_S)
+            try:
+                while True:
+                    client.status()
+                    client.get("a")
+            except KvError as error:
+                return type(error).__name__
+
+        with ThreadPoolExecutor(4) as pool:
+            outcomes = [pool.submit(work) for _ in range(4)]
+            barrier.wait(WAIT_S)
+            client.close()
+            assert {outcome.result(WAIT_S) for outcome in outcomes} == {"ClientClosed"}
+
+
+def test_closed_channel_raises_client_closed(server, loop):
+    """Simulate a concurrent `close` between looking up a channel and using it."""
+    client = Client(server.endpoint, pipelined=False)
+    client.get("a")
+    client._loop_thread.run(client._connections._channels[server.endpoint].close())
+    for operation in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
+        with pytest.raises(ClientClosed):
+            operation()
+    client.close()
+
+    async def scenario() -> None:
+        client = AsyncClient(server.endpoint)
+        await client.get("a")
+        await client._connections._channels[server.endpoint].close()
+        for operation in (client.get("a"), client.put("a", "1"), client.status()):
+            with pytest.raises(ClientClosed):
+                await operation
+
+    loop.run(scenario())
+    assert server.writes == 0
+
+
+def test_tasks_share_a_client(server, loop):
+    async def scenario() -> None:
+        async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
+            await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
+            assert len((await client.get_prefix("")).kvs) == 200
+            assert len(client._connections._channels) == 1
+
+    loop.run(scenario())
+    assert server.writes == 200
+
+
+def test_cancellation_reaches_the_server_and_client_stays_usable(server, loop):
+
+    async def scenario() -> None:
+        async with AsyncClient(server.endpoint, timeout=WAIT_S * 10) as client:
+            for operation in (client.get("a"), client.put("a", "1")):
+                task = asyncio.create_task(operation)
+                await server.replica.has_waiters.wait()
+                task.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await task
+                assert task.cancelled()
+                await server.replica.no_waiters.wait()
+            server.replica.quorum.set()
+            assert (await client.put("b", "2")).revision > 1
+
+    server.pause()
+    loop.run(scenario())
+
+
+def test_cancellation_during_backoff(loop):
+    async def scenario() -> None:
+        with unused_endpoint() as unreachable:
+            async with AsyncClient(unreachable, timeout=WAIT_S * 10) as client:
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.2):
+                        await client.get("a")
+
+    loop.run(scenario())
+
+
+def test_async_close_fails_calls_without_cancelling_their_tasks(server, loop):
+
+    async def scenario() -> None:
+        client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
+        get, put, status = map(asyncio.create_task, (client.get("a"), client.put("a", "1"), client.status()))
+        await status
+        await until(lambda: server.replica.waiting == 2)
+        await client.close()
+        outcomes = await asyncio.gather(get, put, return_exceptions=True)
+        assert [type(outcome) for outcome in outcomes] == [ClientClosed, UnknownOutcome]
+
+    server.pause()
+    loop.run(scenario())
+
+
+def test_cancellation_takes_precedence_over_close(server, loop):
+    async def scenario() -> None:
+        client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
+        task = asyncio.create_task(client.get("a"))
+        await server.replica.has_waiters.wait()
+        task.cancel()
+        await client.close()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    server.pause()
+    loop.run(scenario())
+
+
+def run_python(program: str, *arguments: str, warnings_allowed: bool = False) -> str:
+    """Run `program` in a subprocess, check that it exits cleanly, and return its output."""
+    command = [sys.executable, "-W", "error", "-c", program, *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 0, result.stderr
+    assert warnings_allowed or result.stderr == ""
+    return result.stdout
+
+
+@pytest.mark.slow
+def test_server_client_and_aetcd_import_together():
+    """Protobuf has one descriptor pool per process, and aetcd registers etcd's message names in it."""
+    for order in ("kvstore, kvclient, aetcd", "aetcd, kvclient, kvstore"):
+        program = f"""
+import {order}
+import kvproto.etcd.rpc_pb2, kvproto.paxos_pb2
+import kvstore.api, kvstore.frontend
+from aetcd.rpc import PutRequest
+theirs, ours = PutRequest(key=b"a", value=b"1"), kvproto.etcd.rpc_pb2.PutRequest(key=b"a", value=b"1")
+assert theirs.SerializeToString() == ours.SerializeToString()
+assert type(theirs) is not type(ours)
+"""
+        run_python(program)
+
+
+def test_client_does_not_import_the_server():
+    run_python("import sys, kvclient, kvclient.cli; assert not [m for m in sys.modules if m.startswith('kvstore')]")
+
+
+BOTH_CLIENTS_SCRIPT = """
+import asyncio, sys, threading, kvclient
+
+async def scenario():
+    with kvclient.Client(sys.argv[1]) as blocking:
+        thread = threading.Thread(target=lambda: [blocking.put("a", "1") for _ in range(200)])
+        thread.start()
+        async with kvclient.AsyncClient(sys.argv[1]) as client:
+            while thread.is_alive():
+                await client.put("b", "2")
+
+asyncio.run(scenario())
+"""
+
+
+@pytest.mark.slow
+def test_sync_and_async_clients_coexist_without_log_noise(server):
+    """grpc.aio wakes both the application's loop and the background loop for each event."""
+    assert run_python(BOTH_CLIENTS_SCRIPT, server.endpoint) == ""
+
+
+FORK_SCRIPT = """
+import multiprocessing, sys, kvclient
+
+def child(endpoint):
+    try:
+        with kvclient.Client(endpoint) as client:
+            print(client.put("a", "child").revision, flush=True)
+    except RuntimeError as error:
+        print(error, flush=True)
+
+def use_inherited(client):
+    for operation in (lambda: client.put("a", "child"), lambda: client.get_prefix(""), client.close):
+        try:
+            operation()
+            print("no error", flush=True)
+        except RuntimeError as error:
+            print("RuntimeError", flush=True)
+
+def run(target, *arguments, method):
+    process = multiprocessing.get_context(method).Process(target=target, args=arguments)
+    process.start()
+    process.join()
+
+if __name__ == "__main__":
+    endpoint = sys.argv[1]
+    run(child, endpoint, method="fork")
+    with kvclient.Client(endpoint) as client:
+        print(client.put("a", "parent").revision, flush=True)
+        run(child, endpoint, method="fork")
+        run(use_inherited, client, method="fork")
+        print(client.put("a", "parent").revision, flush=True)
+"""
+
+
+@pytest.mark.slow
+def test_fork_after_first_client_raises_instead_of_hanging(server):
+    lines = run_python(FORK_SCRIPT, server.endpoint, warnings_allowed=True).splitlines()
+    assert lines[:2] == ["2", "3"]
+    assert "forked" in lines[2]
+    assert lines[3:] == ["RuntimeError"] * 3 + ["4"]
+
+
+INTERRUPT_SCRIPT = """
+import signal, sys, kvclient, threading
+with kvclient.Client(sys.argv[1], timeout=100) as client:
+    interrupt = lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+    threading.Timer(0.5, interrupt).start()
+    try:
+        CALL
+    except KeyboardInterrupt:
+        print(len(client.status()))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get_prefix('')"])
+def test_client_is_usable_after_keyboard_interrupt(server, call):
+    server.pause()
+    with stream_server(None, ignore_batch, repeat=True) as stalled:
+        for endpoint in (server.endpoint, stalled.endpoint):
+            assert run_python(INTERRUPT_SCRIPT.replace("CALL", call), endpoint) == "1\n"
+
+
+SIGTERM_SCRIPT = """
+import os, signal, sys, kvclient
+with kvclient.Client(sys.argv[1]) as client:
+    client.put("a", "1")
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    os.kill(os.getpid(), signal.SIGTERM)
+    print(signal.sigwait([signal.SIGTERM]).name)
+"""
+
+
+def test_background_threads_block_signals(server):
+    assert run_python(SIGTERM_SCRIPT, server.endpoint) == "SIGTERM\n"
+
+
+THREAD_SIGNAL_SCRIPT = """
+import signal, sys, kvclient, threading
+with kvclient.Client(sys.argv[1]) as client:
+    threading.Timer(0.5, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGINT)).start()
+    try:
+        next(client.watch("a"))
+    except KeyboardInterrupt:
+        print("interrupted")
+"""
+
+
+def test_signal_delivered_to_another_thread_still_interrupts(server):
+    assert run_python(THREAD_SIGNAL_SCRIPT, server.endpoint) == "interrupted\n"
+
+
+UNCLOSED_CLIENT_SCRIPTS = {
+    "sync": "client = kvclient.Client(sys.argv[1]); print(client.put('a', '1').revision)",
+    "sync, dropped": "print(kvclient.Client(sys.argv[1]).put('a', '1').revision)",
+    "async": """
+async def scenario():
+    global client
+    client = kvclient.AsyncClient(sys.argv[1])
+    print((await client.put('a', '1')).revision)
+asyncio.run(scenario())
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("program", UNCLOSED_CLIENT_SCRIPTS)
+def test_process_exits_with_an_unclosed_client(server, program):
+    assert run_python("import asyncio, sys, kvclient\n" + UNCLOSED_CLIENT_SCRIPTS[program], server.endpoint) == "2\n"
+
+
+def test_garbage_collection_closes_the_client(server):
+    before = set(threading.enumerate())
+    client = Client(server.endpoint)
+    client.put("a", "1")
+    client_threads = set(threading.enumerate()) - before
+    assert client_threads
+    del client
+    for thread in client_threads:
+        thread.join(WAIT_S)
+        assert not thread.is_alive()
+
+
+def test_thread_blocking_after_its_call_does_not_stall_wakeups(close_later):
+    with stream_server() as server, ThreadPoolExecutor(8) as pool:
+        client = Client(server.endpoint, timeout=WAIT_S)
+        barrier = threading.Barrier(8)
+
+        def work(thread: int) -> None:
+            for number in range(20):
+                client.put(f"{thread}/{number}", "1")
+                barrier.wait(WAIT_S)
+
+        list(pool.map(work, range(8)))
+        assert server.store.applied == 160
+        assert len(server.batches) < 160 / 2, "concurrent calls must share batches"
+        close_later(client)
+
+
+REPEATED_INTERRUPT_SCRIPT = """
+import signal, sys, threading, kvclient
+
+def interrupt(*_):
+    raise KeyboardInterrupt
+
+def work(thread):
+    for number in range(150):
+        client.put(f"{thread}/{number}", "1")
+
+with kvclient.Client(sys.argv[1], timeout=100) as client:
+    threads = [threading.Thread(target=work, args=(thread,)) for thread in range(4)]
+    for thread in threads:
+        thread.start()
+    interrupts = 0
+    signal.signal(signal.SIGALRM, interrupt)
+    while any(thread.is_alive() for thread in threads):
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.0007)
+            while True:
+                client.put("main", "1")
+        except KeyboardInterrupt:
+            interrupts += 1
+    print(interrupts > 0, client.get_prefix("", count_only=True).count >= 600)
+"""
+
+
+@pytest.mark.slow
+def test_interrupting_main_thread_does_not_stall_wakeups():
+    with stream_server() as server:
+        assert run_python(REPEATED_INTERRUPT_SCRIPT, server.endpoint) == "True True\n"

@@ -1,0 +1,52 @@
+"""The maintenance API against kvstore and etcd."""
+
+import hashlib
+
+import pytest
+from kvclient import Alarm, Compacted
+
+
+def test_compaction_fails_older_reads_and_watches(client):
+    for value in "123":
+        client.put("a", value)
+    client.maintenance.compact(3, physical=True)
+    assert client.get("a", revision=3).value == b"2"
+    with pytest.raises(Compacted):
+        client.get("a", revision=2)
+    with client.watch("a", start_revision=2) as watch, pytest.raises(Compacted) as error:
+        next(watch)
+    assert error.value.compact_revision == 3
+    with pytest.raises(Compacted):
+        client.maintenance.compact(3)
+
+
+def test_hash_kv(client, store):
+    client.put("a", "1")
+    (first,) = client.maintenance.hash_kv()
+    client.put("a", "2")
+    (second,) = client.maintenance.hash_kv()
+    assert (first.endpoint, first.revision, first.error) == (store, 2, None)
+    assert first.hash != second.hash
+    assert client.maintenance.hash_kv(2) == (first,)
+
+
+def test_alarms_on_a_healthy_cluster(client):
+    assert client.maintenance.alarms() == ()
+    client.maintenance.disarm(Alarm(member_id=1, name="NOSPACE"))
+
+
+def test_defragment_preserves_data(client):
+    client.put("a", "1")
+    client.maintenance.defragment()
+    assert client.get("a").value == b"1"
+
+
+def test_snapshot_has_valid_checksum(client, tmp_path):
+    client.put("a", "1")
+    steps = []
+    path = tmp_path / "backup.db"
+    size = client.maintenance.snapshot(path, progress=lambda *byte_counts: steps.append(byte_counts))
+    data = path.read_bytes()
+    assert len(data) == size == steps[-1][0]
+    assert hashlib.sha256(data[:-32]).digest() == data[-32:]
+    assert list(tmp_path.iterdir()) == [path]

@@ -120,6 +120,8 @@ class AsyncClient:
     ) -> PutResult:
         """Set the value of a key. See `Client.put`."""
         if ttl:
+            if lease:
+                raise ValueError("lease and ttl are mutually exclusive")
             write = partial(_calls.put, key, value)
             return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
         if lease:

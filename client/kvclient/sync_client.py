@@ -206,11 +206,14 @@ class Client:
             timeout: Time limit in seconds.
 
         Raises:
+            ValueError: If both `lease` and `ttl` are given.
             InvalidArgument: If the key is empty or the request is too large.
             NotFound: If the lease does not exist.
             UnknownOutcome: If the write may or may not have been applied.
         """
         if ttl:
+            if lease:
+                raise ValueError("lease and ttl are mutually exclusive")
             write = partial(_calls.put, key, value)
             return self._await(write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout)))
         if lease:

@@ -146,6 +146,7 @@ def test_rejections_preserve_the_server_message(client, server):
     ("operation", "kind"),
     [
         (lambda client: client.put(1, "1"), TypeError),
+        (lambda client: client.put("a", "1", lease=7, ttl=60), ValueError),
         (lambda client: client.put("a", None), TypeError),
         (lambda client: client.get("a", revision="1"), TypeError),
         (lambda client: client.get("a", revision=2**63), ValueError),

@@ -85,6 +85,7 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
     help="Output format. JSON encodes keys and values in base64.  "
     "[default: table for status, members, hashkv and snapshot status; otherwise plain]",
 )
+@click.version_option(package_name="kvstore", prog_name="kv-client")
 @click.pass_context
 def main(ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output: str | None) -> None:
     """Command-line client for kvstore and other etcd v3 servers.
@@ -117,6 +118,8 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
       printf - | kv-client put dash -
       kv-client put --ttl 60 session/ada here
     """
+    if lease_id and ttl:
+        raise click.UsageError("--lease and --ttl are mutually exclusive")
     if value == b"-":
         value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
     with settings.client() as client:

@@ -4,6 +4,7 @@ import base64
 import json
 import re
 from collections.abc import Iterator
+from importlib import metadata
 
 import click
 import pytest
@@ -281,6 +282,10 @@ def test_every_help_has_an_example(kv, command):
     assert "Example" in text
     assert re.search(rf"kv-client .*{' '.join(command)}", text.partition("Example")[2])
     assert max(map(len, text.splitlines())) <= 100
+
+
+def test_version(kv):
+    assert kv.ok("--version").decode() == f"kv-client, version {metadata.version('kvstore')}\n"
 
 
 def test_help_lists_completion_exit_codes_and_environment(kv):

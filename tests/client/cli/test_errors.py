@@ -28,6 +28,7 @@ INT64_MAX = 2**63 - 1
         (["put", "a"], "Missing argument 'VALUE'"),
         (["put", "a", "1", "2"], "unexpected extra argument"),
         (["put", "a", "-5"], "No such option"),
+        (["put", "a", "1", "--lease", "7", "--ttl", "60"], "mutually exclusive"),
         (["get"], "Missing argument 'KEY'"),
         (["get", ""], "KEY is empty"),
         (["get", "a", "--limit", "x"], "'x' is not a valid integer"),

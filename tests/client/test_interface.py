@@ -67,17 +67,17 @@ def test_linearizable_unless_serializable(client, server):
     client.get("a")
     client.get_prefix("a")
     client.range("a", None)
-    assert server.replica.confirmations == 3
+    assert server.replica.read_barriers == 3
     client.get("a", serializable=True)
     client.get_prefix("a", serializable=True)
     client.range("a", None, serializable=True)
-    assert server.replica.confirmations == 3
+    assert server.replica.read_barriers == 3
 
 
 def test_serializable_read_needs_no_quorum(client, server):
     client.put("a", "1")
     server.pause()
-    server.replica.leads = False
+    server.replica.has_leader = False
     assert client.get("a", serializable=True).value == b"1"
     assert client.status()[0].leader == 0
 
@@ -165,4 +165,4 @@ def test_rejections_preserve_the_server_message(client, server):
 def test_invalid_arguments_raise_before_sending(client, server, operation, kind):
     with pytest.raises(kind):
         operation(client)
-    assert (server.writes, server.replica.confirmations) == (0, 0)
+    assert (server.writes, server.replica.read_barriers) == (0, 0)

@@ -12,7 +12,7 @@ from tests.examples.running import run
 def test_a_leader_that_dies_or_freezes_is_replaced() -> None:
     ended = run("leader_election.py")
     assert ended.returncode == 0, ended.stdout + ended.stderr
-    for said in ("with SIGKILL", "with SIGSTOP", "is lost: ", "leads again"):
+    for said in ("with SIGKILL", "with SIGSTOP", "was lost: ", "leads again"):
         assert said in ended.stdout
     assert ended.stdout.splitlines()[-1] == "done: one leader at a time, and no leader of yesterday wrote anything"
 

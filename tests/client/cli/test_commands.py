@@ -221,7 +221,7 @@ def test_status_plain_and_json(kv, server):
 
 
 def test_status_without_a_leader(kv, server):
-    server.replica.leads = False
+    server.replica.has_leader = False
     assert cells(kv.ok("status"))[1][2] == "none"
 
 

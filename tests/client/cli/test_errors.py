@@ -57,7 +57,7 @@ def test_usage_error_exits_with_2_and_sends_nothing(kv, server, arguments, messa
     assert (result.code, result.out) == (2, b"")
     assert message in error_line(result.err)
     assert "--help)" in result.err
-    assert (server.writes, server.replica.confirmations) == (0, 0)
+    assert (server.writes, server.replica.read_barriers) == (0, 0)
 
 
 @pytest.mark.parametrize(

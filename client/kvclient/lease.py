@@ -46,7 +46,6 @@ clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK
 
 
 def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
-
     def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
 
@@ -68,7 +67,6 @@ def _keep_alive_call(lease_id: int) -> Call[int]:
 
 
 def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
-
     def parse(response: rpc.LeaseTimeToLiveResponse) -> LeaseStatus | None:
         if response.TTL < 0:
             return None
@@ -79,7 +77,6 @@ def _time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]
 
 
 def _list_call() -> Call[tuple[int, ...]]:
-
     def parse(response: rpc.LeaseLeasesResponse) -> tuple[int, ...]:
         return tuple(lease.ID for lease in response.leases)
 
@@ -195,8 +192,8 @@ class KeepAlive:
         """Return an exception that explains why the lease was lost."""
         failure = self._failure
         message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
-        exc_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
-        return exc_type(code=failure.code, message=message, endpoint=failure.endpoint)
+        error_type = ClusterChangedLeaseLost if parse_new_cluster_id(failure) else LeaseLost
+        return error_type(code=failure.code, message=message, endpoint=failure.endpoint)
 
     async def start(self, timeout_s: float) -> None:
         """Grant the lease and start renewing it."""
@@ -503,6 +500,9 @@ class Leases:
             ttl: Requested time to live in seconds. The server may grant more.
             lease_id: The id to use; 0 lets the server choose.
             timeout: Time limit in seconds.
+
+        Returns:
+            The lease id and the TTL that was granted.
 
         Raises:
             FailedPrecondition: If `lease_id` is already in use.

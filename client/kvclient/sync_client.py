@@ -205,6 +205,9 @@ class Client:
             ttl: Delete the key after this many seconds, using a new lease; 0 for never.
             timeout: Time limit in seconds.
 
+        Returns:
+            The revision at which the put was applied.
+
         Raises:
             ValueError: If both `lease` and `ttl` are given.
             InvalidArgument: If the key is empty or the request is too large.
@@ -226,15 +229,41 @@ class Client:
         return result
 
     def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
-        """Delete one key. The result's `deleted` is 0 if the key did not exist."""
+        """Delete one key. The result's `deleted` is 0 if the key did not exist.
+
+        Args:
+            key: The key to delete.
+            timeout: Time limit in seconds.
+
+        Raises:
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
         return self._run(_calls.delete(single_key(key)), timeout)
 
     def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
-        """Atomically delete the keys that start with `prefix`. An empty prefix deletes all keys."""
+        """Atomically delete the keys that start with `prefix`.
+
+        Args:
+            prefix: The key prefix. An empty prefix deletes all keys.
+            timeout: Time limit in seconds.
+
+        Raises:
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
         return self._run(_calls.delete(prefix_range(prefix)), timeout)
 
     def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
-        """Atomically delete the keys in [start, end). The bounds are as for `range`."""
+        """Atomically delete the keys in [start, end).
+
+        Args:
+            start: Inclusive lower bound.
+            end: Exclusive upper bound, or None for no bound.
+            timeout: Time limit in seconds.
+
+        Raises:
+            ValueError: If `end` is empty or a single zero byte.
+            UnknownOutcome: If the delete may or may not have been applied.
+        """
         return self._run(_calls.delete(bounded_range(start, end)), timeout)
 
     def compare_and_swap(

@@ -1,4 +1,4 @@
-"""The examples of docs/client.md, run as they stand there, against a real node."""
+"""Runs the Python examples of docs/client.md against a real node."""
 
 import pytest
 
@@ -15,8 +15,8 @@ def node():
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=lambda block: f"line {block.line}")
-def test_an_example_does_what_it_says(node, block, capsys):
-    """Nothing goes wrong on a healthy node: none of them gets to say so."""
+def test_example_runs(node, block, capsys):
+    """The examples print only on errors."""
     program = block.text.replace("127.0.0.1:2379", node)
     assert node in program
     exec(compile(program, f"docs/client.md:{block.line}", "exec"), {})

@@ -183,6 +183,7 @@ class Connection:
                 if (
                     stream is not None
                     and stream.is_new
+                    and stream.reader is None
                     and size >= PREFIX_BYTES
                     and not data[begin]
                     and int.from_bytes(data[begin + 1 : begin + PREFIX_BYTES], "big") == size - PREFIX_BYTES

@@ -157,6 +157,8 @@ class Sender:
         if stream.window > 0:
             self._ready[stream_id] = stream
             self._drain()
+        else:
+            self._ready.pop(stream_id, None)  # SETTINGS can close the window of a waiting stream
         return not stream.queue
 
     def _drain(self) -> list[int]:

@@ -258,3 +258,26 @@ def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list
             assert len(reader._pieces) <= 3
     ends = itertools.accumulate(PREFIX_BYTES + len(body) for body in sent)
     assert received == [body for body, end in zip(sent, ends, strict=True) if end <= len(raw)]
+
+
+def test_message_tail_that_looks_like_a_message():
+    peer = Peer()
+    call, body = peer.call(end=False), b"head" + message(b"tail")
+    peer.client.send_data(call, message(body)[:9])
+    peer.client.send_data(call, message(body)[9:], end_stream=True)
+    peer.exchange()
+    assert peer.events == [CallReceived(call, HEAD, body)]
+
+
+def test_stream_window_goes_negative_while_connection_is_blocked():
+    peer = Peer()
+    peer.client.update_settings({4: 100_000})
+    call = peer.call(b"a")
+    peer.exchange()
+    peer.server.calls.respond(call, bytes(90_000))
+    peer.exchange(reads=False)
+    for window in (0, 100_000):
+        peer.client.update_settings({4: window})
+        peer.client.increment_flow_control_window(50_000)
+        peer.exchange(reads=False)
+    assert peer.messages(call) == [bytes(90_000)]

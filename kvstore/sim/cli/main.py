@@ -1,9 +1,4 @@
-"""``kv-sim``: the simulator as a command, to learn from and to find mistakes with.
-
-The status is 0 where all went well, 1 where a law was broken, 2 for wrong usage.
-"""
-
-from typing import Final
+"""Entry point of `kv-sim`, the command line of the deterministic simulator."""
 
 import click
 
@@ -11,49 +6,38 @@ from kvstore.sim.cli.check import check
 from kvstore.sim.cli.connectivity import connectivity
 from kvstore.sim.cli.run import run
 
-__all__ = ["cli", "main"]
 
-_DEFAULT: Final = "run"
-
-
-class _Group(click.Group):
-    """``kv-sim --rounds 3`` is ``kv-sim run --rounds 3``."""
+class _DefaultRunGroup(click.Group):
+    """A group that invokes `run` when no subcommand is given."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        own = {option for parameter in self.get_params(ctx) for option in parameter.opts}
-        if not args or (args[0].startswith("-") and args[0] not in own):
-            args = [_DEFAULT, *args]
+        group_options = {option for parameter in self.get_params(ctx) for option in parameter.opts}
+        if not args or (args[0].startswith("-") and args[0] not in group_options):
+            args = ["run", *args]
         return super().parse_args(ctx, args)
 
 
 @click.group(
-    cls=_Group,
+    cls=_DefaultRunGroup,
+    commands=[run, check, connectivity],
     context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
 Examples:
-  kv-sim                                  ten rounds of three nodes, told line by line
-  kv-sim --proposers 2 --rounds 3         two proposers duel
-  kv-sim --scenario gap --diagram gap.html
-  kv-sim check --seeds 1000               look for a broken law under every fault
-  kv-sim connectivity                     every graph of five nodes: who has a quorum makes progress
-  kv-sim run --help                       what there is to choose
-
-The status is 0 where all went well, 1 where a law was broken, 2 for wrong usage.""",
+  kv-sim                                    # trace ten writes on three nodes
+  kv-sim --scenario gap --diagram gap.html  # draw a tutorial scenario
+  kv-sim check --seeds 1000                 # search for invariant violations
+  kv-sim connectivity                       # check every partial partition""",
 )
 @click.version_option(package_name="kvstore", prog_name="kv-sim")
 def cli() -> None:
-    """The replicas of this store on a simulated clock, network and disk.
+    """Run the store's replicas on a simulated clock, network and disk.
 
-    Without a subcommand it is `kv-sim run`.
+    The default subcommand is `run`. The exit status is 0 on success, 1 if a check fails and 2 for a usage error.
     """
 
 
-cli.add_command(run)
-cli.add_command(check)
-cli.add_command(connectivity)
-
-
 def main() -> None:
+    """Run `kv-sim`."""
     cli(prog_name="kv-sim")
 
 

@@ -1,232 +1,220 @@
-"""Rounds: in each, every proposer has a value for the log, and the round is over when all of that is settled.
+"""The scripts behind `kv-sim run`: rounds of writes, and the named scenarios of the Paxos tutorial.
 
-With one proposer a round is what Multi-Paxos does all day: after the first round nobody needs phase 1 any more. With
-more, each of them tries to lead at the beginning of every round without asking the others first, and they duel: what
-"Paxos Made Simple" (§2.4) warns of. With faults, a plan of them is drawn from the seed and laid over the rounds; at the
-end everything is put right, and everything must be decided and applied.
-
-Stories with a plot: what the papers tell of, brought about on purpose in the real code.
-
-Each waits for what it needs (a vote on a disk, a quorum of promises) and then strikes; nothing depends on luck. The
-seed decides the rest: who is a little faster, who stands first.
+A scenario waits for a precise event, such as a persisted acceptance, before it injects a fault. It therefore works with
+any seed; the seed only affects timing, such as which node campaigns first.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
 from kvstore.paxos.durability import AcceptRecord, PromiseRecord
+from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
-from kvstore.sim.cli.director import CLIENTS, Stage
-from kvstore.sim.engine.events import CommitPersisted, Event, MessageDropped, PhaseBegan
+from kvstore.sim.cli.cluster import ScriptedCluster
+from kvstore.sim.engine.events import CommitPersisted, MessageDropped, PhaseBegan
 from kvstore.sim.faults import Fault, FaultKind, draw_plan
 from kvstore.sim.nemesis import Nemesis
 
-__all__ = ["SCENARIOS", "Rounds", "Scenario"]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Rounds:
-    """Plays them on a stage that nothing has happened on yet."""
-
-    rounds: int
-    proposers: int
-    kinds: tuple[FaultKind, ...]
-
-    def __call__(self, stage: Stage) -> None:
-        world = stage.world
-        timeout_s = world.config.election_timeout_s
-        rng = world.rng("rounds")
-        round_s = timeout_s if self.kinds else 0.0
-        plan = _plan(rng, world.node_ids, self.kinds, end_s=self.rounds * round_s, timeout_s=timeout_s)
-        nemesis = Nemesis(world, plan)
-        world.start()
-        nemesis.start()
-        for number in range(1, self.rounds + 1):
-            self._play(stage, number, rng)
-            if self.kinds:
-                world.run_for(max(0.0, number * round_s - world.scheduler.now))
-        if self.kinds:
-            world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
-            stage.note("The faults are over; everything is put right.")
-            with world.reporting_violations():
-                nemesis.stop()
-        stage.until("all nodes have decided and applied everything", stage.settled)
-
-    def _play(self, stage: Stage, number: int, rng: Random) -> None:
-        world = stage.world
-        if not self.kinds:
-            stage.until("a node leads and all know it", stage.settled)
-        stage.note(f"Round {number}")
-        clients = []
-        for proposer in range(1, self.proposers + 1):
-            node = proposer
-            if self.proposers == 1:
-                node = world.leader() or rng.choice(world.node_ids)
-            elif world.processes[NodeId(node)].is_up and not stage.leads(node):
-                stage.stand(node)
-            others = [n for n in world.node_ids if n != node]
-            name = CLIENTS[proposer - 1]
-            clients.append(stage.put(name, node, f"round{number}", name, timeouts=4.0, nodes=others))
-            if proposer < self.proposers:
-                world.run_for(world.config.latency_s * rng.uniform(0.0, 2.0))
-        stage.until(f"round {number} is over", lambda: all(c.done for c in clients), timeouts=5.0 * world.config.nodes)
-        if not self.kinds:
-            stage.until(f"all have applied round {number}", stage.settled)
-
-
-def _plan(
-    rng: Random, nodes: Sequence[NodeId], kinds: tuple[FaultKind, ...], *, end_s: float, timeout_s: float
-) -> tuple[Fault, ...]:
-    """Fewer faults than a check has: at most two in three rounds, so that the story can be followed."""
-    plan = draw_plan(rng, nodes=tuple(nodes), kinds=kinds, end_s=end_s, timeout_s=timeout_s)
-    wanted = max(1, int(end_s / timeout_s * 2 / 3)) if plan else 0
-    kept = sorted(rng.sample(range(len(plan)), min(wanted, len(plan))))
-    return tuple(replace(plan[index], number=number) for number, index in enumerate(kept, 1))
+SCENARIO_NODES: Final = 3
+_CLIENT_NAMES: Final = ("alice", "bob", "carol", "dave", "erin", "frank", "grace", "heidi", "ivan")
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """``seed`` is the one of the documentation's pictures."""
+    """A script for a three-node cluster. The default `seed` produces the trace shown in the tutorial."""
 
-    name: str
-    title: str
-    act: Callable[[Stage], None]
+    script: Callable[[ScriptedCluster], None]
     seed: int = 1
-    nodes: int = 3
 
 
-def _clean(stage: Stage) -> None:
-    stage.world.start()
-    stage.until("a node leads and all know it", stage.settled)
-    leader = stage.world.leader()
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rounds:
+    """A script in which each proposer submits one write per round.
+
+    A single proposer shows the steady state of Multi-Paxos. Several proposers campaign in every round and preempt each
+    other ("Paxos Made Simple", section 2.4). With `faults`, each round lasts at least one election timeout, and the
+    cluster must converge once the faults end.
+    """
+
+    rounds: int
+    proposers: int = 1
+    faults: tuple[FaultKind, ...] = ()
+
+    def __call__(self, cluster: ScriptedCluster) -> None:
+        """Start `cluster` and run all rounds."""
+        world = cluster.world
+        rng = world.rng("rounds")
+        nemesis = Nemesis(world, self._draw_faults(cluster, rng))
+        world.start()
+        nemesis.start()
+        for number in range(1, self.rounds + 1):
+            if not self.faults:
+                cluster.settle("a stable leader")
+            self._run_round(cluster, number, rng)
+            if self.faults:
+                world.run_for(max(0.0, number * world.config.election_timeout_s - world.scheduler.now))
+        if self.faults:
+            world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
+            cluster.recorder.add_note("All faults end. The cluster must now recover.")
+            with world.reporting_violations():
+                nemesis.stop()
+        cluster.settle("all nodes to catch up")
+
+    def _run_round(self, cluster: ScriptedCluster, number: int, rng: Random) -> None:
+        world = cluster.world
+        election_s = world.config.election_timeout_s
+        cluster.recorder.add_note(f"Round {number}")
+        for proposer, name in enumerate(_CLIENT_NAMES[: self.proposers], 1):
+            node = proposer
+            if self.proposers == 1:
+                node = world.leader() or rng.choice(world.node_ids)
+            elif world.processes[NodeId(node)].is_up and cluster.role(node) is not Role.LEADER:
+                cluster.campaign(node)
+            peers = [peer for peer in world.node_ids if peer != node]
+            cluster.put(name, node, f"round{number}", name, timeout_s=4 * election_s, fallbacks=peers)
+            if proposer < self.proposers:
+                world.run_for(world.config.latency_s * rng.uniform(0.0, 2.0))
+        cluster.wait_for(f"round {number} to end", cluster.clients_done, timeout_s=5 * world.config.nodes * election_s)
+
+    def _draw_faults(self, cluster: ScriptedCluster, rng: Random) -> tuple[Fault, ...]:
+        """Draw a fault plan and thin it to about two faults per three rounds, to keep the trace readable."""
+        timeout_s = cluster.world.config.election_timeout_s
+        end_s = self.rounds * timeout_s if self.faults else 0.0
+        plan = draw_plan(rng, nodes=tuple(cluster.world.node_ids), kinds=self.faults, end_s=end_s, timeout_s=timeout_s)
+        count = min(max(1, self.rounds * 2 // 3), len(plan))
+        indexes = sorted(rng.sample(range(len(plan)), count))
+        return tuple(replace(plan[index], number=number) for number, index in enumerate(indexes, 1))
+
+
+def _run_clean(cluster: ScriptedCluster) -> None:
+    cluster.world.start()
+    cluster.settle("a leader")
+    leader = cluster.world.leader()
     assert leader is not None
-    stage.note("There is a leader. A client writes through it.")
-    alice = stage.put("alice", leader, "x", "1")
-    stage.until("alice is answered and all have applied it", lambda: alice.done and stage.settled())
-    stage.note("The next value needs no phase 1 any more.")
-    alice = stage.put("alice", leader, "x", "2")
-    stage.until("alice is answered and all have applied it", lambda: alice.done and stage.settled())
+    cluster.recorder.add_note("Phase 1 is complete. A client writes to the leader.")
+    cluster.put("alice", leader, "x", "1")
+    cluster.settle("the first write", cluster.clients_done)
+    cluster.recorder.add_note("Each further write needs only phase 2.")
+    cluster.put("alice", leader, "x", "2")
+    cluster.settle("the second write", cluster.clients_done)
 
 
-def _duel(stage: Stage) -> None:
-    stage.start_with_leader(1)
-    stage.begin("Nodes 2 and 3 each have a value, and each tries to lead without asking whether anyone leads already.")
-    for one, client in ((2, "alice"), (3, "bob"), (2, "")):
-        stage.until(f"node {one} knows that it is not leading", lambda: stage.follows(one))  # noqa: B023  called at once
-        stage.stand(one)
+def _run_duel(cluster: ScriptedCluster) -> None:
+    def preempt(node: int, client: str | None = None) -> None:
+        cluster.wait_for(f"node {node} to be a follower", lambda: cluster.role(node) is Role.FOLLOWER)
+        cluster.campaign(node)
         if client:
-            stage.put(client, one, "x", str(one), timeouts=12.0)
-        stage.until_event(f"node 1 has promised {one}'s ballot", _promised(1, to=one))
-    stage.note("Nobody pushes any more: whoever was refused waits a random time before it tries again.")
-    stage.until("both are answered", lambda: all(c.done for c in stage.world.clients) and stage.settled())
+            cluster.put(client, node, "x", str(node))
+        _wait_for_record(cluster, PromiseRecord, nodes=(1,), proposer=node)
+
+    cluster.start_with_leader(1)
+    cluster.start_trace("Nodes 2 and 3 each receive a write and are forced to campaign without a pre-vote.")
+    preempt(2, "alice")
+    preempt(3, "bob")
+    preempt(2)
+    cluster.recorder.add_note("The forced campaigns end. A preempted node now backs off for a random time.")
+    cluster.settle("both writes", cluster.clients_done)
 
 
-def _leader_crash(stage: Stage) -> None:
-    stage.start_with_leader(1)
-    stage.begin("Node 1 leads in ballot 1.1 and is about to die between accept and decision.")
-    alice = stage.put("alice", 1, "x", "1", timeouts=12.0)
-    stage.until_event("a follower has accepted", _accepted(2, 3, proposer=1))
-    stage.world.crash(1)
-    stage.note("A quorum may have the value on disk, and nobody alive knows it. A new leader must find out.")
-    stage.until("a survivor leads, and all alive have applied the value", lambda: stage.settled() and _chosen(stage, 1))
-    stage.note("Node 1 comes back with its disk, and learns what became of its proposal.")
-    stage.restart(1)
-    stage.until("node 1 has caught up", lambda: alice.done and stage.settled() and len(stage.world.up) == 3)
+def _run_leader_crash(cluster: ScriptedCluster) -> None:
+    cluster.start_with_leader(1)
+    cluster.start_trace("Node 1 is the leader. It will crash in the middle of phase 2.")
+    cluster.put("alice", 1, "x", "1")
+    _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
+    cluster.world.crash(1)
+    cluster.recorder.add_note("The value may be chosen, but no running node knows. The next leader must recover it.")
+    cluster.settle("a new leader to decide the slot", lambda: cluster.has_decided(1))
+    _restart_and_catch_up(cluster, 1)
 
 
-def _adoption(stage: Stage) -> None:
-    stage.start_with_leader(1)
-    stage.begin("Node 1 leads. Its Accepts are lost, then it dies: only its own disk has alice's value.")
-    stage.cut("1 no longer reaches 2 and 3", [(1, 2), (1, 3)])
-    stage.put("alice", 1, "x", "alice", timeouts=12.0)
-    stage.until_event("node 1 has accepted its own value", _accepted(1, proposer=1))
-    stage.world.crash(1)
-    stage.heal()
-    stage.note("Node 2 takes over with node 3's promise. Nobody alive knows of alice's value.")
-    stage.stand(2)
-    stage.until("node 2 leads, and 3 knows it", lambda: stage.leads(2) and stage.settled())
-    stage.note("Now node 2's Accepts are lost, and it dies too: two disks, one slot, two values.")
-    stage.cut("2 no longer reaches 3", [(2, 3)])
-    stage.put("bob", 2, "x", "bob", timeouts=12.0)
-    stage.until_event("node 2 has accepted its own value", _accepted(2, proposer=2))
-    stage.world.crash(2)
-    stage.world.crash(3)
-    stage.heal()
-    stage.note("Nodes 1 and 2 come back. Node 1 stands, and both values are reported to it.")
-    stage.restart(1, 2)
-    stage.until("both are connected", lambda: stage.world.network.is_connected(*stage.world.node_ids[:2]))
-    stage.stand(1)
-    stage.until("the slot is decided", lambda: stage.settled() and _chosen(stage, 1))
-    stage.note("Node 3 comes back and learns what was decided without it.")
-    stage.restart(3)
-    stage.until("node 3 has caught up", lambda: stage.settled() and len(stage.world.up) == 3)
+def _run_adoption(cluster: ScriptedCluster) -> None:
+    world = cluster.world
+    cluster.start_with_leader(1)
+    cluster.start_trace("Node 1 accepts alice's value, but its Accept messages are lost and it crashes.")
+    cluster.partition("node 1 cannot send to nodes 2 and 3", [(1, 2), (1, 3)])
+    cluster.put("alice", 1, "x", "alice")
+    _wait_for_record(cluster, AcceptRecord, nodes=(1,), proposer=1)
+    world.crash(1)
+    cluster.heal()
+    cluster.recorder.add_note("Node 2 becomes leader with node 3's promise. Neither has seen alice's value.")
+    cluster.campaign(2)
+    cluster.settle("node 2 to become leader", lambda: cluster.role(2) is Role.LEADER)
+    cluster.recorder.add_note("Only node 2 accepts bob's value for the same slot. Then nodes 2 and 3 crash.")
+    cluster.partition("node 2 cannot send to node 3", [(2, 3)])
+    cluster.put("bob", 2, "x", "bob")
+    _wait_for_record(cluster, AcceptRecord, nodes=(2,), proposer=2)
+    world.crash(2)
+    world.crash(3)
+    cluster.heal()
+    cluster.recorder.add_note("Nodes 1 and 2 restart. Node 1 campaigns, and phase 1 finds both values.")
+    world.restart(1)
+    world.restart(2)
+    cluster.wait_for("nodes 1 and 2 to connect", lambda: world.network.is_connected(*world.node_ids[:2]))
+    cluster.campaign(1)
+    cluster.settle("the slot to be decided", lambda: cluster.has_decided(1))
+    _restart_and_catch_up(cluster, 3)
 
 
-def _gap(stage: Stage) -> None:
-    stage.start_with_leader(1)
-    stage.begin("Node 1 leads and has two slots in flight. The Accepts for the first are lost.")
-    stage.cut("1 no longer reaches 2 and 3", [(1, 2), (1, 3)])
-    stage.put("alice", 1, "x", "1", timeouts=12.0)
-    stage.until_event("an Accept was lost", lambda e: isinstance(e, MessageDropped) and isinstance(e.message, Accept))
-    stage.until("both were", lambda: sum(stage.recorder.drop_counts.values()) >= 2)
-    stage.heal()
-    stage.put("bob", 1, "y", "2", timeouts=12.0)
-    stage.until_event("a follower has accepted the second slot", _accepted(2, 3, proposer=1))
-    stage.world.crash(1)
-    stage.note("The leader is dead. The second slot is on the survivors' disks, the first is not: a gap.")
-    stage.until("a survivor leads and the gap is filled", lambda: stage.settled() and _chosen(stage, 2))
-    stage.note("Node 1 comes back with alice's value on its disk. Its slot is taken.")
-    stage.restart(1)
-    stage.until("node 1 has caught up", lambda: stage.settled() and len(stage.world.up) == 3)
+def _run_gap(cluster: ScriptedCluster) -> None:
+    cluster.start_with_leader(1)
+    cluster.start_trace("Node 1 proposes in two slots. The Accept messages for the first are lost.")
+    cluster.partition("node 1 cannot send to nodes 2 and 3", [(1, 2), (1, 3)])
+    cluster.put("alice", 1, "x", "1")
+    cluster.wait_for_event("a lost Accept", lambda e: isinstance(e, MessageDropped) and isinstance(e.message, Accept))
+    cluster.wait_for("a second lost Accept", lambda: cluster.recorder.drop_counts.total() >= 2)
+    cluster.heal()
+    cluster.put("bob", 1, "y", "2")
+    _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
+    cluster.world.crash(1)
+    cluster.recorder.add_note("Only the second slot reached a follower, so the log has a gap.")
+    cluster.settle("a new leader to fill the gap", lambda: cluster.has_decided(2))
+    _restart_and_catch_up(cluster, 1)
 
 
-def _partition(stage: Stage) -> None:
-    stage.start_with_leader(1)
-    stage.begin("Node 1 leads and is cut off from the others. It does not know, and takes a write.")
-    stage.cut("1 | 2 3", [(1, 2), (1, 3), (2, 1), (3, 1)])
-    stage.put("alice", 1, "x", "minority", timeouts=12.0)
-    stage.until("the majority has a leader of its own", lambda: stage.leads(2) or stage.leads(3))
-    leader = 2 if stage.leads(2) else 3
-    stage.note(f"Nodes 2 and 3 are a quorum. Node {leader} leads them, and bob writes there.")
-    bob = stage.put("bob", leader, "x", "majority", timeouts=12.0)
-    stage.until("bob is answered", lambda: bob.done)
-    stage.until("node 1 has noticed that it hears no quorum", lambda: not stage.leads(1))
-    stage.note("The partition heals. Node 1 learns what was decided without it, and alice's write is proposed anew.")
-    stage.heal()
-    stage.until("all agree", lambda: all(c.done for c in stage.world.clients) and stage.settled())
+def _run_partition(cluster: ScriptedCluster) -> None:
+    cluster.start_with_leader(1)
+    cluster.start_trace("Node 1, the leader, is isolated and receives a write before it notices.")
+    cluster.partition("node 1 is isolated", [(1, 2), (1, 3), (2, 1), (3, 1)])
+    cluster.put("alice", 1, "x", "minority")
+    cluster.wait_for("the majority to elect a leader", lambda: Role.LEADER in (cluster.role(2), cluster.role(3)))
+    leader = 2 if cluster.role(2) is Role.LEADER else 3
+    cluster.recorder.add_note(f"Nodes 2 and 3 form a quorum, so node {leader} can serve bob's write.")
+    bob = cluster.put("bob", leader, "x", "majority")
+    cluster.wait_for("bob's write", lambda: bob.done)
+    cluster.wait_for("node 1 to step down", lambda: cluster.role(1) is not Role.LEADER)
+    cluster.recorder.add_note("The partition heals. Node 1 catches up and retries alice's write.")
+    cluster.heal()
+    cluster.settle("alice's write", cluster.clients_done)
 
 
-def _promised(node: int, *, to: int) -> Callable[[Event], bool]:
-    return lambda event: (
-        isinstance(event, CommitPersisted)
-        and event.node == node
-        and any(isinstance(r, PromiseRecord) and r.ballot.node_id == to for r in event.write.records)
+def _wait_for_record(
+    cluster: ScriptedCluster, kind: type[PromiseRecord | AcceptRecord], *, nodes: tuple[int, ...], proposer: int
+) -> None:
+    """Run until one of `nodes` persists a promise or acceptance for a ballot of `proposer`."""
+    cluster.wait_for_event(
+        f"one of the nodes {nodes} to persist a {kind.__name__}",
+        lambda event: (
+            isinstance(event, CommitPersisted)
+            and event.node in nodes
+            and any(isinstance(record, kind) and record.ballot.node_id == proposer for record in event.write.records)
+        ),
     )
 
 
-def _accepted(*nodes: int, proposer: int) -> Callable[[Event], bool]:
-    return lambda event: (
-        isinstance(event, CommitPersisted)
-        and event.node in nodes
-        and any(isinstance(r, AcceptRecord) and r.ballot.node_id == proposer for r in event.write.records)
-    )
-
-
-def _chosen(stage: Stage, slots: int) -> bool:
-    return stage.world.consensus.decided_end >= stage.decided_before + slots
+def _restart_and_catch_up(cluster: ScriptedCluster, node: int) -> None:
+    cluster.recorder.add_note(f"Node {node} restarts and catches up.")
+    cluster.world.restart(node)
+    cluster.settle(f"node {node} to catch up", lambda: cluster.clients_done() and cluster.role(node) is not None)
 
 
 SCENARIOS: Final = {
-    one.name: one
-    for one in (
-        Scenario("clean", "a clean round", _clean),
-        Scenario("duel", "two proposers duel", _duel, seed=9),
-        Scenario("leader-crash", "a leader dies between accept and decision", _leader_crash, seed=31),
-        Scenario("adoption", "two values for one slot: the highest ballot's is adopted", _adoption),
-        Scenario("gap", "a gap is filled with a no-op", _gap, seed=40),
-        Scenario("partition", "a partition", _partition),
-    )
+    "clean": Scenario(_run_clean),
+    "duel": Scenario(_run_duel, seed=9),
+    "leader-crash": Scenario(_run_leader_crash, seed=31),
+    "adoption": Scenario(_run_adoption),
+    "gap": Scenario(_run_gap, seed=40),
+    "partition": Scenario(_run_partition),
 }

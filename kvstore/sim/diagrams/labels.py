@@ -1,12 +1,10 @@
-"""Messages and values in the few words that fit on a line or on an arrow, and the kinds that they are coloured by."""
+"""Short labels for messages, log values and client calls, shared by the text trace and the diagrams."""
 
 import enum
 from collections.abc import Iterable
 from typing import assert_never
 
 from kvproto.command_pb2 import CommandBatch, Entry
-from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
-from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest
 
 from kvstore.paxos.messages import (
     Accept,
@@ -35,23 +33,14 @@ from kvstore.replica.messages import (
     ReadIndexReply,
     StateDigest,
 )
+from kvstore.sim.engine.event_text import describe_message
 from kvstore.sim.engine.events import AnyMessage, LeaseOrLockRequest, Reply
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
-from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response
-
-__all__ = [
-    "MessageKind",
-    "classify_message",
-    "format_action",
-    "format_message",
-    "format_outcome",
-    "format_slots",
-    "format_value",
-]
+from kvstore.sim.linearizability.model import Action, Put, Response
 
 
 class MessageKind(enum.Enum):
-    """What a message is for. The value is how legends name it."""
+    """A group of message types drawn in one color. The value is the legend text."""
 
     PREPARE = "Prepare"
     PROMISE = "Promise"
@@ -67,6 +56,7 @@ class MessageKind(enum.Enum):
 
 
 def classify_message(message: AnyMessage) -> MessageKind:
+    """Return the color group of `message`."""
     match message:
         case Prepare():
             return MessageKind.PREPARE
@@ -93,11 +83,12 @@ def classify_message(message: AnyMessage) -> MessageKind:
 
 
 def format_message(message: AnyMessage) -> str:
+    """Return a label for `message`, omitting the fields that are not needed to follow the protocol."""
     match message:
         case PreVote():
-            return "Suspect: I hear no leader, do you?"
+            return "PreVote"
         case PreVoteReply():
-            return "SuspectReply: " + ("I hear a leader" if message.has_live_leader else "neither do I")
+            return "PreVoteReply: " + ("rejected" if message.has_live_leader else "granted")
         case Prepare(ballot, from_slot):
             return f"Prepare {ballot} from slot {from_slot}"
         case Promise():
@@ -117,30 +108,14 @@ def format_message(message: AnyMessage) -> str:
             return f"CatchUp from slot {from_slot}"
         case Decided(entries):
             return f"Decided: {_format_entries(entries)}"
-        case SnapshotOffer(first_slot):
-            return f"SnapshotOffer from slot {first_slot}"
-        case Transfer(ballot):
-            return f"Transfer {ballot}: lead, please"
         case Forward():
             return f"Forward: {_format_batch(message.batch)}"
-        case ForwardRejected():
-            return "ForwardRefused: nothing of it was proposed"
-        case StateDigest():
-            return f"StateDigest: my state at slot {message.end}"
-        case ReadIndex():
-            return "ReadIndex"
-        case ReadIndexReply():
-            return "ReadIndexReply: " + (f"read at {message.index}" if message.confirmed else "not confirmed")
-        case LeaseTtl():
-            return f"LeaseTimes: {'renew' if message.renew else 'look at'} {' '.join(map(str, message.lease_ids))}"
-        case LeaseTtlReply():
-            times = ", ".join(f"{lease_id} has {left_s} s" for lease_id, left_s in message.remaining_s.items())
-            return f"LeaseTimesReply: {times or 'refused'}"
         case _:
-            assert_never(message)
+            return describe_message(message)
 
 
 def format_value(value: Value) -> str:
+    """Return a label for the value of a slot."""
     match value:
         case Noop():
             return "no-op"
@@ -153,47 +128,25 @@ def format_value(value: Value) -> str:
 
 
 def format_action(action: Action | LeaseOrLockRequest | None) -> str:
-    match action:
-        case None:
-            return "open a session"
-        case Put(key, value):
-            return f"put {_text(key)}={_text(value)}"
-        case Range(key):
-            return f"read {_text(key)}"
-        case Delete(key):
-            return f"delete {_text(key)}"
-        case CompareAndSwap():
-            return f"compare and swap {_text(action.key)}"
-        case LeaseGrantRequest():
-            return f"grant lease {action.ID} for {action.TTL} s"
-        case LeaseKeepAliveRequest():
-            return f"renew lease {action.ID}"
-        case LeaseRevokeRequest():
-            return f"revoke lease {action.ID}"
-        case LockRequest():
-            return f"lock {_text(action.name)}"
-        case UnlockRequest():
-            return f"unlock {_text(action.key)}"
-        case _:
-            assert_never(action)
+    """Return a label for a client request. `kv-sim run` only issues puts, so other requests show just their type."""
+    return _format_put(action.key, action.value) if isinstance(action, Put) else type(action).__name__
 
 
 def format_outcome(outcome: Outcome | Reply) -> str:
+    """Return a label for the outcome of a client request."""
     match outcome:
         case Response():
-            return f"done, revision {outcome.revision}"
+            return f"OK, revision {outcome.revision}"
         case Failed(reason):
-            return f"certainly not done: {reason}"
+            return f"failed: {reason}"
         case Unknown(reason):
-            return f"nobody knows: {reason}"
-        case LeaseKeepAliveResponse():
-            return f"it has {outcome.TTL} s" if outcome.TTL else "it is gone"
+            return f"outcome unknown: {reason}"
         case _:
             return type(outcome).__name__
 
 
 def format_slots(start: Slot, end: Slot) -> str:
-    """Of the slots [start, end)."""
+    """Return a label for the slots in [start, end)."""
     return f"slot {start}" if end - start == 1 else f"slots {start} to {end - 1}"
 
 
@@ -207,22 +160,10 @@ def _format_batch(batch: CommandBatch) -> str:
 
 
 def _format_command(entry: Entry) -> str:
-    match entry.WhichOneof("command"):
-        case "put":
-            return f"put {_text(entry.put.key)}={_text(entry.put.value)}"
-        case "delete_range":
-            return f"delete {_text(entry.delete_range.key)}"
-        case "txn":
-            return f"compare and swap {_text(entry.txn.compare[0].key)}" if entry.txn.compare else "transaction"
-        case "lease_grant":
-            return format_action(entry.lease_grant)
-        case "lease_revoke":
-            return format_action(entry.lease_revoke)
-        case "expire_leases":
-            return f"end leases {' '.join(map(str, entry.expire_leases.ids)) or 'of nobody'}"
-        case other:
-            return str(other).replace("_", " ")
+    if entry.HasField("put"):
+        return _format_put(entry.put.key, entry.put.value)
+    return str(entry.WhichOneof("command")).replace("_", " ")
 
 
-def _text(data: bytes) -> str:
-    return data.decode(errors="backslashreplace")
+def _format_put(key: bytes, value: bytes) -> str:
+    return (b"put %s=%s" % (key, value)).decode(errors="backslashreplace")

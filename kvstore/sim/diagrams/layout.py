@@ -1,84 +1,86 @@
-"""Where things are in a space–time diagram: a lane per client and node, time flows down.
+"""Computes the coordinates of a space-time diagram, with one vertical lifeline per participant.
 
-Time has no constant scale: where much happens it is stretched until every label has a line of its own, where nothing
-does it is cut short. Labels stand in the gaps between lanes, and no two in one gap share a line.
+Time runs downward on a non-linear scale: busy periods are stretched until no labels overlap, and idle periods are
+compressed. Labels are placed in the columns between lifelines. All coordinates are in pixels.
 """
 
 from bisect import bisect_right
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Recorder
-
-__all__ = ["BREAK_PX", "NODE_PX", "TOP_PX", "Layout", "Placement", "StateSpan", "find_state_spans"]
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Item, Mark, MarkKind, Participant, Recorder
 
 NODE_PX: Final = 244
-CLIENT_PX: Final = 170
-LEFT_PX: Final = 150
 TOP_PX: Final = 64
-LINE_PX: Final = 16
-BREAK_PX: Final = 44
-"""How long a time may look in which nothing is told."""
+UNLABELED: Final = (MarkKind.FOLLOWER, MarkKind.LEADERLESS, MarkKind.LEARNED, MarkKind.REJECTED)
+
+_CLIENT_PX: Final = 170
+_LEFT_PX: Final = 190
+_LINE_PX: Final = 16
+_IDLE_MAX_PX: Final = 44
 _PX_PER_S: Final = 3000.0
 _NOTE_PX: Final = 34
-
-UNLABELED: Final = (MarkKind.FOLLOWER, MarkKind.LEADERLESS, MarkKind.LEARNED, MarkKind.REJECTED)
-"""What has a dot at most, and no label."""
+# For each kind of mark: the node state that it starts, and the states that it ends.
+_TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
+    MarkKind.LEADER: ("leader", ("candidate", "leader")),
+    MarkKind.CANDIDATE: ("candidate", ("candidate", "leader")),
+    MarkKind.FOLLOWER: ("", ("candidate", "leader")),
+    MarkKind.LEADERLESS: ("", ("candidate", "leader")),
+    MarkKind.CRASHED: ("down", ("candidate", "leader", "paused")),
+    MarkKind.STARTED: ("", ("down",)),
+    MarkKind.PAUSED: ("paused", ()),
+    MarkKind.RESUMED: ("", ("paused",)),
+}
 
 
 @dataclass(slots=True)
 class Placement:
-    """An arrow, a mark or a fault's beginning or end, and where. ``from_y`` is where an arrow leaves."""
+    """The vertical position of an item. An arrow runs from `from_y` to `y`; a fault is placed at both its ends."""
 
-    item: Arrow | Mark | FaultSpan
+    item: Item
     y: float
     from_y: float = 0.0
     is_fault_end: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class StateSpan:
-    """A part of a lane: ``what`` is leads, stands, down or paused."""
+    """A period during which a node was in one `state`: leader, candidate, down or paused."""
 
-    participant: Participant
+    node: Participant
     state: str
     ballot: str
     since: float
     until: float
 
 
-@dataclass(slots=True)
 class Layout:
-    recorder: Recorder
-    participants: list[Participant] = field(init=False)
-    placements: list[Placement] = field(default_factory=list)
-    breaks: list[tuple[float, float]] = field(default_factory=list)
-    """(y, seconds) of stretches that are cut short."""
-    _times: list[float] = field(default_factory=list)
-    _ys: list[float] = field(default_factory=list)
+    """Positions of all items in a recording.
 
-    def __post_init__(self) -> None:
-        self.participants = [*self.recorder.clients, *self.recorder.nodes]
-        self._place()
+    Attributes:
+        placements: The items from top to bottom, excluding idle heartbeats.
+        breaks: The (y, duration in seconds) of each compressed idle period.
+    """
+
+    def __init__(self, recorder: Recorder) -> None:
+        self.recorder = recorder
+        self.participants = [*recorder.clients, *recorder.nodes]
+        self.placements: list[Placement] = []
+        self.breaks: list[tuple[float, float]] = []
+        self._times: list[float] = []
+        self._ys: list[float] = []
+        self._place_items()
+        self.width = self.x(self.participants[-1]) + NODE_PX
+        self.height = (self._ys[-1] if self._ys else TOP_PX) + 50
 
     def x(self, participant: Participant) -> float:
-        return self._x_of(self.participants.index(participant))
-
-    @property
-    def width(self) -> float:
-        return self._x_of(len(self.participants))
-
-    def _x_of(self, index: int) -> float:
-        """Clients stand closer to each other: little happens between them."""
+        """Return the horizontal position of a lifeline. Clients are spaced more closely than nodes."""
+        index = self.participants.index(participant)
         client_columns = min(index, max(0, len(self.recorder.clients) - 1))
-        return LEFT_PX + 40 + CLIENT_PX * client_columns + NODE_PX * (index - client_columns)
-
-    @property
-    def height(self) -> float:
-        return (self._ys[-1] if self._ys else TOP_PX) + 50
+        return _LEFT_PX + _CLIENT_PX * client_columns + NODE_PX * (index - client_columns)
 
     def y(self, time: float) -> float:
-        """Of any moment: between those that have a place, in proportion."""
+        """Return the vertical position of a simulated time, interpolating between placed items."""
         if not self._times:
             return TOP_PX
         after = bisect_right(self._times, time)
@@ -91,53 +93,51 @@ class Layout:
         return self._ys[before] + fraction * (self._ys[after] - self._ys[before])
 
     def label_column(self, item: Arrow | Mark) -> int | None:
-        """The gap between lanes in which the label stands: gap i is to the right of lane i."""
+        """Return the column of an item's label, or None if it has none. Column i is to the right of lifeline i."""
         if isinstance(item, Mark):
             return self.participants.index(item.node) if item.kind not in UNLABELED else None
         if item.is_idle:
             return None
         sender, to = self.participants.index(item.sender), self.participants.index(item.to)
-        if is_broken(item, self.recorder):
+        if item.drop_reason:
             return sender if to > sender else sender - 1
         return to - 1 if to > sender else to
 
-    def _place(self) -> None:
-        moments: list[tuple[float, int, int, Arrow | Mark | FaultSpan, str]] = []
-        for order, arrow in enumerate(self.recorder.arrows):
+    def _list_points(self) -> list[tuple[float, str, Item]]:
+        """Return (time, "start" or "end", item) in drawing order."""
+        points: list[tuple[float, int, str, Item]] = []  # The integer breaks ties between simultaneous points.
+        for arrow in self.recorder.arrows:
             if not arrow.is_idle:
-                moments.append((arrow.sent_at, 1, order, arrow, "leaves"))
+                points.append((arrow.sent_at, 1, "start", arrow))
                 if arrow.ended_at is not None:
-                    moments.append((arrow.ended_at, 2, order, arrow, "lands"))
-        for order, mark in enumerate(self.recorder.marks):
-            moments.append((mark.at, 0 if mark.kind is MarkKind.NOTE else 3, order, mark, "mark"))
-        for order, span in enumerate(self.recorder.faults):
-            moments.append((span.since, 0, order, span, "begins"))
+                    points.append((arrow.ended_at, 2, "end", arrow))
+        points += [(mark.at, 0 if mark.kind is MarkKind.NOTE else 3, "start", mark) for mark in self.recorder.marks]
+        for span in self.recorder.faults:
+            points.append((span.since, 0, "start", span))
             if span.until is not None:
-                moments.append((span.until, 0, order, span, "ends"))
-        moments.sort(key=lambda m: m[:3])
-        self._place_moments(moments)
+                points.append((span.until, 0, "end", span))
+        return [(at, edge, item) for at, _, edge, item in sorted(points, key=lambda point: point[:2])]
 
-    def _place_moments(self, moments: list[tuple[float, int, int, Arrow | Mark | FaultSpan, str]]) -> None:
-        last_label_ys = [TOP_PX - LINE_PX + 20.0] * len(self.participants)
+    def _place_items(self) -> None:
+        y = TOP_PX + 20.0
+        last_label_ys = [y - _LINE_PX] * len(self.participants)
         send_ys: dict[int, float] = {}
-        y, time = TOP_PX + 20.0, moments[0][0] if moments else 0.0
-        for at, _, _, item, step in moments:
-            elapsed_px = (at - time) * _PX_PER_S
-            if elapsed_px > 3 * BREAK_PX:
-                self.breaks.append((y + BREAK_PX / 2, at - time))
-            y += min(elapsed_px, BREAK_PX)
-            time = at
-            if step == "leaves":
+        for at, edge, item in self._list_points():
+            elapsed_s = at - self._times[-1] if self._times else 0.0
+            if elapsed_s * _PX_PER_S > 3 * _IDLE_MAX_PX:
+                self.breaks.append((y + _IDLE_MAX_PX / 2, elapsed_s))
+            y += min(elapsed_s * _PX_PER_S, _IDLE_MAX_PX)
+            if isinstance(item, Arrow) and edge == "start":
                 send_ys[id(item)] = y
             elif isinstance(item, FaultSpan) or item.kind is MarkKind.NOTE:
                 y = max(y, *last_label_ys) + _NOTE_PX / 2
-                self.placements.append(Placement(item, y, is_fault_end=step == "ends"))
+                self.placements.append(Placement(item, y, is_fault_end=edge == "end"))
                 y += _NOTE_PX / 2 + 2
-                last_label_ys = [y - LINE_PX + 4] * len(last_label_ys)
+                last_label_ys = [y - _LINE_PX + 4] * len(last_label_ys)
             else:
                 column = self.label_column(item)
                 if column is not None:
-                    y = max(y, last_label_ys[column] + LINE_PX)
+                    y = max(y, last_label_ys[column] + _LINE_PX)
                     last_label_ys[column] = y
                 self.placements.append(Placement(item, y, from_y=send_ys.get(id(item), y)))
             if self._times and self._times[-1] == at:
@@ -147,42 +147,17 @@ class Layout:
                 self._ys.append(y)
 
 
-def is_broken(arrow: Arrow, recorder: Recorder) -> bool:
-    """Lost on the way between nodes; a client's answer that says no has arrived all the same."""
-    return bool(arrow.error) and arrow.sender in recorder.nodes and arrow.to in recorder.nodes
-
-
 def find_state_spans(recorder: Recorder) -> list[StateSpan]:
-    """How long nodes led, stood, were down or paused; up to the end where that had no end."""
+    """Return the periods during which nodes were leader, candidate, down or paused, clipped to the recording."""
     spans: list[StateSpan] = []
-    open_spans: dict[tuple[Participant, str], tuple[float, str]] = {
-        (m.node, "leads" if m.kind is MarkKind.LEADER else "stands"): (recorder.started_at, str(m.ballot))
-        for m in recorder.initial_roles
-    }
-
-    def end(participant: Participant, what: str, at: float) -> None:
-        if (participant, what) in open_spans:
-            since, text = open_spans.pop((participant, what))
-            spans.append(StateSpan(participant, what, text, since, at))
-
-    for mark in recorder.marks:
-        starts, stops = _TRANSITIONS.get(mark.kind, ("", ()))
-        for what in stops:
-            end(mark.node, what, mark.at)
-        if starts:
-            open_spans[mark.node, starts] = (mark.at, str(mark.ballot) if mark.ballot else "")
-    for participant, what in list(open_spans):
-        end(participant, what, recorder.now)
+    open_spans: dict[tuple[Participant, str], StateSpan] = {}
+    for mark in (*recorder.initial_roles, *recorder.marks):
+        new_state, ended_states = _TRANSITIONS.get(mark.kind, ("", ()))
+        for state in ended_states:
+            if span := open_spans.pop((mark.node, state), None):
+                span.until = mark.at
+        if new_state:
+            since = max(mark.at, recorder.started_at)
+            spans.append(StateSpan(mark.node, new_state, str(mark.ballot or ""), since, recorder.now))
+            open_spans[mark.node, new_state] = spans[-1]
     return spans
-
-
-_TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
-    MarkKind.LEADER: ("leads", ("stands", "leads")),
-    MarkKind.CANDIDATE: ("stands", ("stands", "leads")),
-    MarkKind.FOLLOWER: ("", ("stands", "leads")),
-    MarkKind.LEADERLESS: ("", ("stands", "leads")),
-    MarkKind.CRASHED: ("down", ("stands", "leads", "paused")),
-    MarkKind.STARTED: ("", ("down",)),
-    MarkKind.PAUSED: ("paused", ()),
-    MarkKind.RESUMED: ("", ("paused",)),
-}

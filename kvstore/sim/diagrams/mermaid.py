@@ -1,24 +1,23 @@
-"""A story as a Mermaid sequence diagram: for pages and pull requests. Mermaid has an order but no scale of time.
+"""Renders a recording as a Mermaid sequence diagram, for use in Markdown.
 
-Messages stand where they arrive or are lost, each followed by what it caused.
+Mermaid has no time axis, so messages appear in order of delivery, each followed by a note with its effects.
 """
 
 import itertools
+import textwrap
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Recorder
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Item, Mark, MarkKind, Participant, Recorder
 
-__all__ = ["render_mermaid"]
-
+# Effects that are obvious from the surrounding messages.
 _IMPLIED_MARKS: Final = (MarkKind.LEADERLESS, MarkKind.REJECTED)
-"""What is plain from the message that brings it about."""
+# Characters that have a meaning in Mermaid's syntax.
 _ESCAPES: Final = str.maketrans({";": ",", "#": " ", "\n": " ", "<": "(", ">": ")", "|": "/"})
-"""A semicolon would end the statement, a hash begin an entity."""
 
 
 def render_mermaid(recorder: Recorder) -> str:
-    """Heartbeats that caused nothing, and those that never arrived, are left out."""
+    """Return the Mermaid source for a recording, omitting idle heartbeats."""
     lines = ["sequenceDiagram"]
     lines += [f"    actor {client}" for client in recorder.clients]
     lines += [f"    participant {_identifier(node)} as node {node}" for node in recorder.nodes]
@@ -28,7 +27,7 @@ def render_mermaid(recorder: Recorder) -> str:
 
 
 def _coalesce(statements: list[str]) -> list[str]:
-    """What is said again at once is said once with a count, and one lane's notes in a row are one note."""
+    """Replace repeated statements with a count, and join consecutive notes on the same participant."""
     result: list[str] = []
     for statement, repeats in itertools.groupby(statements):
         times = len(list(repeats))
@@ -40,18 +39,18 @@ def _coalesce(statements: list[str]) -> list[str]:
     return result
 
 
-def _render_item(item: Arrow | Mark | FaultSpan, recorder: Recorder) -> list[str]:
+def _render_item(item: Item, recorder: Recorder) -> list[str]:
     all_nodes = f"{_identifier(recorder.nodes[0])},{_identifier(recorder.nodes[-1])}"
     match item:
         case Arrow():
             if item.is_idle:
                 return []
-            head = "-x" if item.error and item.sender in recorder.nodes and item.to in recorder.nodes else "->>"
-            copy = " (a copy)" if item.copy_of is not None else ""
-            message = f"{_identifier(item.sender)}{head}{_identifier(item.to)}: {_escape(item.text)}{copy}"
+            head = "-x" if item.drop_reason else "->>"
+            message = f"{_identifier(item.sender)}{head}{_identifier(item.to)}: {_escape(item.text)}"
             return [message, *_render_note(item.to, [mark for mark in item.effects if mark.kind not in _IMPLIED_MARKS])]
         case Mark(kind=MarkKind.NOTE):
-            return [f"Note over {all_nodes}: {_escape(item.text)}"]
+            # Mermaid does not widen a note that spans several lifelines.
+            return [f"Note over {all_nodes}: {'<br>'.join(textwrap.wrap(_escape(item.text), 70))}"]
         case Mark():
             return _render_note(item.node, [item])
         case FaultSpan():

@@ -1,12 +1,12 @@
-"""A run as a story has it: messages on their way, what each caused, and what happened to nodes.
+"""Converts simulator events into the arrows, marks and fault spans that the renderers draw.
 
-The recorder listens to a run and relates effects to the message that brought them about: a promise to its Prepare, an
-acceptance to its Accept, a decision to the Accepted that completed the quorum or to the message that told of it. What
-no message brought about stands for itself. Facts about disks are told once they are durable, not before (L2).
+The recorder attributes each state change to the message that caused it: a promise to its Prepare, an acceptance to its
+Accept, a decision to the message that completed the quorum or announced it. Promises and acceptances are recorded when
+they become durable.
 """
 
 import enum
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -28,40 +28,57 @@ from kvstore.sim.diagrams.labels import (
 from kvstore.sim.engine import events
 from kvstore.sim.engine.event_text import describe_message
 from kvstore.sim.engine.events import AnyMessage, Event
-from kvstore.sim.linearizability.history import Failed, Unknown
 
-__all__ = ["CAUSE_WINDOW_S", "Arrow", "FaultSpan", "Mark", "MarkKind", "Participant", "Recorder"]
-
+# A state change is attributed to a message only if it follows the delivery within this time.
 CAUSE_WINDOW_S: Final = 0.03
-"""An effect that comes later than this after a message's arrival is told by itself."""
-_RECENT_MAX: Final = 64
+_RECENT_DELIVERIES_MAX: Final = 64
 
-Participant = str
-"""``1`` is a node, ``alice`` a client."""
+Participant = str  # A node id such as "1", or a client name such as "alice".
 
 
 class MarkKind(enum.Enum):
-    PROMISED = "promised"
-    ACCEPTED = "accepted"
-    CHOSEN = "accepted, and thereby chosen"
-    LEARNED = "learned"
-    DECIDED = "decided and applied"
-    CANDIDATE = "stands"
-    LEADER = "leads"
-    FOLLOWER = "follows"
-    LEADERLESS = "knows no leader"
-    CRASHED = "crashes"
-    STARTED = "starts"
-    PAUSED = "is paused"
-    RESUMED = "goes on"
-    WRITE_LOST = "loses a write"
-    REJECTED = "refuses"
-    NOTE = "note"
+    """The state change that a mark shows. CHOSEN is an acceptance that completes a quorum."""
+
+    PROMISED = enum.auto()
+    ACCEPTED = enum.auto()
+    CHOSEN = enum.auto()
+    LEARNED = enum.auto()
+    DECIDED = enum.auto()
+    CANDIDATE = enum.auto()
+    LEADER = enum.auto()
+    FOLLOWER = enum.auto()
+    LEADERLESS = enum.auto()
+    CRASHED = enum.auto()
+    STARTED = enum.auto()
+    PAUSED = enum.auto()
+    RESUMED = enum.auto()
+    WRITE_LOST = enum.auto()
+    REJECTED = enum.auto()
+    NOTE = enum.auto()
+
+
+@dataclass(slots=True)
+class Mark:
+    """A state change at one node, or a scenario's explanatory note. `ballot` is set for role changes."""
+
+    at: float
+    node: Participant
+    kind: MarkKind
+    text: str
+    ballot: Ballot | None = None
 
 
 @dataclass(slots=True)
 class Arrow:
-    """``landed_at`` is when it arrived or was lost (``lost`` says why); None while it is on its way."""
+    """A peer message, client request or client response.
+
+    Attributes:
+        text: Short label.
+        detail: Full contents, for tooltips.
+        ended_at: Time at which the message was delivered or dropped; None while it is in flight.
+        drop_reason: Empty unless the message was dropped.
+        effects: State changes that the message caused at the receiver.
+    """
 
     number: int
     sender: Participant
@@ -71,32 +88,20 @@ class Arrow:
     detail: str
     sent_at: float
     ended_at: float | None = None
-    error: str = ""
-    copy_of: int | None = None
+    drop_reason: str = ""
     message: AnyMessage | None = None
-    effects: list["Mark"] = field(default_factory=list)
+    effects: list[Mark] = field(default_factory=list)
 
     @property
     def is_idle(self) -> bool:
-        """A heartbeat that changed nothing."""
+        """Whether this is a heartbeat or heartbeat reply that had no effect."""
         return self.kind is MessageKind.HEARTBEAT and not self.effects
 
 
 @dataclass(slots=True)
-class Mark:
-    """Something that became a fact at a node. ``arrow`` brought it about, if a message did."""
-
-    at: float
-    node: Participant
-    kind: MarkKind
-    text: str
-    slots: tuple[Slot, Slot] | None = None
-    ballot: Ballot | None = None
-    arrow: Arrow | None = None
-
-
-@dataclass(slots=True)
 class FaultSpan:
+    """The period during which an injected fault was active. `until` is None if it has not ended."""
+
     number: int
     kind: str
     text: str
@@ -104,8 +109,20 @@ class FaultSpan:
     until: float | None = None
 
 
+Item = Arrow | Mark | FaultSpan
+
+
 class Recorder:
-    """``hear`` every event. ``order`` is what there is to tell, in the order of the telling."""
+    """Collects the items of a diagram. Subscribe `record` to the simulator's trace.
+
+    Attributes:
+        timeline: Delivered or dropped arrows, faults, and marks that no message caused, in time order.
+        initial_roles: Marks for the nodes that were leader or candidate at `started_at`.
+        sent_counts: Number of messages sent, by type.
+        drop_counts: Number of messages dropped, by reason.
+        chosen_ballots: For each slot, the first ballot in which a quorum accepted it.
+        leader_ballots: The ballots that won an election, in order.
+    """
 
     def __init__(self, nodes: Sequence[NodeId], configuration_at: Callable[[Slot], Configuration]) -> None:
         self.nodes: tuple[Participant, ...] = tuple(map(str, nodes))
@@ -113,102 +130,83 @@ class Recorder:
         self.arrows: list[Arrow] = []
         self.marks: list[Mark] = []
         self.faults: list[FaultSpan] = []
-        self.timeline: list[Arrow | Mark | FaultSpan] = []
+        self.timeline: list[Item] = []
         self.now = 0.0
         self.started_at = 0.0
-        """When the story begins, and ``at_first`` what nodes were then that they are not from birth."""
         self.initial_roles: list[Mark] = []
-        self.sent_counts: dict[str, int] = {}
-        """Messages by the name of their type."""
-        self.drop_counts: dict[str, int] = {}
-        """Messages by why they were lost."""
+        self.sent_counts: Counter[str] = Counter()
+        self.drop_counts: Counter[str] = Counter()
         self.chosen_ballots: dict[Slot, Ballot] = {}
-        """The ballot at which a quorum first had a slot's value."""
         self.leader_ballots: list[str] = []
-        """The ballots that came to lead, in order."""
         self._configuration_at = configuration_at
         self._in_flight: dict[int, Arrow] = {}
-        self._deliveries: dict[Participant, deque[Arrow]] = {node: deque(maxlen=_RECENT_MAX) for node in self.nodes}
-        self._voters: dict[tuple[Slot, Ballot], dict[NodeId, None]] = {}
+        self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
+        self._voters: dict[tuple[Slot, Ballot], set[NodeId]] = {}
 
     def record(self, event: Event) -> None:
+        """Add a simulator event to the recording."""
         self.now = event.at
         match event:
             case events.MessageSent():
-                self._record_send(event.number, event.sender, event.to, event.message, event.at)
+                self._record_send(event.number, event)
                 if isinstance(event.message, Nack):
                     self._record_rejection(event, event.message)
             case events.MessageDuplicated():
-                arrow = self._record_send(event.copy, event.sender, event.to, event.message, event.at)
-                arrow.copy_of = event.number
+                self._record_send(event.copy, event, suffix=" (duplicate)")
             case events.MessageDelivered():
-                self._end_arrow(event.number, event.at, "")
+                self._end_arrow(event.number)
             case events.MessageDropped():
-                name = event.cause.value
-                self.drop_counts[name] = self.drop_counts.get(name, 0) + 1
-                self._end_arrow(event.number, event.at, name)
+                self.drop_counts[event.cause.value] += 1
+                self._end_arrow(event.number, event.cause.value)
             case events.CommitPersisted():
                 for record in event.write.records:
-                    self._record_durable(event.at, event.node, record)
-            case events.CommitLost() | events.LogReset():
-                self._add_mark(event.at, event.node, MarkKind.WRITE_LOST, _format_loss(event))
+                    self._record_durable(event.node, record)
+            case events.CommitLost():
+                records = ", ".join(map(_format_record, event.write.records))
+                self._add_mark(event.node, MarkKind.WRITE_LOST, f"loses unsynced writes: {records}")
+            case events.LogReset():
+                self._add_mark(event.node, MarkKind.WRITE_LOST, f"resets its log: {event.reason}")
             case events.SlotsApplied():
-                self._record_apply(event.at, event.node, event.start, event.end)
+                self._record_apply(event.node, event.start, event.end)
             case events.SnapshotInstalled():
-                self._add_mark(event.at, event.node, MarkKind.RESUMED, f"has the state of node {event.source}")
+                self._add_mark(event.node, MarkKind.RESUMED, f"installs a snapshot from node {event.source}")
             case events.LeadershipChanged():
                 self._record_role_change(event)
-            case events.ProcessStarted():
-                if event.incarnation > 1:
-                    self._add_mark(
-                        event.at,
-                        event.node,
-                        MarkKind.STARTED,
-                        f"starts again: promised {event.promised}, applied below {event.decided_end}",
-                    )
+            case events.ProcessStarted() if event.incarnation > 1:
+                text = f"restarts: promised {event.promised}, applied below {event.decided_end}"
+                self._add_mark(event.node, MarkKind.STARTED, text)
             case events.ProcessCrashed():
                 self._deliveries[str(event.node)].clear()
-                why = "" if event.reason == "manual" else f" ({event.reason})"
-                self._add_mark(event.at, event.node, MarkKind.CRASHED, f"crashes{why}")
+                reason = "" if event.reason == "manual" else f" ({event.reason})"
+                self._add_mark(event.node, MarkKind.CRASHED, f"crashes{reason}")
             case events.ProcessPaused():
-                self._add_mark(event.at, event.node, MarkKind.PAUSED, "is paused")
+                self._add_mark(event.node, MarkKind.PAUSED, "pauses")
             case events.ProcessResumed():
-                self._add_mark(event.at, event.node, MarkKind.RESUMED, "goes on")
+                self._add_mark(event.node, MarkKind.RESUMED, "resumes")
             case events.FaultBegan():
-                span = FaultSpan(event.number, event.kind, event.text, event.at)
-                self.faults.append(span)
-                self.timeline.append(span)
+                self.faults.append(FaultSpan(event.number, event.kind, event.text, event.at))
+                self.timeline.append(self.faults[-1])
             case events.FaultEnded():
                 for span in self.faults:
                     if span.number == event.number and span.until is None:
                         span.until = event.at
             case events.ClientCalled():
-                self._add_client_arrow(
-                    event.at, event.client, str(event.node), format_action(event.action), client=event.client
-                )
+                if event.client not in self.clients:
+                    self.clients.append(event.client)
+                self._add_client_arrow(event.client, str(event.node), format_action(event.action))
             case events.ClientReturned():
-                self._record_client_response(event)
-            case _:
-                pass
+                self._add_client_arrow(str(event.node), event.client, format_outcome(event.outcome))
 
-    def _record_client_response(self, event: events.ClientReturned) -> None:
-        failed = isinstance(event.outcome, Failed | Unknown)
-        text = format_outcome(event.outcome)
-        self._add_client_arrow(
-            event.at, str(event.node), event.client, text, client=event.client, error=text if failed else ""
-        )
-
-    def note(self, text: str) -> None:
-        """A sentence of the storyteller's."""
+    def add_note(self, text: str) -> None:
+        """Insert an explanatory note at the current time."""
         mark = Mark(self.now, "", MarkKind.NOTE, text)
         self.marks.append(mark)
         self.timeline.append(mark)
 
     def reset_timeline(self) -> None:
-        """The story begins now: what was told until here is not part of it, what was counted is."""
-        promotions = {mark.node: mark for mark in self.marks if mark.kind in (MarkKind.LEADER, MarkKind.CANDIDATE)}
-        demotions = {mark.node: mark for mark in self.marks if mark.kind in (MarkKind.FOLLOWER, MarkKind.LEADERLESS)}
-        self.initial_roles = [m for n, m in promotions.items() if n not in demotions or demotions[n].at < m.at]
+        """Discard the items recorded so far, keeping the counters and each node's current role."""
+        roles = {mark.node: mark for mark in self.marks if mark.ballot is not None}
+        self.initial_roles = [mark for mark in roles.values() if mark.kind in (MarkKind.LEADER, MarkKind.CANDIDATE)]
         self.started_at = self.now
         self.arrows.clear()
         self.marks.clear()
@@ -216,27 +214,16 @@ class Recorder:
         self.timeline.clear()
         self._in_flight.clear()
 
-    # Messages
-
-    def _record_send(self, number: int, sender: NodeId, to: NodeId, message: AnyMessage, at: float) -> Arrow:
-        name = type(message).__name__
-        self.sent_counts[name] = self.sent_counts.get(name, 0) + 1
-        arrow = Arrow(
-            number,
-            str(sender),
-            str(to),
-            classify_message(message),
-            format_message(message),
-            describe_message(message),
-            at,
-            message=message,
-        )
+    def _record_send(self, number: int, event: events.MessageSent | events.MessageDuplicated, suffix: str = "") -> None:
+        message = event.message
+        self.sent_counts[type(message).__name__] += 1
+        kind, text, detail = classify_message(message), format_message(message) + suffix, describe_message(message)
+        arrow = Arrow(number, str(event.sender), str(event.to), kind, text, detail, event.at, message=message)
         self.arrows.append(arrow)
         self._in_flight[number] = arrow
-        return arrow
 
     def _record_rejection(self, event: events.MessageSent, nack: Nack) -> None:
-        """Relates a Nack to the oldest message of its turn that it may answer and that has no answer yet."""
+        """Attribute a Nack to the oldest matching message handled in the same loop iteration."""
         for arrow in self._deliveries[str(event.sender)]:
             if (
                 arrow.number in event.causes
@@ -245,58 +232,46 @@ class Recorder:
                 and arrow.message.ballot < nack.promised
                 and not arrow.effects
             ):
-                text = f"refuses: it promised {nack.promised}"
-                self._add_mark(event.at, event.sender, MarkKind.REJECTED, text, arrow=arrow)
+                self._add_mark(event.sender, MarkKind.REJECTED, f"rejects: promised {nack.promised}", arrow)
                 return
 
-    def _end_arrow(self, number: int, at: float, error: str) -> None:
+    def _end_arrow(self, number: int, drop_reason: str = "") -> None:
         arrow = self._in_flight.pop(number, None)
         if arrow is None:
-            return  # sent before the story began
-        arrow.ended_at = at
-        arrow.error = error
-        if not error:
+            return  # Sent before the timeline was reset.
+        arrow.ended_at = self.now
+        arrow.drop_reason = drop_reason
+        if not drop_reason:
             self._deliveries[arrow.to].append(arrow)
         self.timeline.append(arrow)
 
-    def _add_client_arrow(
-        self, at: float, sender: Participant, to: Participant, text: str, *, client: str, error: str = ""
-    ) -> None:
-        if client not in self.clients:
-            self.clients.append(client)
-        arrow = Arrow(0, sender, to, MessageKind.CLIENT, text, text, at, at, error)
+    def _add_client_arrow(self, sender: Participant, to: Participant, text: str) -> None:
+        arrow = Arrow(0, sender, to, MessageKind.CLIENT, text, text, self.now, self.now)
         self.arrows.append(arrow)
         self.timeline.append(arrow)
 
-    # Facts
-
-    def _record_durable(self, at: float, node: NodeId, record: Record) -> None:
+    def _record_durable(self, node: NodeId, record: Record) -> None:
         match record:
             case PromiseRecord(ballot):
-                suffix = " itself" if ballot.node_id == node else ""
-                arrow = self._find_cause(node, lambda m: isinstance(m, Prepare) and m.ballot == ballot)
-                self._add_mark(at, node, MarkKind.PROMISED, f"promises {ballot}{suffix}", ballot=ballot, arrow=arrow)
+                cause = self._find_cause(node, lambda m: isinstance(m, Prepare) and m.ballot == ballot)
+                self._add_mark(node, MarkKind.PROMISED, f"promises {ballot}", cause)
             case AcceptRecord(slot, ballot):
-                self._record_accept(at, node, slot, ballot)
+                self._record_accept(node, slot, ballot)
             case LearnRecord(slot):
-                arrow = self._find_cause(
-                    node, lambda m: isinstance(m, Decided) and any(e.slot == slot for e in m.entries)
-                )
-                text = f"learns slot {slot}"
-                self._add_mark(at, node, MarkKind.LEARNED, text, slots=(slot, Slot(slot + 1)), arrow=arrow)
+                cause = self._find_cause(node, lambda m: isinstance(m, Decided) and slot in (e.slot for e in m.entries))
+                self._add_mark(node, MarkKind.LEARNED, f"learns slot {slot}", cause)
 
-    def _record_accept(self, at: float, node: NodeId, slot: Slot, ballot: Ballot) -> None:
-        voters = self._voters.setdefault((slot, ballot), {})
-        voters[node] = None
-        kind, suffix = MarkKind.ACCEPTED, " itself" if ballot.node_id == node else ""
-        text = f"accepts slot {slot} at {ballot}{suffix}"
+    def _record_accept(self, node: NodeId, slot: Slot, ballot: Ballot) -> None:
+        voters = self._voters.setdefault((slot, ballot), set())
+        voters.add(node)
+        kind, text = MarkKind.ACCEPTED, f"accepts slot {slot} at {ballot}"
         if slot not in self.chosen_ballots and is_quorum(self._configuration_at(slot), voters):
             self.chosen_ballots[slot] = ballot
-            kind, text = MarkKind.CHOSEN, f"{text}; a quorum has it: chosen"
-        arrow = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
-        self._add_mark(at, node, kind, text, slots=(slot, Slot(slot + 1)), ballot=ballot, arrow=arrow)
+            kind, text = MarkKind.CHOSEN, f"{text} (chosen)"
+        cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
+        self._add_mark(node, kind, text, cause)
 
-    def _record_apply(self, at: float, node: NodeId, start: Slot, end: Slot) -> None:
+    def _record_apply(self, node: NodeId, start: Slot, end: Slot) -> None:
         last = Slot(end - 1)
 
         def reveals_decision(message: AnyMessage) -> bool:
@@ -310,28 +285,26 @@ class Recorder:
                 case _:
                     return False
 
-        arrow = self._find_cause(node, reveals_decision)
-        text = f"decides and applies {format_slots(start, end)}"
-        self._add_mark(at, node, MarkKind.DECIDED, text, slots=(start, end), arrow=arrow)
+        cause = self._find_cause(node, reveals_decision)
+        self._add_mark(node, MarkKind.DECIDED, f"applies {format_slots(start, end)}", cause)
 
     def _record_role_change(self, event: events.LeadershipChanged) -> None:
-        ballot, causes = event.ballot, _ROLE_CHANGE_CAUSES[event.role]
-        arrow = self._find_cause(event.node, lambda m: isinstance(m, causes))
+        ballot = event.ballot
+        triggers: tuple[type, ...]
         match event.role:
             case Role.LEADER:
                 self.leader_ballots.append(str(ballot))
-                kind, text = MarkKind.LEADER, f"has a quorum of promises and leads in ballot {ballot}"
+                kind, text, triggers = MarkKind.LEADER, f"becomes leader at {ballot}", (Promise,)
             case Role.CANDIDATE:
-                kind, text = MarkKind.CANDIDATE, f"stands: raises ballot {ballot}"
+                kind, text, triggers = MarkKind.CANDIDATE, f"becomes candidate at {ballot}", (PreVoteReply, Transfer)
             case Role.FOLLOWER if event.leader is None:
-                kind, text = MarkKind.LEADERLESS, "knows no leader"
-                arrow = self._find_cause(event.node, lambda m: isinstance(m, Prepare | Nack))
+                kind, text, triggers = MarkKind.LEADERLESS, "has no leader", (Prepare, Nack)
             case Role.FOLLOWER:
-                kind, text = MarkKind.FOLLOWER, f"follows {event.leader}"
-        self._add_mark(event.at, event.node, kind, text, ballot=ballot, arrow=arrow)
+                kind, text, triggers = MarkKind.FOLLOWER, f"follows node {event.leader}", (Heartbeat, Accept)
+        self._add_mark(event.node, kind, text, self._find_cause(event.node, lambda m: isinstance(m, triggers)), ballot)
 
     def _find_cause(self, node: NodeId, predicate: Callable[[AnyMessage], bool]) -> Arrow | None:
-        """The newest message that fits, among those that lately came to the node."""
+        """Return the latest matching message delivered to `node` within `CAUSE_WINDOW_S`."""
         for arrow in reversed(self._deliveries[str(node)]):
             assert arrow.ended_at is not None
             if arrow.ended_at < self.now - CAUSE_WINDOW_S:
@@ -341,44 +314,23 @@ class Recorder:
         return None
 
     def _add_mark(
-        self,
-        at: float,
-        node: NodeId,
-        kind: MarkKind,
-        text: str,
-        *,
-        slots: tuple[Slot, Slot] | None = None,
-        ballot: Ballot | None = None,
-        arrow: Arrow | None = None,
+        self, node: NodeId, kind: MarkKind, text: str, cause: Arrow | None = None, ballot: Ballot | None = None
     ) -> None:
-        mark = Mark(at, str(node), kind, text, slots, ballot, arrow)
+        mark = Mark(self.now, str(node), kind, text, ballot)
         self.marks.append(mark)
-        if arrow is not None:
-            arrow.effects.append(mark)
+        if cause is not None:
+            cause.effects.append(mark)
         else:
             self.timeline.append(mark)
-
-
-_ROLE_CHANGE_CAUSES: Final[dict[Role, tuple[type, ...]]] = {
-    Role.LEADER: (Promise,),
-    Role.CANDIDATE: (PreVoteReply, Transfer),
-    Role.FOLLOWER: (Heartbeat, Accept),
-}
-
-
-def _format_loss(event: events.CommitLost | events.LogReset) -> str:
-    if isinstance(event, events.LogReset):
-        return f"begins another log: {event.reason}"
-    return f"loses what was not on disk yet: {', '.join(map(_format_record, event.write.records))}"
 
 
 def _format_record(record: Record) -> str:
     match record:
         case PromiseRecord(ballot):
-            return f"a promise of {ballot}"
+            return f"promise {ballot}"
         case AcceptRecord(slot, ballot, value):
             return f"slot {slot} at {ballot} {format_value(value)}"
         case LearnRecord(slot):
-            return f"slot {slot}, learned"
+            return f"learned slot {slot}"
         case RecoveryDoneRecord(ballot):
-            return f"that every other voter has promised {ballot}"
+            return f"end of acceptor recovery at {ballot}"

@@ -1,74 +1,55 @@
-"""Whoever has a quorum makes progress: in every graph up to symmetry, and in the shapes that broke other systems."""
+"""`kv-sim connectivity`: graph enumeration, and liveness under partial partitions."""
+
+from collections import Counter
 
 import pytest
 
 from kvstore.paxos.follower import Follower
-from kvstore.sim.cli.connectivity import (
-    NAMED,
-    Graph,
-    all_graphs,
-    directed_graphs,
-    parse,
-    symmetric_graphs,
-    try_graph,
-    up_to_symmetry,
-)
-from tests.sim.cli.command import invoke
+from kvstore.sim.cli.connectivity import NAMED_GRAPHS, Graph, check_graph, drop_isomorphic, generate_graphs, parse_graph
+from tests.sim.cli.helpers import invoke
 
-REDUCED = list(up_to_symmetry(all_graphs()))
+DISTINCT_GRAPHS = drop_isomorphic(generate_graphs())
 
 
-def test_there_are_as_many_graphs_as_there_should_be() -> None:
-    assert len({graph.lanes for graph in symmetric_graphs(5)}) == 1024
-    assert len({graph.lanes for graph in directed_graphs(3)}) == 64
-    # Graphs of five nodes with one marked, up to isomorphism: the sequence A000666.
-    assert sum(graph.nodes == 5 for graph in REDUCED) == 90
+def test_graph_counts() -> None:
+    assert Counter(graph.nodes for graph in set(generate_graphs())) == {5: 1024, 3: 64}
+    assert sum(graph.nodes == 5 for graph in DISTINCT_GRAPHS) == 90  # Rooted graphs on five nodes: OEIS A000666.
 
 
-def test_a_graph_is_what_its_text_says() -> None:
-    for graph in all_graphs():
-        again = parse(str(graph))
-        assert (again.nodes, again.lanes) == (graph.nodes, tuple(sorted(graph.lanes)))
+def test_graph_text_round_trip() -> None:
+    for graph in generate_graphs():
+        assert parse_graph(str(graph)) == graph
 
 
 @pytest.mark.parametrize(
-    ("text", "with_quorum"),
+    ("text", "nodes"),
     [("5:", ()), ("5:1-2,2-3", (2,)), ("3:1-2", (1, 2)), ("3:1>2,2>3,3>1", ()), ("5:1-2,1-3,4>1,5>1", (1,))],
 )
-def test_a_quorum_needs_both_ways(text: str, with_quorum: tuple[int, ...]) -> None:
-    assert parse(text).with_quorum == with_quorum
+def test_quorum_requires_two_way_links(text: str, nodes: tuple[int, ...]) -> None:
+    assert parse_graph(text).quorum_connected == nodes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("graph", REDUCED, ids=str)
-def test_where_a_node_has_a_quorum_there_is_progress_and_elsewhere_nobody_is_answered(graph: Graph) -> None:
-    result = try_graph((graph, 1))
-    assert not result.mistake, result.mistake
-    assert (result.progress_s is not None) == bool(graph.with_quorum)
+@pytest.mark.parametrize("graph", DISTINCT_GRAPHS, ids=str)
+def test_writable_iff_a_node_is_quorum_connected(graph: Graph) -> None:
+    result = check_graph(graph, seed=1)
+    assert not result.error
+    assert (result.first_write_s is not None) == bool(graph.quorum_connected)
 
 
-@pytest.mark.parametrize("name", NAMED)
+@pytest.mark.parametrize("name", NAMED_GRAPHS)
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_a_shape_of_a_partial_partition_costs_one_change_of_leader_at_most(name: str, seed: int) -> None:
-    """Quorum loss, constrained election and chains neither stop the cluster nor set it against itself."""
-    result = try_graph((NAMED[name], seed))
-    assert not result.mistake, result.mistake
-    assert result.progress_s is not None
-    assert result.progress_s <= result.bound_s
+def test_named_graph_needs_at_most_one_election(name: str, seed: int) -> None:
+    result = check_graph(NAMED_GRAPHS[name], seed)
+    assert not result.error
+    assert result.first_write_s is not None
+    assert result.first_write_s <= result.liveness_bound_s
     assert result.leader_changes <= 1
 
 
-def test_a_cluster_that_never_elects_anybody_again_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A mistake is told with the graph and the command that repeats it; the status is 1."""
+def test_command_detects_broken_elections(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "quorum-loss, 5 nodes" in invoke("connectivity --graph quorum-loss")
     monkeypatch.setattr(Follower, "_campaign_if_pre_vote_won", lambda _self, _now: None)
-    result = invoke("connectivity", "--graph", "quorum-loss")
-    assert result.exit_code == 1
-    assert "no progress" in result.output
-    assert "kv-sim connectivity --graph 'quorum-loss' --seed 1" in result.output
-
-
-def test_the_table_has_a_line_for_each_named_shape() -> None:
-    result = invoke("connectivity", "--graph", "chained")
-    assert result.exit_code == 0, result.output
-    assert "chained, 3 nodes" in result.output
-    assert "there was progress" in result.output
+    output = invoke("connectivity --graph quorum-loss", exit_code=1)
+    assert "no progress" in output
+    assert "kv-sim connectivity --graph 'quorum-loss' --seed 1" in output

@@ -1,4 +1,7 @@
-"""The page that teaches: its diagrams are what the commands above them draw, and what it says of them is in them."""
+"""The output and diagrams in the Paxos tutorial are what `kv-sim` really produces.
+
+After an intended change, rerun the failing command, paste its output into the page and review the text around it.
+"""
 
 import re
 from pathlib import Path
@@ -6,43 +9,29 @@ from pathlib import Path
 import pytest
 
 from kvstore.sim.cli.scenarios import SCENARIOS
-from tests.sim.cli.command import invoke
+from tests.sim.cli.helpers import invoke
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/learn-paxos.md").read_text(encoding="utf-8")
-DRAWN = re.findall(
-    r"```console\n\$ kv-sim (--scenario (\S+) --diagram (\S+\.mmd))\n```\n\n```mermaid\n(.*?)```\n", PAGE, re.DOTALL
-)
+DIAGRAMS = dict(re.findall(r"\$ kv-sim (.*\.mmd)\n```\n\n```mermaid\n([^`]+)", PAGE))
+TRANSCRIPTS = dict(re.findall(r"\$ kv-sim (.*)\n([^`$]+)", PAGE))
 
 
-def test_every_scenario_is_told() -> None:
-    assert [name for _, name, _, _ in DRAWN] == list(SCENARIOS)
-    assert PAGE.count("```mermaid") == len(DRAWN)
+def test_page_covers_every_scenario() -> None:
+    assert set(re.findall(r"--scenario (\S+)", " ".join([*DIAGRAMS, *TRANSCRIPTS]))) == set(SCENARIOS)
+    assert PAGE.count("```mermaid") == len(DIAGRAMS)
 
 
-@pytest.mark.parametrize(("arguments", "file", "diagram"), [(a, f, d) for a, _, f, d in DRAWN], ids=list(SCENARIOS))
-def test_a_diagram_is_what_the_command_above_it_draws(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str, file: str, diagram: str
-) -> None:
-    """Where the protocol has changed on purpose: run the command, and put what it wrote into the page."""
+@pytest.mark.parametrize("arguments", DIAGRAMS)
+def test_diagram_is_current(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str) -> None:
     monkeypatch.chdir(tmp_path)
-    result = invoke(*arguments.split(), "--quiet")
-    assert result.exit_code == 0, result.output
-    assert (tmp_path / file).read_text(encoding="utf-8") == diagram, f"kv-sim {arguments}"
+    invoke(arguments)
+    assert Path(arguments.rpartition(" ")[2]).read_text(encoding="utf-8") == DIAGRAMS[arguments]
 
 
-@pytest.mark.parametrize(
-    ("heading", "told"),
-    [
-        ("A clean round", ("stands: raises ballot 1.2", "a quorum has it: chosen")),
-        ("Two proposers duel", ("Nack: promised 3.3", "raises ballot 4.2", "accepted slot 3 at 2.2 put x=2")),
-        ("The leader dies between accept and decision", ("Promise 2.3: accepted slot 3 at 1.1 put x=1",)),
-        ("Adoption", ("raises ballot 2.1", "Nack: promised 2.2", "accepted slot 3 at 2.2 put x=bob")),
-        ("A gap is filled", ("Accept 2.3 slot 3: no-op", "Accept 2.3 slot 4: put y=2")),
-        ("A partition", ("n1: knows no leader", "slot 3: put x=majority", "slot 4: put x=minority")),
-    ],
-)
-def test_what_the_text_points_at_is_in_the_diagram(heading: str, told: tuple[str, ...]) -> None:
-    section = PAGE.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    diagram = section.partition("```mermaid\n")[2].partition("```")[0]
-    for text in told:
-        assert text in diagram, text
+@pytest.mark.parametrize("arguments", TRANSCRIPTS)
+def test_transcript_is_current(arguments: str) -> None:
+    """A line of three dots in the page stands for omitted output."""
+    output = re.sub(r" +\n", "\n", invoke(arguments))
+    for excerpt in TRANSCRIPTS[arguments].split("...\n"):
+        assert excerpt in output
+        output = output[output.index(excerpt) + len(excerpt) :]

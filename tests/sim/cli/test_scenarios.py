@@ -1,72 +1,98 @@
-"""The plots of the scenarios come about with any seed, and the real code ends them as the papers say."""
+"""The scripts of `kv-sim run` produce the protocol behavior that they are meant to show, across seeds."""
 
 import pytest
 
-from kvstore.sim.cli.run import Outcome
-from kvstore.sim.cli.scenarios import SCENARIOS
-from tests.sim.cli.stories import play_scenario
+from kvstore.sim import FaultKind
+from kvstore.sim.cli.run import RunResult
+from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
+from tests.sim.cli.helpers import simulate
 
-SEEDS = range(1, 9)
-
-
-def values(outcome: Outcome) -> list[str]:
-    """What the log has, but for the sessions in which nodes propose."""
-    return [row.value for row in outcome.log if row.value != "open session"]
+each_seed = pytest.mark.parametrize("seed", range(1, 9))
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
-@pytest.mark.parametrize("seed", SEEDS)
-def test_every_law_holds_and_all_nodes_end_with_the_same_log(name: str, seed: int) -> None:
-    outcome, stage = play_scenario(name, seed)
-    assert outcome.ok, outcome.last_events
-    everybody = tuple(range(1, SCENARIOS[name].nodes + 1))
-    assert outcome.log
-    assert {row.decided_by for row in outcome.log} == {everybody}
-    assert len({stage.world.processes[node].store.state_hash for node in stage.world.node_ids}) == 1
+def run_scenario(name: str, seed: int) -> RunResult:
+    """Run a scenario and check that all nodes end with the same log and state."""
+    result, cluster = simulate(SCENARIOS[name].script, seed)
+    assert {row.decided_by for row in result.log} == {(1, 2, 3)}
+    assert len({process.store.state_hash for process in cluster.world.processes.values()}) == 1
+    return result
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_clean_round_needs_one_phase_one_for_all_slots(seed: int) -> None:
-    outcome, _ = play_scenario("clean", seed)
-    assert values(outcome) == ["put x=1", "put x=2"]
-    assert len(outcome.leader_ballots) == 1
-    assert (outcome.messages["Prepare"], outcome.messages["Accept"]) == (2, 6)
+def list_commands(result: RunResult) -> list[str]:
+    return [command for row in result.log for command in row.value.split(", ") if command != "open session"]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_in_a_duel_accepts_are_refused_and_both_values_are_decided_in_the_end(seed: int) -> None:
-    outcome, _ = play_scenario("duel", seed)
-    assert outcome.messages["Nack"] >= 1
-    assert any("Accept " in line and "refuses" in line for line in outcome.story)
-    assert sorted(dict.fromkeys(values(outcome))) == ["put x=2", "put x=3"]
+@each_seed
+def test_clean_run_needs_one_phase_one(seed: int) -> None:
+    result = run_scenario("clean", seed)
+    assert list_commands(result) == ["put x=1", "put x=2"]
+    assert len(result.leader_ballots) == 1
+    assert (result.messages["Prepare"], result.messages["Accept"]) == (2, 6)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_value_that_a_dead_leader_had_accepted_is_decided_by_the_next_one(seed: int) -> None:
-    outcome, _ = play_scenario("leader-crash", seed)
-    assert values(outcome) == ["put x=1"]
-    assert len(outcome.leader_ballots) >= 2
-    assert any("alice" in line and "nobody knows" in line for line in outcome.story)
+@each_seed
+def test_duel_decides_both_values(seed: int) -> None:
+    result = run_scenario("duel", seed)
+    assert any("Accept " in line and "rejects" in line for line in result.trace)
+    assert set(list_commands(result)) == {"put x=2", "put x=3"}
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_of_two_accepted_values_that_of_the_highest_ballot_is_adopted(seed: int) -> None:
-    """Although the adopting leader had accepted the other one itself."""
-    outcome, _ = play_scenario("adoption", seed)
-    assert values(outcome) == ["put x=bob"]
-    assert any("1            accepts slot 3 at 1.1 itself" in line for line in outcome.story)
+@each_seed
+def test_new_leader_recovers_accepted_value(seed: int) -> None:
+    result = run_scenario("leader-crash", seed)
+    assert list_commands(result) == ["put x=1"]
+    assert len(result.leader_ballots) >= 2
+    assert any("alice" in line and "outcome unknown" in line for line in result.trace)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_gap_is_filled_with_a_no_op_below_a_value_that_survived(seed: int) -> None:
-    outcome, _ = play_scenario("gap", seed)
-    assert values(outcome) == ["no-op", "put y=2"]
+@each_seed
+def test_highest_ballot_value_is_adopted(seed: int) -> None:
+    result = run_scenario("adoption", seed)
+    assert any("accepts slot 3 at 1.1" in line for line in result.trace)
+    assert list_commands(result) == ["put x=bob"]
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_a_minority_decides_nothing_until_it_is_one_no_more(seed: int) -> None:
-    outcome, _ = play_scenario("partition", seed)
-    assert values(outcome)[0] == "put x=majority"
-    told = "\n".join(outcome.story)
-    assert told.index("→ bob      done") < told.index("The partition heals")
-    assert "1 decides" not in told[: told.index("The partition heals")]
+@each_seed
+def test_gap_is_filled_with_noop(seed: int) -> None:
+    assert list_commands(run_scenario("gap", seed)) == ["no-op", "put y=2"]
+
+
+@each_seed
+def test_only_majority_decides_during_partition(seed: int) -> None:
+    result = run_scenario("partition", seed)
+    assert list_commands(result)[0] == "put x=majority"
+    during, after = "\n".join(result.trace).split("The partition heals")
+    assert "→ bob      OK" in during
+    assert "1 applies" not in during
+    assert "→ alice    OK" in after
+
+
+def test_single_proposer_uses_one_slot_per_round() -> None:
+    result, _ = simulate(Rounds(rounds=6), seed=1, nodes=5)
+    assert list_commands(result) == [f"put round{n}=alice" for n in range(1, 7)]
+    assert {row.ballot for row in result.log} == set(result.leader_ballots)
+    assert result.messages["Accept"] == 28
+    assert result.messages["Prepare"] <= 8, "at most two nodes campaign at startup"
+    assert result.acknowledged_writes == 6
+
+
+@pytest.mark.parametrize("seed", range(1, 6))
+def test_competing_proposers_all_commit(seed: int) -> None:
+    result, _ = simulate(Rounds(rounds=3, proposers=3), seed)
+    expected = {f"put round{n}={client}" for n in (1, 2, 3) for client in ("alice", "bob", "carol")}
+    assert set(list_commands(result)) - {"no-op"} == expected
+    assert len(result.leader_ballots) >= 3
+
+
+@each_seed
+def test_rounds_converge_after_faults(seed: int) -> None:
+    result, _ = simulate(Rounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind)), seed)
+    assert {row.decided_by for row in result.log} == {(1, 2, 3)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", FaultKind)
+def test_only_selected_fault_is_injected(kind: FaultKind) -> None:
+    result, _ = simulate(Rounds(rounds=6, faults=(kind,)), seed=2)
+    assert set(result.faults) == {kind.value}
+    assert any(f"fault        {kind.value}" in line for line in result.trace)

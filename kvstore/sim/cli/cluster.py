@@ -1,0 +1,165 @@
+"""A simulated cluster with a recorder attached, and the steps from which `kv-sim` scenarios are scripted."""
+
+import sys
+from collections.abc import Callable, Iterable, Sequence
+
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import PutRequest
+
+from kvstore.paxos.effects import Role
+from kvstore.paxos.messages import Transfer
+from kvstore.paxos.types import Ballot, NodeId
+from kvstore.sim import InvariantViolation, World, WorldConfig
+from kvstore.sim.diagrams.recording import Recorder
+from kvstore.sim.diagrams.text import TextTrace
+from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded
+from kvstore.sim.engine.process import ProcessState
+from kvstore.sim.linearizability import Failed, Put, Response, Unknown
+from kvstore.sim.workloads.actions import response_of
+from kvstore.sim.workloads.clients import Attempt, Client, Pause, Script
+
+
+def make_trace_config(nodes: int) -> WorldConfig:
+    """Return settings that give readable traces: short latencies, and disk commits that do not block the node."""
+    return WorldConfig(
+        nodes=nodes,
+        heartbeat_s=0.1,
+        election_timeout_s=0.5,
+        latency_s=0.005,
+        commit_s=0.002,
+        inline_commits=False,
+        checkpoint_chance=0.0,
+    )
+
+
+class ScriptedCluster:
+    """A `World` that a script drives step by step. `echo` and `heartbeats` are passed to its `TextTrace`."""
+
+    def __init__(self, seed: int, config: WorldConfig, *, echo: bool = False, heartbeats: bool = False) -> None:
+        self.seed = seed
+        self.world = World(seed, config)
+        self.recorder = Recorder(self.world.node_ids, self.world.consensus.configuration_at)
+        self.trace = TextTrace(self.recorder, echo=echo, heartbeats=heartbeats)
+        self._in_setup = False
+        self._setup_slots = 0
+        self._partitions = 0
+        self.world.trace.subscribe(self._on_event)
+
+    def start_with_leader(self, leader: int) -> None:
+        """Start all nodes, elect `leader` and open each node's session. Tracing is off until `start_trace`."""
+        self._in_setup = True
+        self.world.start()
+        links = self.world.config.nodes * (self.world.config.nodes - 1)
+        self.wait_for("all nodes to connect", lambda: self.world.trace.counts.get("LinkUp", 0) == links)
+        self.campaign(leader)
+        self.settle(f"node {leader} to become leader", lambda: self.role(leader) is Role.LEADER)
+        for node in self.world.node_ids:
+            self._open_session(node)
+
+    def start_trace(self, note: str) -> None:
+        """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
+        for process in self.world.processes.values():
+            process.commit_state()
+        self._setup_slots = self.world.consensus.decided_end
+        self._in_setup = False
+        self.recorder.reset_timeline()
+        self.recorder.add_note(note)
+
+    def wait_for(self, description: str, condition: Callable[[], bool], *, timeout_s: float | None = None) -> None:
+        """Run the simulation until `condition` holds.
+
+        Raises:
+            InvariantViolation: After `timeout_s` of simulated time, by default the world's liveness bound.
+        """
+        world = self.world
+        timeout_s = timeout_s or world.config.liveness_bound_s
+        if not world.run_until(condition, within_s=timeout_s):
+            detail = f"timed out after {timeout_s:g} s waiting for {description}"
+            now = world.scheduler.now
+            raise InvariantViolation("Liveness", detail, seed=self.seed, at=now, events=world.trace.recent)
+
+    def wait_for_event(self, description: str, predicate: Callable[[Event], bool]) -> None:
+        """Run the simulation until it emits an event that satisfies `predicate`."""
+        matches: list[Event] = []
+        self.world.trace.subscribe(lambda event: matches.append(event) if predicate(event) else None)
+        self.wait_for(description, lambda: bool(matches))
+
+    def settle(self, description: str, condition: Callable[[], bool] = lambda: True) -> None:
+        """Run until `condition` holds and all running nodes follow one leader and have applied every decided slot."""
+        self.wait_for(description, lambda: condition() and self._is_settled())
+
+    def role(self, node: int) -> Role | None:
+        """Return the role of `node`, or None if it is not running."""
+        process = self.world.processes[NodeId(node)]
+        return process.status().role if process.state is ProcessState.RUNNING else None
+
+    def clients_done(self) -> bool:
+        """Return whether no client has a request in progress."""
+        return all(client.done for client in self.world.clients)
+
+    def has_decided(self, slots: int) -> bool:
+        """Return whether at least this many slots have been decided since `start_trace`."""
+        return self.world.consensus.decided_end >= self._setup_slots + slots
+
+    def campaign(self, node: int) -> None:
+        """Make `node` start phase 1 immediately, skipping the pre-vote."""
+        transfer = Transfer(Ballot(sys.maxsize, NodeId(node)))  # The ballot only has to exceed the node's promise.
+        self.world.processes[NodeId(node)].inject(lambda replica, now: replica.receive(NodeId(node), transfer, now))
+
+    def partition(self, description: str, links: Iterable[tuple[int, int]]) -> None:
+        """Drop all messages on the given (sender, receiver) links, and show this as a fault in the trace."""
+        for sender, receiver in links:
+            self.world.cut(sender, receiver)
+        self._partitions += 1
+        self.world.trace.emit(FaultBegan(self.world.scheduler.now, self._partitions, "partition", description))
+
+    def heal(self) -> None:
+        """End the current partition."""
+        self.world.heal()
+        self.world.trace.emit(FaultEnded(self.world.scheduler.now, self._partitions, "partition"))
+
+    def put(
+        self, name: str, node: int, key: str, value: str, *, timeout_s: float = 6.0, fallbacks: Sequence[int] = ()
+    ) -> Client:
+        """Start a put from client `name` to `node`. After a definite failure, the client tries each of `fallbacks`."""
+        client = next((c for c in self.world.clients if c.name == name), None) or self.world.client(name)
+        client.done = False
+        client.run(_put_with_failover(client, (node, *fallbacks), Put(key.encode(), value.encode()), timeout_s))
+        return client
+
+    def _on_event(self, event: Event) -> None:
+        self.recorder.record(event)
+        if not self._in_setup:
+            self.trace.flush()
+
+    def _is_settled(self) -> bool:
+        leader = self.world.leader()
+        processes = [p for p in self.world.processes.values() if p.state is ProcessState.RUNNING]
+        return (
+            leader is not None
+            and all(p.status().leader == leader for p in processes)
+            and self.world.caught_up(p.node_id for p in processes)
+        )
+
+    def _open_session(self, node: NodeId) -> None:
+        """Submit and cancel a write, because a node opens its deduplication session before its first write."""
+        process, slot = self.world.processes[node], self.world.consensus.decided_end
+        request_ids: list[int] = []
+        entry = Entry(put=PutRequest(key=b"never written"))
+        process.inject(lambda replica, _now: request_ids.append(replica.write(entry)))
+        self.wait_for("the write to be queued", lambda: bool(request_ids))
+        process.inject(lambda replica, _now: replica.cancel_write(request_ids[0]))
+        self.settle(f"node {node} to open a session", lambda: self.world.consensus.decided_end > slot)
+
+
+def _put_with_failover(client: Client, nodes: Sequence[int], put: Put, timeout_s: float) -> Script:
+    operation = client.begin(put)
+    for node in nodes:
+        reply = yield Attempt(NodeId(node), put, timeout_s)
+        if isinstance(reply, Failed):
+            yield Pause(timeout_s / 20)
+            continue
+        response = None if reply is None or isinstance(reply, Unknown) else response_of(reply)
+        client.end(operation, response if isinstance(response, Response) else Unknown(str(reply)))
+        return
+    client.end(operation, Failed("rejected by every node"))

@@ -1,0 +1,93 @@
+"""Options, output helpers and the worker pool shared by the `kv-sim` subcommands."""
+
+import json
+import multiprocessing
+import os
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from importlib import metadata
+from itertools import islice
+from typing import Final, TypeVar
+
+import click
+from rich.console import Console
+
+from kvstore.sim import FaultKind
+
+EXIT_FAILURE: Final = 1
+NODES_MAX: Final = 9
+FAULT_NAMES: Final = {kind: kind.value.replace(" ", "-") for kind in FaultKind}
+_QUEUED_JOBS_PER_PROCESS: Final = 8
+
+Job = TypeVar("Job")
+Result = TypeVar("Result")
+Command = TypeVar("Command", bound=Callable[..., None])
+
+jobs_option = click.option(
+    "--jobs",
+    type=click.IntRange(min=1),
+    callback=lambda _context, _parameter, jobs: jobs or os.cpu_count() or 1,
+    help="Number of worker processes. Defaults to the number of CPUs.",
+)
+output_option = click.option(
+    "-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True, help="Output format."
+)
+
+
+def faults_option(default: str) -> Callable[[Command], Command]:
+    """Return the `--faults` option, whose value is a tuple of `FaultKind`."""
+    return click.option(
+        "--faults",
+        default=default,
+        show_default=True,
+        callback=_parse_faults,
+        metavar="LIST",
+        help=f"Faults to inject: none, all, or a comma-separated list of {', '.join(FAULT_NAMES.values())}.",
+    )
+
+
+def _parse_faults(_context: click.Context, _parameter: click.Parameter, text: str) -> tuple[FaultKind, ...]:
+    if text in {"none", "all"}:
+        return tuple(FaultKind) if text == "all" else ()
+    names = [name.strip() for name in text.split(",")]
+    for name in names:
+        if name not in FAULT_NAMES.values():
+            raise click.BadParameter(f"unknown fault {name!r}; choose from {', '.join(FAULT_NAMES.values())}")
+    return tuple(kind for kind, name in FAULT_NAMES.items() if name in names)
+
+
+def format_faults(faults: tuple[FaultKind, ...]) -> str:
+    """Return the `--faults` value that selects `faults`."""
+    return "all" if faults == tuple(FaultKind) else ",".join(FAULT_NAMES[kind] for kind in faults) or "none"
+
+
+def make_console() -> Console:
+    """Return a console for standard output. Redirected output has a fixed width so that it is reproducible."""
+    console = Console(highlight=False, soft_wrap=True)
+    return console if console.is_terminal else Console(highlight=False, soft_wrap=True, width=120)
+
+
+def print_json(fields: dict[str, object]) -> None:
+    """Print a result with the package version, since a seed only reproduces a run on the same version."""
+    click.echo(json.dumps({"version": metadata.version("kvstore"), **fields}, ensure_ascii=False, indent=2))
+
+
+def parallel_map(
+    function: Callable[[Job], Result], jobs: Iterator[Job], *, processes: int
+) -> Generator[Result, None, None]:
+    """Apply `function` to `jobs` in worker processes. Closing the generator cancels the remaining jobs.
+
+    Results are yielded in job order, so the first failure does not depend on the number of processes.
+    """
+    if processes == 1:
+        yield from map(function, jobs)
+        return
+    with ProcessPoolExecutor(processes, mp_context=multiprocessing.get_context("spawn")) as pool:
+        futures = [pool.submit(function, job) for job in islice(jobs, processes * _QUEUED_JOBS_PER_PROCESS)]
+        try:
+            while futures:
+                result = futures.pop(0).result()
+                futures += [pool.submit(function, job) for job in islice(jobs, 1)]
+                yield result
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)

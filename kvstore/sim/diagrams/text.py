@@ -1,0 +1,86 @@
+"""Renders a recording as a text trace, with one line per message and its effects."""
+
+from typing import Final
+
+import click
+
+from kvstore.sim.diagrams.labels import MessageKind
+from kvstore.sim.diagrams.recording import CAUSE_WINDOW_S, Arrow, FaultSpan, Item, Mark, MarkKind, Recorder
+
+_ROUTE_WIDTH: Final = 11
+_MESSAGE_WIDTH: Final = 44
+HEADING: Final = f"{'time (ms)':>11}  {'from → to':<{_ROUTE_WIDTH}}  {'message':<{_MESSAGE_WIDTH}}  effect"
+_COLORS: Final = {
+    MessageKind.PREPARE: "blue",
+    MessageKind.PROMISE: "cyan",
+    MessageKind.ACCEPT: "yellow",
+    MessageKind.ACCEPTED: "green",
+    MessageKind.NACK: "red",
+    MessageKind.PRE_VOTE: "magenta",
+    MessageKind.HEARTBEAT: "bright_black",
+    MessageKind.CATCH_UP: "bright_cyan",
+    MessageKind.FORWARD: "bright_magenta",
+    MessageKind.TRANSFER: "bright_blue",
+    MessageKind.CLIENT: "white",
+}
+
+
+class TextTrace:
+    """Formats a recorder's timeline incrementally and collects the uncolored result in `lines`.
+
+    Args:
+        recorder: Source of the timeline.
+        echo: Whether to also print each line, in color.
+        heartbeats: Whether to include idle heartbeats.
+    """
+
+    def __init__(self, recorder: Recorder, *, echo: bool, heartbeats: bool) -> None:
+        self.lines: list[str] = []
+        self.hidden_heartbeats = 0
+        self._recorder = recorder
+        self._echo = echo
+        self._heartbeats = heartbeats
+
+    def flush(self, *, final: bool = False) -> None:
+        """Format the new items. Unless `final` is set, hold back those that may still gain effects."""
+        timeline = self._recorder.timeline
+        for index in range(len(self.lines) + self.hidden_heartbeats, len(timeline)):
+            item = timeline[index]
+            if not final and _timestamp(item) > self._recorder.now - CAUSE_WINDOW_S:
+                return
+            if isinstance(item, Arrow) and item.is_idle and not self._heartbeats:
+                self.hidden_heartbeats += 1
+                continue
+            line = _format_item(item)
+            self.lines.append(click.unstyle(line))
+            if self._echo:
+                click.echo(line)
+
+
+def _format_item(item: Item) -> str:
+    match item:
+        case Arrow() if item.drop_reason:
+            return _format_line(item, f"{item.sender} ↛ {item.to}", item.text, f"dropped: {item.drop_reason}")
+        case Arrow():
+            effects = ", ".join(dict.fromkeys(mark.text for mark in item.effects))
+            return _format_line(item, f"{item.sender} → {item.to}", item.text, effects and f"{item.to} {effects}")
+        case Mark(kind=MarkKind.NOTE):
+            return click.style(f"\n{item.text}\n", bold=True)
+        case Mark():
+            return _format_line(item, item.node, item.text)
+        case FaultSpan():
+            return click.style(_format_line(item, "fault", f"{item.kind}: {item.text}"), fg="red", bold=True)
+
+
+def _format_line(item: Item, route: str, text: str, effect: str = "") -> str:
+    padding = " " * (_MESSAGE_WIDTH - len(text))
+    if isinstance(item, Arrow):
+        text = click.style(text, fg=_COLORS[item.kind])
+    return f"{_timestamp(item) * 1000:11.3f}  {route:<{_ROUTE_WIDTH}}  {text}{padding}  {effect}".rstrip()
+
+
+def _timestamp(item: Item) -> float:
+    if isinstance(item, Arrow):
+        assert item.ended_at is not None
+        return item.ended_at
+    return item.at if isinstance(item, Mark) else item.since

@@ -94,6 +94,6 @@ def test_trace_prints_or_counts_every_message() -> None:
 
 def test_trace_attributes_effects_to_messages() -> None:
     trace = "\n".join(simulate(Rounds(rounds=1), seed=1)[0].trace)
-    assert len(re.findall(r"→ (\d) +Prepare .* \1 promises", trace)) == 2
+    assert len(re.findall(r"Prepare (\S+) .*promises \1", trace)) == 2
     assert len(re.findall(r"Accept \S+ slot (\d).*accepts slot \1", trace)) == 4
     assert trace.count("(chosen)") == 2

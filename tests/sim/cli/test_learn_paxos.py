@@ -13,11 +13,11 @@ from tests.sim.cli.helpers import invoke
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/learn-paxos.md").read_text(encoding="utf-8")
 DIAGRAMS = dict(re.findall(r"\$ kv-sim (.*\.mmd)\n```\n\n```mermaid\n([^`]+)", PAGE))
-TRANSCRIPTS = dict(re.findall(r"\$ kv-sim (.*)\n([^`$]+)", PAGE))
+TRANSCRIPTS = re.findall(r"\$ kv-sim (.*)\n([^`$]+)", PAGE)
 
 
 def test_page_covers_every_scenario() -> None:
-    assert set(re.findall(r"--scenario (\S+)", " ".join([*DIAGRAMS, *TRANSCRIPTS]))) == set(SCENARIOS)
+    assert set(re.findall(r"--scenario (\S+)", " ".join([*DIAGRAMS, *dict(TRANSCRIPTS)]))) == set(SCENARIOS)
     assert PAGE.count("```mermaid") == len(DIAGRAMS)
 
 
@@ -28,10 +28,10 @@ def test_diagram_is_current(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arg
     assert Path(arguments.rpartition(" ")[2]).read_text(encoding="utf-8") == DIAGRAMS[arguments]
 
 
-@pytest.mark.parametrize("arguments", TRANSCRIPTS)
-def test_transcript_is_current(arguments: str) -> None:
+@pytest.mark.parametrize(("arguments", "transcript"), TRANSCRIPTS, ids=[arguments for arguments, _ in TRANSCRIPTS])
+def test_transcript_is_current(arguments: str, transcript: str) -> None:
     """A line of three dots in the page stands for omitted output."""
     output = re.sub(r" +\n", "\n", invoke(arguments))
-    for excerpt in TRANSCRIPTS[arguments].split("...\n"):
+    for excerpt in transcript.split("...\n"):
         assert excerpt in output
         output = output[output.index(excerpt) + len(excerpt) :]

@@ -166,6 +166,7 @@ def _run_gap(cluster: ScriptedCluster) -> None:
     cluster.wait_for_event("a lost Accept", lambda e: isinstance(e, MessageDropped) and isinstance(e.message, Accept))
     cluster.wait_for("a second lost Accept", lambda: cluster.recorder.drop_counts.total() >= 2)
     cluster.heal()
+    cluster.recorder.add_note("The partition heals before the second write.")
     cluster.put("bob", 1, "y", "2")
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)

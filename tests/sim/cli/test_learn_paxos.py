@@ -30,7 +30,7 @@ def test_diagram_is_current(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arg
 
 @pytest.mark.parametrize(("arguments", "transcript"), TRANSCRIPTS, ids=[arguments for arguments, _ in TRANSCRIPTS])
 def test_transcript_is_current(arguments: str, transcript: str) -> None:
-    """A line of three dots in the page stands for omitted output."""
+    """A line of three dots in the page marks omitted output."""
     output = re.sub(r" +\n", "\n", invoke(arguments))
     for excerpt in transcript.split("...\n"):
         assert excerpt in output

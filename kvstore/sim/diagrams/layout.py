@@ -101,6 +101,8 @@ class Layout:
         sender, to = self.participants.index(item.sender), self.participants.index(item.to)
         if item.drop_reason:
             return sender if to > sender else sender - 1
+        if item.to in self.recorder.clients:
+            return 0  # Response labels are wider than the client columns, so those count as one.
         return to - 1 if to > sender else to
 
     def _list_points(self) -> list[tuple[float, str, Item]]:
@@ -138,7 +140,7 @@ class Layout:
                 column = self.label_column(item)
                 if column is not None:
                     y = max(y, last_label_ys[column] + _LINE_PX)
-                    last_label_ys[column] = y
+                    last_label_ys[column] = y + 8 if isinstance(item, Mark) else y  # Mark labels sit 8 px lower.
                 self.placements.append(Placement(item, y, from_y=send_ys.get(id(item), y)))
             if self._times and self._times[-1] == at:
                 self._ys[-1] = y

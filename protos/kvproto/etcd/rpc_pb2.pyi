@@ -252,24 +252,50 @@ class CompactionResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("ID", "name", "peerURLs", "clientURLs", "isLearner")
+    __slots__ = ("ID", "name", "peerURLs", "clientURLs", "isLearner", "details")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEERURLS_FIELD_NUMBER: _ClassVar[int]
     CLIENTURLS_FIELD_NUMBER: _ClassVar[int]
     ISLEARNER_FIELD_NUMBER: _ClassVar[int]
+    DETAILS_FIELD_NUMBER: _ClassVar[int]
     ID: int
     name: str
     peerURLs: _containers.RepeatedScalarFieldContainer[str]
     clientURLs: _containers.RepeatedScalarFieldContainer[str]
     isLearner: bool
-    def __init__(self, ID: _Optional[int] = ..., name: _Optional[str] = ..., peerURLs: _Optional[_Iterable[str]] = ..., clientURLs: _Optional[_Iterable[str]] = ..., isLearner: bool = ...) -> None: ...
+    details: MemberDetails
+    def __init__(self, ID: _Optional[int] = ..., name: _Optional[str] = ..., peerURLs: _Optional[_Iterable[str]] = ..., clientURLs: _Optional[_Iterable[str]] = ..., isLearner: bool = ..., details: _Optional[_Union[MemberDetails, _Mapping]] = ...) -> None: ...
+
+class MemberDetails(_message.Message):
+    __slots__ = ("role", "is_reachable", "lag_slots")
+    class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        VOTER: _ClassVar[MemberDetails.Role]
+        LEADER: _ClassVar[MemberDetails.Role]
+        LEARNER: _ClassVar[MemberDetails.Role]
+        JOINING: _ClassVar[MemberDetails.Role]
+        LEAVING: _ClassVar[MemberDetails.Role]
+    VOTER: MemberDetails.Role
+    LEADER: MemberDetails.Role
+    LEARNER: MemberDetails.Role
+    JOINING: MemberDetails.Role
+    LEAVING: MemberDetails.Role
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
+    LAG_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    role: MemberDetails.Role
+    is_reachable: bool
+    lag_slots: int
+    def __init__(self, role: _Optional[_Union[MemberDetails.Role, str]] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ...) -> None: ...
 
 class MemberListRequest(_message.Message):
-    __slots__ = ("linearizable",)
+    __slots__ = ("linearizable", "with_details")
     LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
+    WITH_DETAILS_FIELD_NUMBER: _ClassVar[int]
     linearizable: bool
-    def __init__(self, linearizable: bool = ...) -> None: ...
+    with_details: bool
+    def __init__(self, linearizable: bool = ..., with_details: bool = ...) -> None: ...
 
 class MemberListResponse(_message.Message):
     __slots__ = ("header", "members")
@@ -410,12 +436,14 @@ class AlarmResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ResponseHeader, _Mapping]] = ..., alarms: _Optional[_Iterable[_Union[AlarmMember, _Mapping]]] = ...) -> None: ...
 
 class MemberAddRequest(_message.Message):
-    __slots__ = ("peerURLs", "isLearner")
+    __slots__ = ("peerURLs", "isLearner", "ID")
     PEERURLS_FIELD_NUMBER: _ClassVar[int]
     ISLEARNER_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
     peerURLs: _containers.RepeatedScalarFieldContainer[str]
     isLearner: bool
-    def __init__(self, peerURLs: _Optional[_Iterable[str]] = ..., isLearner: bool = ...) -> None: ...
+    ID: int
+    def __init__(self, peerURLs: _Optional[_Iterable[str]] = ..., isLearner: bool = ..., ID: _Optional[int] = ...) -> None: ...
 
 class MemberAddResponse(_message.Message):
     __slots__ = ("header", "member", "members")

@@ -7,7 +7,7 @@ server, the simulator and the tests all run the same recovery.
 
 import logging
 import sqlite3
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -15,18 +15,18 @@ from random import Random
 from typing import Final
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import DurableState, EffectiveConfiguration
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
+from kvstore.paxos.durability import AcceptedValue, DurableState, EffectiveConfiguration
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_number
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateCorrupt, StateFailed
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import sync_directory, translate_os_errors
-from kvstore.storage.errors import LogRollbackDetected, StorageError, UnrecoverableLog
-from kvstore.storage.interface import AcceptorLog, ClusterInfo, RecoveredLog
+from kvstore.storage.directory import DataDirectory, sync_directory, translate_os_errors
+from kvstore.storage.errors import LogRollbackDetected, StorageError, UnfinishedReset, UnrecoverableLog
+from kvstore.storage.interface import AcceptorLog, RecoveredLog
 from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.recovery import reset_log
+from kvstore.storage.recovery import reset_log, try_read_meta
 
 logger = logging.getLogger(__name__)
 
@@ -40,17 +40,19 @@ class SnapshotNeeded(Exception):
     """The state ends before the log begins, so only a peer has the slots in between."""
 
     def __init__(self, *, applied_end: Slot, first_slot: Slot) -> None:
-        super().__init__(f"state.db ends at slot {applied_end}, but the log starts at slot {first_slot}")
+        gap = f"state.db ends at slot {applied_end}, but the log starts at slot {first_slot}"
+        super().__init__(gap if first_slot > 1 else "state.db is empty")
         self.first_slot = first_slot
 
 
-def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], lease_ms: int) -> SqliteAcceptorLog:
+def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int | None) -> SqliteAcceptorLog:
     """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
-    A node with a reset log does not vote until acceptor recovery completes (the Log integrity invariant).
+    A node with a reset log must join the cluster again as a new acceptor (the Log integrity invariant). `has_peers`
+    says whether the flags name other nodes, which matters only if the log's own member list is unreadable.
 
     Raises:
-        UnrecoverableLog: If the log needs a reset, but the node has no peers or has lost its identity too.
+        UnrecoverableLog: If the log needs a reset, but the peers are no quorum or the node's identity is lost too.
         StorageError: If the directory is unusable, or belongs to another node or cluster.
     """
     marker = directory / _LOG_ROLLBACK_MARKER
@@ -58,23 +60,36 @@ def open_log(directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str], l
         with translate_os_errors(marker):
             if marker.exists():
                 raise LogRollbackDetected(marker.read_text(errors="replace"))
-        return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
+        return SqliteAcceptorLog.open(directory, node_id=node_id, lease_ms=lease_ms)
     except StorageError as error:
         if not error.is_corruption:
             raise
-        if len(peers) == 1:
-            reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
-            raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+        _check_replaceable(directory, error, has_peers=has_peers)
         if not reset_log(directory, node_id=node_id):
-            reason, remedy = "the node's identity is lost too", "run the cluster without this node"
+            reason, remedy = "the node's identity is lost too", "use --join and --replace with an empty one"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
         with translate_os_errors(marker):
             marker.unlink(missing_ok=True)
         logger.error(
-            "reset the acceptor log; this node serves reads, but does not vote until all peers have responded",
-            extra={"reason": error, "peers": sorted(set(peers) - {node_id}), "old_file": "acceptor.db.damaged"},
+            "reset the acceptor log; this node will join the cluster again as its own replacement",
+            extra={"reason": error, "old_file": "acceptor.db.damaged"},
         )
-    return SqliteAcceptorLog.open(directory, node_id=node_id, peers=peers, lease_ms=lease_ms)
+    return SqliteAcceptorLog.open(directory, node_id=node_id, lease_ms=lease_ms)
+
+
+def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
+    """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
+    meta = try_read_meta(DataDirectory(directory).database)
+    if meta is not None and meta.cluster_info is not None:
+        configuration = meta.cluster_info.configuration
+        others = [member for member in configuration.members if node_number(member) != meta.identity.node_id]
+        has_peers = bool(others)
+        if has_peers and len(others) < configuration.quorum_size:
+            reason, remedy = "the other node is no quorum", "recover from quorum loss on the other node"
+            raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+    if not has_peers and not isinstance(error, UnfinishedReset):
+        reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
+        raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
 
 
 def mark_log_rolled_back(directory: Path, reason: str) -> None:
@@ -96,7 +111,7 @@ def is_state_marked_corrupt(directory: Path) -> bool:
     return (directory / _CORRUPT_STATE_MARKER).exists()
 
 
-def open_store(log: SqliteAcceptorLog, *, has_peers: bool) -> tuple[sqlite3.Connection, Store]:
+def open_store(log: SqliteAcceptorLog) -> tuple[sqlite3.Connection, Store]:
     """Open the state database. If it is corrupt, replace it with an empty one for the log or a snapshot to fill.
 
     Raises:
@@ -112,6 +127,7 @@ def open_store(log: SqliteAcceptorLog, *, has_peers: bool) -> tuple[sqlite3.Conn
         corruption = StateCorrupt("it was quarantined before this start")
     except StateCorrupt as error:
         corruption = error
+    has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
     if first_slot > 0 and not has_peers:
         raise StateFailed(f"{corruption}; no peer has a copy, so restore a backup: kv-admin restore") from corruption
     old_file = state.with_name(f"{state.name}.damaged")
@@ -160,28 +176,32 @@ def recover_replica(
         make_paxos: Called like `Paxos`; the simulator passes an instrumented subclass.
 
     Raises:
-        SnapshotNeeded: If slots are missing between the state and the log. Install a snapshot and call again.
+        SnapshotNeeded: If slots are missing between the state and the log, or the node has joined and has no state
+            yet. Install a snapshot and call again.
     """
     identity, cluster = log.identity, log.cluster_info
     assert cluster is not None, "the cluster is not bootstrapped"
     recovered = _reconcile(log, store)
     if not store.configurations():
-        first = EffectiveConfiguration(Slot(0), initial or _initial_configuration(cluster))
+        if initial is None and not cluster.is_founder(identity):
+            raise SnapshotNeeded(applied_end=Slot(store.applied_end), first_slot=Slot(store.applied_end + 1))
+        first = EffectiveConfiguration(Slot(0), initial or cluster.initial_configuration)
         store.begin()
         store.set_configurations(_encode_configurations([first]))
         store.commit()
     durable = DurableState(
         configurations=load_configurations(store),
         promised=recovered.promised,
-        accepted=recovered.accepted,
+        accepted=_mark_decided(recovered.accepted, cluster.configuration, log.acceptor_id),
         first_slot=recovered.first_slot,
         decided_end=Slot(store.applied_end),
-        is_recovering=recovered.is_recovering,
     )
     return Replica(
-        replace(replica_config, node_id=identity.node_id, incarnation=identity.incarnation),
-        make_paxos(replace(paxos_config, node_id=identity.node_id, alpha=cluster.alpha), durable, rng=rng, now=now),
+        replace(replica_config, node_id=log.acceptor_id, incarnation=identity.incarnation),
+        make_paxos(replace(paxos_config, node_id=log.acceptor_id, alpha=cluster.alpha), durable, rng=rng, now=now),
         store,
+        configurations=durable.configurations,
+        known_configuration=cluster.latest or initial or cluster.initial_configuration,
         encode_configurations=_encode_configurations,
         log_bytes=log.stats().bytes_on_disk,
     )
@@ -224,9 +244,17 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
     return False
 
 
-def _initial_configuration(cluster: ClusterInfo) -> Configuration:
-    peers = dict(cluster.peers)
-    return Configuration(epoch=1, voters=tuple(sorted(peers)), addresses=peers, lease_ms=cluster.lease_ms)
+def _mark_decided(
+    accepted: dict[Slot, AcceptedValue], latest: Configuration, node_id: NodeId
+) -> dict[Slot, AcceptedValue]:
+    """Let the only remaining voter rebuild its state from slots whose other voters have left.
+
+    It proposed `latest` itself, after it had durably decided every slot that had other voters.
+    """
+    if latest.voters != (node_id,) or latest.leaving:
+        return accepted
+    end = min((slot for slot, stored in accepted.items() if stored.value == latest), default=0)
+    return {slot: replace(stored, learned=True) if slot < end else stored for slot, stored in accepted.items()}
 
 
 def _encode_configurations(configurations: Sequence[EffectiveConfiguration]) -> list[tuple[int, bytes]]:

@@ -18,7 +18,7 @@ Lamport, "Paxos Made Simple" (2001):
 
 Chandra, Griesemer and Redstone, "Paxos Made Live" (2007):
 
-    §5.1  disk corruption         AcceptorRecovery (same problem, different protocol)
+    §5.1  disk corruption         membership.Join (the node returns as a new acceptor)
     §5.2  master leases           LeaseGrants
 
 Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as the Raft thesis:
@@ -39,7 +39,6 @@ from kvstore.paxos.durability import (
     LearnRecord,
     PromiseRecord,
     Record,
-    RecoveryDoneRecord,
     Write,
 )
 from kvstore.paxos.effects import Effects, LeadershipChanged, Role, Status
@@ -83,7 +82,6 @@ __all__ = [
     "ProposalId",
     "ReadId",
     "Record",
-    "RecoveryDoneRecord",
     "Role",
     "Slot",
     "Status",

@@ -43,10 +43,22 @@ class ConfigurationSchedule:
         later = tuple(entry.configuration for entry in self._entries if entry.from_slot > decided_end)
         return (self.at(decided_end), *later)
 
-    def decide(self, slot: Slot, configuration: Configuration) -> None:
-        """Schedule a configuration decided in `slot` to take effect α slots later."""
+    def decide(self, slot: Slot, configuration: Configuration) -> bool:
+        """Schedule a configuration decided in `slot` to take effect α slots later, unless it is outdated.
+
+        Phase 1 can recover a deposed leader's proposal after another change was made from the same epoch. It would
+        undo that change, so it counts as a no-op and the result is False.
+        """
+        if configuration.epoch <= self._entries[-1].configuration.epoch:
+            return False
         self._entries.append(EffectiveConfiguration(Slot(slot + self._alpha), configuration))
         self._assert_ordered()
+        return True
+
+    @property
+    def newest(self) -> EffectiveConfiguration:
+        """The configuration decided last, which may not be in effect yet."""
+        return self._entries[-1]
 
     def prune(self, decided_end: Slot) -> None:
         """Drop configurations that are no longer active."""

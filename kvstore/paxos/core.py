@@ -8,9 +8,8 @@ from random import Random
 from typing import assert_never
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.acceptor_recovery import AcceptorRecovery
 from kvstore.paxos.durability import DurabilityBarrier, DurableState, EffectiveConfiguration, Outbox
-from kvstore.paxos.effects import Effects, LeadershipChanged, LogRead, Role, Status
+from kvstore.paxos.effects import ClusterProgress, Effects, LeadershipChanged, LogRead, Role, Status
 from kvstore.paxos.election import Election
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.learner import CatchUpScheduler, Learner
@@ -82,14 +81,6 @@ class Paxos:
         self._catch_up = CatchUpScheduler(self._timeouts)
         self._election = Election(config, self._timeouts, rng, highest_seen=recovered.promised, now=now)
         self._election.set_startup_timer(now)
-        self._recovery = AcceptorRecovery(
-            barrier=self._barrier,
-            acceptor=self._acceptor,
-            timeouts=self._timeouts,
-            rng=rng,
-            is_recovering=recovered.is_recovering,
-            now=now,
-        )
         self._proposer = Proposer(
             config,
             timeouts=self._timeouts,
@@ -97,7 +88,6 @@ class Paxos:
             outbox=self._outbox,
             learner=self._learner,
             election=self._election,
-            recovery=self._recovery,
         )
         self._follower = Follower(
             config,
@@ -109,7 +99,6 @@ class Paxos:
             election=self._election,
             proposer=self._proposer,
             timeouts=self._timeouts,
-            recovery=self._recovery,
         )
         self._log_reads: list[LogRead] = []
         self._leadership_reported: tuple[NodeId | None, Role, Ballot] = (None, Role.FOLLOWER, ZERO_BALLOT)
@@ -144,6 +133,13 @@ class Paxos:
     def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
         """Propose a configuration, effective α slots after its own. Returns and raises like `propose`."""
         return self._propose(configuration, now)
+
+    def pad(self, now: float) -> None:
+        """Fill the window with no-ops so that a decided configuration takes effect ("Paxos Made Simple", §3)."""
+        if self._proposer.needs_padding:
+            self._advance_clock(now)
+            self._proposer.pad(self._now)
+            self._make_progress()
 
     def confirm_leadership(self, now: float) -> ReadId:
         """Request a read index for a linearizable read (Raft thesis, §6.4).
@@ -183,8 +179,6 @@ class Paxos:
         self._advance_clock(now)
         if self._now < self.next_deadline():
             return
-        if self._now >= self._recovery.retry_at:
-            self._follower.start_recovery_poll(self._now)
         if self._proposer.role is not Role.LEADER and self._now >= self._election.deadline:
             self._on_election_timeout()
         else:
@@ -195,8 +189,6 @@ class Paxos:
         """Report that all writes up to and including `write_id` are durable."""
         self._advance_clock(now)
         self._outbox.on_persisted(write_id)
-        if not self._recovery.may_vote:
-            self._recovery.on_persisted()
         self._make_progress()
 
     def on_snapshot_installed(
@@ -209,6 +201,10 @@ class Paxos:
         self._proposer.step_down(self._now)
         self._learner.on_snapshot_installed(decided_end, configurations)
         self._make_progress()
+
+    def on_configuration_durable(self, epoch: int) -> None:
+        """Report that the state machine durably contains every slot before the configuration `epoch` took effect."""
+        self._learner.durable_epoch = epoch
 
     def on_log_truncated(self, *, first_slot: Slot) -> None:
         """Report that the log no longer contains the slots below `first_slot`."""
@@ -236,7 +232,7 @@ class Paxos:
 
     def next_deadline(self) -> float:
         """Return the time of the next timer. Any input may change it."""
-        soonest = min(self._proposer.next_deadline, self._recovery.retry_at)
+        soonest = self._proposer.next_deadline
         if self._proposer.role is not Role.LEADER:
             soonest = min(soonest, self._election.deadline)
         if self._catch_up.retry_at is not None:
@@ -286,7 +282,6 @@ class Paxos:
             first_slot=self._acceptor.first_slot,
             configuration_epoch=self._learner.configurations.at(decided_end).epoch,
             window_free=self._proposer.window_free,
-            may_vote=self._recovery.may_vote,
         )
 
     @property
@@ -307,6 +302,30 @@ class Paxos:
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that apply to undecided slots."""
         return self._learner.configurations.snapshot()
+
+    @property
+    def version(self) -> int:
+        """The highest cluster version that this node supports."""
+        return self._config.version
+
+    @property
+    def pending_configuration(self) -> Configuration | None:
+        """The newest configuration that is proposed or decided, but not in effect."""
+        return self._proposer.pending_configuration
+
+    @property
+    def may_reconfigure(self) -> bool:
+        """Whether this node can propose now and knows that the configuration in effect is the newest."""
+        return self._proposer.may_reconfigure
+
+    @property
+    def needs_padding(self) -> bool:
+        """Whether `pad` would propose anything."""
+        return self._proposer.needs_padding
+
+    def progress(self) -> ClusterProgress | None:
+        """Return the members' latest reports, or None if this node is not the leader."""
+        return self._proposer.progress()
 
     def best_successor(self) -> NodeId | None:
         """Return the best target for a leadership transfer; None if there is none or this node is not the leader."""
@@ -418,7 +437,6 @@ class Paxos:
         self._catch_up.observe(sender, message.decided_end)
         made_progress = self._learner.learn(message.entries)
         self._catch_up.on_response(made_progress=made_progress, peers=self._catch_up_peers)
-        self._proposer.on_catch_up_progress(self._now)
 
     @property
     def _catch_up_peers(self) -> tuple[NodeId, ...]:

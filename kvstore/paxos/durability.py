@@ -36,14 +36,7 @@ class LearnRecord:
     value: Value
 
 
-@dataclass(frozen=True, slots=True)
-class RecoveryDoneRecord:
-    """Acceptor recovery finished: every other voter promised `ballot`, and this node may vote again."""
-
-    ballot: Ballot
-
-
-Record = PromiseRecord | AcceptRecord | LearnRecord | RecoveryDoneRecord
+Record = PromiseRecord | AcceptRecord | LearnRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +75,6 @@ class DurableState:
         first_slot: Start of the log.
         decided_end: First slot missing from the state machine. It may exceed the end of the log, because a leader can
             decide with its followers' votes before its own write completes.
-        is_recovering: The log was reset and has no `RecoveryDoneRecord` yet.
     """
 
     configurations: tuple[EffectiveConfiguration, ...]
@@ -90,7 +82,6 @@ class DurableState:
     accepted: dict[Slot, AcceptedValue] = field(default_factory=dict)
     first_slot: Slot = Slot(0)
     decided_end: Slot = Slot(0)
-    is_recovering: bool = False
 
     @property
     def lease_s(self) -> float:

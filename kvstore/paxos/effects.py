@@ -1,7 +1,9 @@
 """Outputs of the consensus core: the work that `Paxos.take_effects` returns to its driver, and the node's status."""
 
 import enum
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvstore.paxos.durability import Write
 from kvstore.paxos.messages import Envelope, Message
@@ -82,7 +84,7 @@ class Effects:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A node's consensus state. `promised` is the durable promise; `may_vote` is False during acceptor recovery."""
+    """A node's consensus state. `promised` is the durable promise."""
 
     node_id: NodeId
     role: Role
@@ -93,4 +95,31 @@ class Status:
     first_slot: Slot
     configuration_epoch: int
     window_free: int
-    may_vote: bool
+
+
+class MemberReport(NamedTuple):
+    """A member's latest `HeartbeatReply`, and how far it was behind the leader when the reply arrived."""
+
+    sent_at: float
+    decided_end: Slot
+    lag_slots: int
+    durable_epoch: int
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterProgress:
+    """The leader's reports from all members that have replied to it, and from itself."""
+
+    reports: Mapping[NodeId, MemberReport]
+    leader_since: float
+    timeout_s: float
+
+    def replied_since(self, since: float) -> list[NodeId]:
+        """Return the members that replied to a heartbeat sent after `since`. The leader is always among them."""
+        return [member for member, report in self.reports.items() if report.sent_at > since]
+
+    def is_silent(self, member: NodeId, now: float) -> bool:
+        """Return whether `member` has not replied for an election timeout."""
+        report = self.reports.get(member)
+        return now - (self.leader_since if report is None else report.sent_at) >= self.timeout_s

@@ -4,7 +4,6 @@ Every node runs this code. A leader's own Prepare and Accept messages are handle
 """
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.acceptor_recovery import AcceptorRecovery
 from kvstore.paxos.durability import Outbox
 from kvstore.paxos.effects import Role
 from kvstore.paxos.election import Election
@@ -42,7 +41,6 @@ class Follower:
         election: Election,
         proposer: Proposer,
         timeouts: AdaptiveTimeouts,
-        recovery: AcceptorRecovery,
     ) -> None:
         self._config = config
         self._node_id = config.node_id
@@ -54,14 +52,11 @@ class Follower:
         self._election = election
         self._proposer = proposer
         self._timeouts = timeouts
-        self._recovery = recovery
 
     # Voting
 
     def on_prepare(self, sender: NodeId, message: Prepare, now: float) -> None:
         """Run phase 1b: promise the ballot and report one page of accepted values, or reply with a Nack."""
-        if not self._recovery.may_vote and sender != self._node_id:
-            return
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
@@ -98,9 +93,6 @@ class Follower:
 
     def on_accept(self, sender: NodeId, message: Accept, now: float) -> None:
         """Run phase 2b: vote for the value and reply with Accepted, or reply with a Nack."""
-        if not self._recovery.may_vote and sender != self._node_id:
-            self._follow_without_voting(sender, message.ballot, message.decided_end, now)
-            return
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
@@ -125,9 +117,6 @@ class Follower:
 
     def on_heartbeat(self, sender: NodeId, message: Heartbeat, now: float) -> None:
         """Learn the leader's `decided_end`, confirm its leadership and grant a read lease if leases are enabled."""
-        if not self._recovery.may_vote:
-            self._follow_without_voting(sender, message.ballot, message.decided_end, now)
-            return
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
@@ -138,19 +127,15 @@ class Follower:
         lease_s = self._learner.configurations.lease_s(decided_end)
         if lease_s and not self._lease_grants.grant(message.ballot, now=now, until=now + lease_s):
             lease_s = 0.0
-        self._outbox.send(
-            sender, HeartbeatReply(message.ballot, message.read_round, message.sent_at, decided_end, lease_s)
+        epoch, version = self._learner.durable_epoch, self._config.version
+        reply = HeartbeatReply(
+            message.ballot, message.read_round, message.sent_at, decided_end, lease_s, epoch, version
         )
+        self._outbox.send(sender, reply)
 
     def _follow(self, ballot: Ballot, now: float) -> None:
         self._proposer.step_down_if_preempted(ballot, now)
         self._election.follow(ballot, now)
-
-    def _follow_without_voting(self, leader: NodeId, ballot: Ballot, decided_end: Slot, now: float) -> None:
-        """Follow and learn during acceptor recovery, even from a leader below this node's promise."""
-        if self._proposer.role is Role.FOLLOWER or ballot > self._election.ballot:
-            self._follow(ballot, now)
-        self._learn_decided_end(leader, ballot, decided_end)
 
     def _learn_decided_end(self, source: NodeId, ballot: Ballot, end: Slot) -> None:
         self._catch_up.observe(source, end)
@@ -160,8 +145,6 @@ class Follower:
 
     def on_pre_vote(self, sender: NodeId, message: PreVote, now: float) -> None:
         """Reply whether this node has a live leader."""
-        if not self._recovery.may_vote:
-            return
         # A PreVote from the presumed leader means that it has stepped down.
         has_live_leader = self._proposer.role is Role.LEADER or (
             self._election.leader not in (None, sender) and self._election.has_live_leader(now)
@@ -186,27 +169,13 @@ class Follower:
         return True
 
     def on_pre_vote_reply(self, sender: NodeId, message: PreVoteReply, now: float) -> None:
-        """Count a reply to a pre-vote or recovery poll, and campaign once there are enough."""
+        """Count a reply to a pre-vote, and campaign once there are enough."""
         self._election.observe_ballot(message.promised)
-        if not self._recovery.may_vote:
-            all_replied = self._recovery.record_reply(sender, message.pre_vote_id, peers=self._other_voters)
-            if all_replied and self._is_nearly_up_to_date:
-                self._campaign(now)
-                # Recovery needs every voter's promise, so it may have to outlast their read leases.
-                self._election.deadline = self._recovery.start_campaign_timer(now)
-            return
         responders = self._timeouts.on_pre_vote_reply(message.pre_vote_id, sender)
         if self._learner.configurations.is_joint_quorum(self._learner.decided_end, responders):
             self._timeouts.on_pre_vote_quorum(now)
         if not message.has_live_leader and self._election.record_pre_vote(sender, message.pre_vote_id):
             self._campaign_if_pre_vote_won(now)
-
-    def start_recovery_poll(self, now: float) -> None:
-        """Poll the voters for their promised ballots, once caught up enough to lead (see `acceptor_recovery`)."""
-        poll_id = self._recovery.start_poll(now)
-        if self._proposer.role is Role.FOLLOWER and self._is_nearly_up_to_date:
-            for voter in self._other_voters:
-                self._outbox.send(voter, PreVote(poll_id))
 
     # Campaigning
 
@@ -240,13 +209,9 @@ class Follower:
     @property
     def _is_voter(self) -> bool:
         voters = self._learner.configurations.voters(self._learner.decided_end)
-        return self._recovery.may_vote and self._node_id in voters
+        return self._node_id in voters
 
     @property
     def _other_voters(self) -> tuple[NodeId, ...]:
         voters = self._learner.configurations.voters(self._learner.decided_end)
         return tuple(voter for voter in voters if voter != self._node_id)
-
-    @property
-    def _is_nearly_up_to_date(self) -> bool:
-        return self._catch_up.known_end - self._learner.decided_end <= self._config.page_entries_max

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
-from kvstore.paxos.effects import ReadReady
+from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.messages import AcceptedEntry, Promise
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, ReadId, Slot, Value
 
@@ -127,7 +127,8 @@ class LeaderState:
         self.reads: list[_WaitingRead] = []
         # Per follower, the send time of the latest heartbeat that it acknowledged.
         self._last_contact: dict[NodeId, float] = dict.fromkeys(phase_one.promised_by, now)
-        self._follower_ends: dict[NodeId, Slot] = {}  # last reported decided_end
+        self.reports: dict[NodeId, MemberReport] = {}
+        self.elected_at = now
         self._acked_rounds: dict[NodeId, float] = {}
         self._lease_expiries: dict[NodeId, float] = {}  # on the leader's clock
         self.rtt_sampled_at = now
@@ -252,13 +253,13 @@ class LeaderState:
     # Quorum contact and linearizable reads
 
     def record_heartbeat_reply(
-        self, sender: NodeId, *, sent_at: float, read_round: int, decided_end: Slot, lease_until: float
+        self, sender: NodeId, report: MemberReport, *, read_round: int, lease_until: float
     ) -> None:
         """Record a follower's acknowledgement. Replies may arrive out of order."""
         self._lease_expiries[sender] = max(self._lease_expiries.get(sender, lease_until), lease_until)
-        self._last_contact[sender] = max(self._last_contact.get(sender, sent_at), sent_at)
+        self._last_contact[sender] = max(self._last_contact.get(sender, report.sent_at), report.sent_at)
         self._acked_rounds[sender] = max(self._acked_rounds.get(sender, 0), read_round)
-        self._follower_ends[sender] = decided_end
+        self.reports[sender] = max(self.reports.get(sender, report), report)
 
     def last_quorum_contact(self, decided_end: Slot, *, now: float) -> float:
         """Return the latest time at which a quorum was known to follow this leader."""
@@ -302,4 +303,4 @@ class LeaderState:
     def best_successor(self, voters: tuple[NodeId, ...], *, now: float, timeout_s: float) -> NodeId | None:
         """Return the most up-to-date of the voters that replied within `timeout_s`, if any."""
         live = [v for v in voters if v != self._node_id and now - self._last_contact.get(v, float("-inf")) <= timeout_s]
-        return max(live, key=lambda v: (self._follower_ends.get(v, Slot(0)), -v), default=None)
+        return max(live, key=lambda v: (self.reports[v].decided_end if v in self.reports else 0, -v), default=None)

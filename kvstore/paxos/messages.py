@@ -7,7 +7,7 @@ log write (see `durability`); all other messages are sent immediately.
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from kvstore.paxos.types import Ballot, NodeId, Slot, Value
+from kvstore.paxos.types import VERSION, Ballot, NodeId, Slot, Value
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +106,7 @@ class HeartbeatReply:
     """Confirms that the sender has promised no ballot above the leader's.
 
     The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat (see `read_lease`).
+    It would restart in the configuration `durable_epoch` or a later one, and supports cluster versions up to `version`.
     """
 
     ballot: Ballot
@@ -113,6 +114,8 @@ class HeartbeatReply:
     sent_at: float
     decided_end: Slot
     lease_s: float = 0.0
+    durable_epoch: int = 0
+    version: int = VERSION
 
 
 @dataclass(frozen=True, slots=True)

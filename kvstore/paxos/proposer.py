@@ -5,10 +5,9 @@ recovered in phase 1, and then takes new proposals. It steps down when it sees a
 The proposer reaches the local acceptor only through messages, like any other acceptor.
 """
 
-from kvstore.paxos.acceptor_recovery import AcceptorRecovery
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import DurabilityBarrier, Outbox
-from kvstore.paxos.effects import ReadFailed, ReadReady, Role
+from kvstore.paxos.effects import ClusterProgress, MemberReport, ReadFailed, ReadReady, Role
 from kvstore.paxos.election import Election
 from kvstore.paxos.leader import LeaderState, PendingTransfer, PhaseOne
 from kvstore.paxos.learner import Learner
@@ -18,6 +17,7 @@ from kvstore.paxos.types import (
     Ballot,
     Configuration,
     NodeId,
+    Noop,
     NotLeader,
     PaxosConfig,
     ProposalId,
@@ -40,7 +40,6 @@ class Proposer:
         outbox: Outbox,
         learner: Learner,
         election: Election,
-        recovery: AcceptorRecovery,
     ) -> None:
         self._config = config
         self._timeouts = timeouts
@@ -49,7 +48,6 @@ class Proposer:
         self._outbox = outbox
         self._learner = learner
         self._election = election
-        self._recovery = recovery
         self.role = Role.FOLLOWER
         self._candidacy: PhaseOne | None = None
         self._leader_state: LeaderState | None = None
@@ -113,19 +111,10 @@ class Proposer:
         elif self._candidacy and self._has_enough_promises(phase_one):
             self._become_leader(phase_one, now)
 
-    def on_catch_up_progress(self, now: float) -> None:
-        """Become leader if the campaign was only waiting for missing slots, as in acceptor recovery."""
-        if self._candidacy is not None and self._has_enough_promises(self._candidacy):
-            self._become_leader(self._candidacy, now)
-
     def _has_enough_promises(self, phase_one: PhaseOne) -> bool:
-        if not self._recovery.may_vote:
-            return self._recovery.can_finish(phase_one, self._configurations, decided_end=self._learner.decided_end)
         return self._configurations.is_joint_quorum(self._learner.decided_end, phase_one.promised_by)
 
     def _become_leader(self, phase_one: PhaseOne, now: float) -> None:
-        if not self._recovery.may_vote:
-            self._recovery.finish(phase_one, decided_end=self._learner.decided_end)
         self.role = Role.LEADER
         self._candidacy = None
         self._leader_state = LeaderState(
@@ -206,6 +195,45 @@ class Proposer:
         if isinstance(value, Configuration) and (phase_one := self._phase_one) is not None:
             phase_one.resend_at = now  # Extend phase 1 to the new voters.
 
+    # Reconfiguration
+
+    @property
+    def pending_configuration(self) -> Configuration | None:
+        """The newest configuration that this leader has proposed or decided, unless it is in effect."""
+        in_flight = () if self._leader_state is None else self._leader_state.in_flight.values()
+        pending = [*self._configurations.active(self._learner.decided_end)[1:]]
+        pending += [proposal.value for proposal in in_flight if isinstance(proposal.value, Configuration)]
+        return pending[-1] if pending else None
+
+    @property
+    def may_reconfigure(self) -> bool:
+        """Whether the window has room, the slots found in phase 1 are decided and no configuration is pending."""
+        if self._leader_state is None or self._learner.decided_end < self._leader_state.phase_one.end_slot:
+            return False
+        return self.window_free > 0 and self.pending_configuration is None
+
+    @property
+    def needs_padding(self) -> bool:
+        """Whether a slot that delays a decided configuration can be proposed now."""
+        if self._leader_state is None:
+            return False
+        return self._leader_state.next_slot < self._configurations.newest.from_slot and self.window_free > 0
+
+    def pad(self, now: float) -> None:
+        """Propose no-ops while `needs_padding` holds."""
+        while self._leader_state is not None and self.needs_padding:
+            self._send_accepts(self._leader_state, Noop(), now)
+
+    def progress(self) -> ClusterProgress | None:
+        """Return the members' latest reports, or None if this node is not the leader."""
+        if self._leader_state is None:
+            return None
+        own = MemberReport(
+            float("inf"), self._learner.decided_end, 0, self._learner.durable_epoch, self._config.version
+        )
+        reports = self._leader_state.reports | {self._node_id: own}
+        return ClusterProgress(reports, self._leader_state.elected_at, self._timeouts.election_timeout_s)
+
     # Timers and heartbeats
 
     def tick(self, now: float) -> None:
@@ -266,11 +294,11 @@ class Proposer:
             return
         # After a restart the follower honours only the lease duration of the latest configuration.
         lease_s = min(message.lease_s, self._configurations.lease_s(self._learner.decided_end))
+        lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(
             sender,
-            sent_at=message.sent_at,
+            MemberReport(message.sent_at, message.decided_end, lag_slots, message.durable_epoch, message.version),
             read_round=message.read_round,
-            decided_end=message.decided_end,
             lease_until=message.sent_at + lease_s * (1 - self._config.clock_drift_max),
         )
         contact_at = leader_state.last_quorum_contact(self._learner.decided_end, now=now)

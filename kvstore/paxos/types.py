@@ -5,10 +5,13 @@ Slot ranges are half-open throughout: `decided_end` is the first slot that is no
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple, NewType
+from typing import Final, NamedTuple, NewType
 
 NodeId = NewType("NodeId", int)
-"""A node's id, starting at 1. Only `ZERO_BALLOT` uses 0."""
+"""An acceptor's id: the operator's node number, starting at 1, plus a generation in the high bits.
+
+The generation counts the disks that had this number before, so an id is never reused. Only `ZERO_BALLOT` uses 0.
+"""
 
 Slot = NewType("Slot", int)
 """A log position, starting at 0. Each slot is one instance of Paxos."""
@@ -18,6 +21,33 @@ WriteId = NewType("WriteId", int)
 ProposalId = NewType("ProposalId", int)
 ReadId = NewType("ReadId", int)
 
+NODE_NUMBER_MAX: Final = 2**31 - 1
+_GENERATION_SHIFT: Final = 32
+
+VERSION: Final = 3
+"""The highest cluster version that this release supports.
+
+A new command, message or snapshot format needs a new version, and may be used only once `Configuration.version` has
+reached it.
+"""
+VERSION_MIN: Final = 3
+"""The version of a cluster that was created before versions were replicated."""
+
+
+def acceptor_id(number: int, generation: int) -> NodeId:
+    """Combine a node number and a generation."""
+    return NodeId(generation << _GENERATION_SHIFT | number)
+
+
+def node_number(node_id: int) -> NodeId:
+    """Return the number by which operators and clients know an acceptor."""
+    return NodeId(node_id & (1 << _GENERATION_SHIFT) - 1)
+
+
+def generation_of(node_id: int) -> int:
+    """Return how many acceptors had this one's node number before it."""
+    return node_id >> _GENERATION_SHIFT
+
 
 class Ballot(NamedTuple):
     """A proposal number. The node id keeps different proposers' numbers disjoint ("Paxos Made Simple", §2.5)."""
@@ -26,7 +56,7 @@ class Ballot(NamedTuple):
     node_id: NodeId
 
     def __str__(self) -> str:
-        return f"{self.round}.{self.node_id}"
+        return f"{self.round}.{node_number(self.node_id)}"
 
 
 ZERO_BALLOT = Ballot(0, NodeId(0))
@@ -50,11 +80,17 @@ class Configuration:
     """Cluster membership. A configuration decided in slot s takes effect at slot s + α.
 
     Attributes:
-        epoch: Version number of the configuration.
+        epoch: One more than the epoch of the configuration that this one was derived from.
         voters: Acceptors that count towards quorums.
         learners: Members that replicate the log without voting.
         addresses: Peer address (`host:port`) of each member.
         lease_ms: Read lease duration; 0 disables lease reads.
+        storage_ids: The disk of each member that has started.
+        promoting: Learners that become voters once they have caught up.
+        leaving: Learners that were voters and are being removed.
+        removed: The last acceptor of each node number that is no longer in use.
+        version: The cluster version, which every member supports.
+        change_ids: The requests that led to the latest epochs, oldest first; empty strings for the leader's own steps.
     """
 
     epoch: int
@@ -62,6 +98,12 @@ class Configuration:
     learners: tuple[NodeId, ...] = ()
     addresses: Mapping[NodeId, str] = field(default_factory=dict)
     lease_ms: int = 0
+    storage_ids: Mapping[NodeId, bytes] = field(default_factory=dict)
+    promoting: tuple[NodeId, ...] = ()
+    leaving: tuple[NodeId, ...] = ()
+    removed: tuple[NodeId, ...] = ()
+    version: int = VERSION_MIN
+    change_ids: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         assert self.voters, "a configuration needs at least one voter"
@@ -77,6 +119,14 @@ class Configuration:
     def quorum_size(self) -> int:
         """A majority of the voters, so that any two quorums intersect."""
         return len(self.voters) // 2 + 1
+
+    def find(self, number: int) -> NodeId | None:
+        """Return the member with this node number, if any."""
+        return next((member for member in self.members if node_number(member) == number), None)
+
+    def find_address(self, address: str) -> NodeId | None:
+        """Return the member with this peer address, if any."""
+        return next((member for member in self.members if self.addresses.get(member) == address), None)
 
 
 Value = Noop | Payload | Configuration
@@ -114,6 +164,7 @@ class PaxosConfig:
         page_bytes_max: Size limit of one Promise or Decided message.
         cached_slots_max: Number of decided slots kept in memory for lagging peers.
         cached_bytes_max: Size limit of that cache.
+        version: Highest cluster version that this node supports.
     """
 
     node_id: NodeId
@@ -128,6 +179,7 @@ class PaxosConfig:
     page_bytes_max: int = 1 << 20
     cached_slots_max: int = 4096
     cached_bytes_max: int = 64 << 20
+    version: int = VERSION
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_s < self.election_timeout_s:

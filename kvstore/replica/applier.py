@@ -6,18 +6,22 @@ of a command. Consensus does not depend on the state machine, so heartbeats and 
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import CommandBatch
 
+from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue
-from kvstore.paxos.types import Configuration, Noop, Payload, Slot
+from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_number
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck
+from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
+from kvstore.state.cluster import MemberSet
 from kvstore.state.store import Store
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
@@ -32,6 +36,14 @@ class _QueuedSlot(NamedTuple):
     configuration: Configuration | None = None
 
 
+def member_set(configuration: Configuration) -> MemberSet:
+    """Return what the state machine needs to know about a configuration."""
+    return MemberSet(
+        voters=sorted(map(node_number, configuration.voters)),
+        generations={node_number(member): generation_of(member) for member in configuration.members},
+    )
+
+
 class Applier:
     """Feeds decided slots to the store, and their results to the write pipeline and the corruption check."""
 
@@ -44,6 +56,8 @@ class Applier:
         corruption_check: CorruptionCheck,
         *,
         config: ReplicaConfig,
+        membership: Membership,
+        configurations: tuple[EffectiveConfiguration, ...],
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
     ) -> None:
         self._paxos = paxos
@@ -53,6 +67,7 @@ class Applier:
         self._encode_configurations = encode_configurations
         self._corruption_check = corruption_check
         self._config = config
+        self._membership = membership
         self._backlog: deque[_QueuedSlot] = deque()
         self._backlog_bytes = 0
         self._suspended: Work[None] | None = None
@@ -60,6 +75,21 @@ class Applier:
         self._ending_leases: Counter[int] = Counter()
         self.newest_ballot = (0, 0)
         """The highest (round, node) of any batch that had to wait in the backlog."""
+        self.load_configurations(configurations)
+
+    def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
+        """Start from the store's configurations. The core's cannot be used, because it may be many slots ahead."""
+        self._schedule = ConfigurationSchedule(configurations, alpha=self._paxos.alpha)
+        self.checkpoint_slot: float = self._schedule.newest.from_slot
+        """Call `checkpoint_configuration` once the slots below this one are applied."""
+
+    def checkpoint_configuration(self) -> None:
+        """Make durable that the newest configuration is in effect, and tell the core unless a reader prevents it."""
+        if self._store.durable_end < self.checkpoint_slot:
+            self._store.checkpoint()
+        if self._store.durable_end >= self.checkpoint_slot:
+            self._paxos.on_configuration_durable(self._schedule.newest.configuration.epoch)
+            self.checkpoint_slot = inf
 
     @property
     def is_behind(self) -> bool:
@@ -92,6 +122,7 @@ class Applier:
                     queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
                     queued = _QueuedSlot(slot_value.slot, configuration=configuration)
+                    self._membership.on_decided()
                 case Noop():
                     queued = _QueuedSlot(slot_value.slot)
             self._backlog.append(queued)
@@ -133,23 +164,17 @@ class Applier:
 
     def _apply_slot(self, queued: _QueuedSlot) -> Work[None]:
         slot, batch, _, configuration = queued
-        encoded = None if configuration is None else self._store_configuration(slot, configuration)
-        results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded)
+        encoded = members = None
+        if configuration is not None and self._schedule.decide(slot, configuration):
+            self._schedule.prune(Slot(slot + 1))
+            self.checkpoint_slot = self._schedule.newest.from_slot
+            stored = self._encode_configurations(self._schedule.snapshot())
+            self._store.set_configurations(stored)
+            encoded, members = stored[-1][1], member_set(configuration)
+        results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded, members=members)
         if batch is not None:
             self._writes.on_applied(batch, results)
-        self._corruption_check.on_applied(Slot(slot + 1))
-
-    def _store_configuration(self, slot: Slot, configuration: Configuration) -> bytes:
-        """Store the configurations that are in effect after `slot`, and return the new one's encoding.
-
-        They cannot be copied from the consensus core, which may be many slots ahead.
-        """
-        (added,) = self._encode_configurations([EffectiveConfiguration(Slot(slot + self._paxos.alpha), configuration)])
-        stored = [*self._store.configurations(), added]
-        while len(stored) > 1 and stored[1][0] <= slot + 1:
-            del stored[0]
-        self._store.set_configurations(stored)
-        return added[1]
+        self._corruption_check.on_applied(Slot(slot + 1), self._schedule)
 
     def _dequeue(self) -> int:
         size_bytes = self._backlog.popleft().size_bytes

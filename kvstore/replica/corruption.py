@@ -12,12 +12,13 @@ Hashes of different versions or start slots, as after a rolling upgrade, are not
 
 from collections.abc import Callable, Collection
 from math import inf
+from typing import Any
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 
-from kvstore.paxos.core import Paxos
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.types import NodeId, Slot, node_number
 from kvstore.replica.messages import StateDigest
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.state_hash import HASH_VERSION
@@ -30,15 +31,16 @@ _RECHECK_MAX_S = 60.0
 
 
 class DigestTable:
-    """Local and remote state hashes of the most recent checks, by slot."""
+    """The state hashes of the most recent checks, by slot. Only those of that slot's voters count."""
 
-    def __init__(self) -> None:
-        self._local: dict[Slot, StateDigest] = {}
+    def __init__(self, node_id: NodeId) -> None:
+        self._node_id = node_id
+        self._local: dict[Slot, tuple[StateDigest, Collection[NodeId]]] = {}
         self._remote: dict[Slot, dict[NodeId, StateDigest]] = {}
 
-    def add_local(self, local: StateDigest) -> None:
-        """Record this replica's hash."""
-        self._local[local.end] = local
+    def add_local(self, local: StateDigest, voters: Collection[NodeId]) -> None:
+        """Record this replica's hash, and the voters at its slot."""
+        self._local[local.end] = (local, voters)
         _evict_oldest(self._local)
 
     def add_remote(self, sender: NodeId, message: StateDigest) -> None:
@@ -46,39 +48,41 @@ class DigestTable:
         self._remote.setdefault(message.end, {})[sender] = message
         _evict_oldest(self._remote)
 
-    def find_mismatch(self, voters: Collection[NodeId]) -> str | None:
+    def find_mismatch(self) -> str | None:
         """Return an error message if a majority of voters shares a hash that differs from the local one."""
-        for end, local in self._local.items():
-            others = [digest for digest in self._comparable_digests(local, voters) if digest != local.digest]
-            for digest in others:
-                if 2 * others.count(digest) > len(voters):
-                    return f"state hash mismatch at slot {end}: local {local.digest.hex()}, majority {digest.hex()}"
+        for end, (local, voters) in self._local.items():
+            majority = self._majority(local, voters)
+            if majority is not None and majority != local.digest:
+                return f"state hash mismatch at slot {end}: local {local.digest.hex()}, majority {majority.hex()}"
         return None
 
-    def find_majority_match(self, voters: Collection[NodeId], *, since: Slot) -> Slot | None:
+    def find_majority_match(self, *, since: Slot) -> Slot | None:
         """Return the newest slot, not below `since`, at which the local hash is that of a majority of voters."""
-        for end, local in sorted(self._local.items(), reverse=True):
-            if end >= since and 2 * (1 + self._comparable_digests(local, voters).count(local.digest)) > len(voters):
+        for end, (local, voters) in sorted(self._local.items(), reverse=True):
+            if end >= since and self._majority(local, voters) == local.digest:
                 return end
         return None
 
-    def find_split(self, voters: Collection[NodeId]) -> Slot | None:
+    def find_split(self) -> Slot | None:
         """Return a slot for which all voters have reported and no hash has a majority."""
-        for end, local in self._local.items():
-            digests = [local.digest, *self._comparable_digests(local, voters)]
-            if len(digests) == len(voters) and not any(2 * digests.count(digest) > len(voters) for digest in digests):
+        for end, (local, voters) in self._local.items():
+            if len(self._comparable_digests(local, voters)) == len(voters) and self._majority(local, voters) is None:
                 return end
         return None
+
+    def _majority(self, local: StateDigest, voters: Collection[NodeId]) -> bytes | None:
+        digests = self._comparable_digests(local, voters)
+        return next((digest for digest in digests if 2 * digests.count(digest) > len(voters)), None)
 
     def _comparable_digests(self, local: StateDigest, voters: Collection[NodeId]) -> list[bytes]:
         return [
             other.digest
-            for sender, other in self._remote.get(local.end, {}).items()
+            for sender, other in (self._remote.get(local.end, {}) | {self._node_id: local}).items()
             if sender in voters and (other.version, other.start_slot) == (local.version, local.start_slot)
         ]
 
 
-def _evict_oldest(by_slot: dict[Slot, StateDigest] | dict[Slot, dict[NodeId, StateDigest]]) -> None:
+def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
     while len(by_slot) > _RETAINED_CHECKS_MAX:
         del by_slot[min(by_slot)]
 
@@ -86,7 +90,7 @@ def _evict_oldest(by_slot: dict[Slot, StateDigest] | dict[Slot, dict[NodeId, Sta
 def corrupt_alarm_entry(node_id: NodeId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
-    return Entry(alarm=AlarmRequest(action=action, memberID=node_id, alarm=CORRUPT))
+    return Entry(alarm=AlarmRequest(action=action, memberID=node_number(node_id), alarm=CORRUPT))
 
 
 class CorruptionCheck:
@@ -95,19 +99,17 @@ class CorruptionCheck:
     def __init__(
         self,
         node_id: NodeId,
-        paxos: Paxos,
         store: Store,
         *,
         send: Callable[[NodeId, StateDigest], None],
         write: Callable[[Entry], None],
     ) -> None:
         self._node_id = node_id
-        self._paxos = paxos
         self._store = store
         self._send = send
         self._write = write
-        self._digests = DigestTable()
-        self._alarm = AlarmMember(memberID=node_id, alarm=CORRUPT)
+        self._digests = DigestTable(node_id)
+        self._alarm = AlarmMember(memberID=node_number(node_id), alarm=CORRUPT)
         self._alarm_slot = Slot(0)  # of the last activation; only a match at or after it clears the alarm
         self._split_at: Slot | None = None
         self._cleared_at: Slot | None = None
@@ -121,7 +123,7 @@ class CorruptionCheck:
         self._alarm_count = self._store.corrupt_activations
         self.recheck_at = -inf if self._has_alarm else inf
 
-    def on_applied(self, end: Slot) -> None:
+    def on_applied(self, end: Slot, configurations: ConfigurationSchedule) -> None:
         """Broadcast the state hash if a check is due at applied index `end`. Raises `StateCorrupt` on a mismatch."""
         alarm_count = self._store.corrupt_activations
         if alarm_count == self._alarm_count and end % CHECK_INTERVAL_SLOTS:
@@ -131,8 +133,8 @@ class CorruptionCheck:
             if self.recheck_at == inf and self._has_alarm:
                 self.recheck_at = -inf
         digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.hash_start_slot))
-        self._digests.add_local(digest)
-        for member in self._paxos.configurations()[0].configuration.members:
+        self._digests.add_local(digest, configurations.at(end).voters)
+        for member in configurations.members(end):
             if member != self._node_id:
                 self._send(member, digest)
         self._evaluate()
@@ -158,16 +160,15 @@ class CorruptionCheck:
         return self._alarm in self._store.alarms()
 
     def _evaluate(self) -> None:
-        voters = self._paxos.configurations()[0].configuration.voters
-        mismatch = self._digests.find_mismatch(voters)
+        mismatch = self._digests.find_mismatch()
         if mismatch is not None:
             raise StateCorrupt(mismatch)
-        split_at = self._digests.find_split(voters)
+        split_at = self._digests.find_split()
         if split_at not in (None, self._split_at) and not self._has_alarm:
             self._split_at = split_at
             self._write(corrupt_alarm_entry(self._node_id))
         if self.recheck_at < inf:
-            match_slot = self._digests.find_majority_match(voters, since=self._alarm_slot)
+            match_slot = self._digests.find_majority_match(since=self._alarm_slot)
             if match_slot not in (None, self._cleared_at) and self._has_alarm:
                 self._cleared_at = match_slot
                 self._write(corrupt_alarm_entry(self._node_id, deactivate=True))

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from kvproto.command_pb2 import CommandBatch
 
+from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import Slot
 
 
@@ -72,4 +73,31 @@ class StateDigest:
     start_slot: Slot
 
 
-ReplicaMessage = Forward | ForwardRejected | ReadIndex | ReadIndexReply | LeaseTtl | LeaseTtlReply | StateDigest
+@dataclass(frozen=True, slots=True)
+class ChangeRequest:
+    """A membership change for the leader to make once. `epoch` is the newest that the sender knew at the first try."""
+
+    change_id: str
+    epoch: int
+    change: Change
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeReply:
+    """The requested change is in effect or was refused."""
+
+    change_id: str
+    outcome: ChangeOutcome
+
+
+ReplicaMessage = (
+    Forward
+    | ForwardRejected
+    | ReadIndex
+    | ReadIndexReply
+    | LeaseTtl
+    | LeaseTtlReply
+    | StateDigest
+    | ChangeRequest
+    | ChangeReply
+)

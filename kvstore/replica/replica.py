@@ -17,7 +17,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration, Write
 from kvstore.paxos.effects import DecidedValue, LeadershipChanged, LogRead, Status
 from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
-from kvstore.paxos.types import Ballot, NodeId, Payload, ProposalId, Slot, WriteId
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, ProposalId, Slot, WriteId, node_number
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
@@ -26,6 +26,8 @@ from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import (
+    ChangeReply,
+    ChangeRequest,
     Forward,
     ForwardRejected,
     LeaseTtl,
@@ -36,12 +38,14 @@ from kvstore.replica.messages import (
     StateDigest,
 )
 from kvstore.replica.node_session import NodeSession
+from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.router import Router
 from kvstore.replica.steps import (
     ClientResponse,
     Commit,
     FetchSnapshot,
     LeadershipStep,
+    MembershipChanged,
     ReadAllowed,
     ReadLog,
     Respond,
@@ -75,11 +79,14 @@ class Replica:
 
     Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
     pending. Client sessions use `writes` directly, and get `SessionReady` and `SessionResults` responses.
+    Membership changes use `membership`.
 
     Args:
         config: Limits and timeouts.
         paxos: The consensus core.
         store: The state machine.
+        configurations: The configurations in `store`.
+        known_configuration: The newest configuration that is stored with the log.
         encode_configurations: Serializes membership configurations for the store.
         log_bytes: Size of the log at start-up.
     """
@@ -90,6 +97,8 @@ class Replica:
         paxos: Paxos,
         store: Store,
         *,
+        configurations: tuple[EffectiveConfiguration, ...],
+        known_configuration: Configuration,
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
         log_bytes: int = 0,
     ) -> None:
@@ -116,15 +125,15 @@ class Replica:
                 end=Slot(store.applied_end),
                 log_bytes=log_bytes,
             ),
-            node_id=config.node_id,
+            node_id=node_number(config.node_id),
             session_ttl_s=config.session_ttl_s,
             history=config.history,
             quota_bytes=config.quota_bytes,
         )
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_entries_max)
-        self._corruption_check = CorruptionCheck(
-            config.node_id, paxos, store, send=self._send, write=self._write_internal
-        )
+        self._corruption_check = CorruptionCheck(config.node_id, store, send=self._send, write=self._write_internal)
+        self.membership = Membership(config, paxos, known_configuration, send=self._send)
+        self.membership.on_decided()
         self._applier = Applier(
             paxos,
             store,
@@ -132,6 +141,8 @@ class Replica:
             self._proposals,
             self._corruption_check,
             config=config,
+            membership=self.membership,
+            configurations=configurations,
             encode_configurations=encode_configurations,
         )
         self._leases = LeaseManager(
@@ -169,6 +180,8 @@ class Replica:
                     self._router.back_off(now)
             case Accept() | Decided() if self._applier.is_full and self._corruption is None:
                 pass  # dropped as if by the network; retransmission or catch-up brings these slots again
+            case ChangeRequest() | ChangeReply():
+                self.membership.receive(sender, message, now)
             case _:
                 if isinstance(message, SnapshotOffer) and message.first_slot > self._paxos.status().decided_end:
                     self._iteration.snapshot_source = sender
@@ -221,6 +234,8 @@ class Replica:
         applied_end = Slot(self.store.applied_end)
         self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
         self._maintenance.retention.on_snapshot_installed(applied_end)
+        self._applier.load_configurations(configurations)
+        self.membership.on_decided()
         self._corruption_check.reload_alarms()
 
     def pin_log(self, slot: Slot | None) -> None:
@@ -265,8 +280,7 @@ class Replica:
         self._paxos.tick(now)
         try:
             if self._corruption is None:
-                self._node_session.submit()
-                self._router.dispatch(now)
+                self._dispatch(now)
             else:
                 self._router.flush_writes(now)
             write = self._drain()
@@ -286,8 +300,25 @@ class Replica:
                 yield from self._apply_and_respond(now)
             else:
                 yield from self._finish_quarantined(self._corruption, now)
+            if self.membership.is_active:
+                yield from self._report_membership()
         except StateCorrupt as error:
             self.quarantine(error)
+
+    def _dispatch(self, now: float) -> None:
+        """Share the proposal window: a configuration goes before client writes, and padding after them."""
+        if self.membership.is_active:
+            self.membership.run(now)
+        self._node_session.submit()
+        self._router.dispatch(now)
+        if self.membership.is_active:
+            self._paxos.pad(now)
+
+    def _report_membership(self) -> Iterator[Step]:
+        if results := self.membership.take_results():
+            yield Respond(results)
+        if (configuration := self.membership.take_new_configuration()) is not None:
+            yield MembershipChanged(configuration)
 
     def _apply_and_respond(self, now: float) -> Iterator[Step]:
         iteration = self._iteration
@@ -312,6 +343,8 @@ class Replica:
             yield LeadershipStep(leadership)
         if self.store.is_applying:
             return  # commits, checkpoints and garbage collection happen between slots
+        if self.store.applied_end >= self._applier.checkpoint_slot:
+            self._applier.checkpoint_configuration()
         first_slot = self._maintenance.prepare_truncation()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
             yield TruncateLog(first_slot)
@@ -327,6 +360,7 @@ class Replica:
         iteration = self._iteration
         decided, iteration.decided = iteration.decided, []
         self._proposals.discard_decided(decided)
+        self.membership.on_decided()
         if not self._quarantine_reported:
             self._quarantine_reported = True
             yield StateQuarantined(reason, alarm_decided=False)
@@ -353,6 +387,7 @@ class Replica:
             self._paxos.next_deadline(),
             self._maintenance.next_deadline(),
             self._corruption_check.recheck_at,
+            self.membership.next_deadline() if self.membership.is_active else inf,
         )
 
     @property

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 
 from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import LeadershipChanged, LogRead
+from kvstore.paxos.membership import ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import Configuration, NodeId, Slot
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
@@ -115,7 +116,17 @@ class SessionResults:
     results: Sequence[tuple[int, Result]]
 
 
-ClientResponse = WriteApplied | WriteFailed | ReadAllowed | LeaseTtlResult | SessionReady | SessionResults
+@dataclass(frozen=True, slots=True)
+class MembershipResult:
+    """A change started with `Membership.request` is in effect or was refused."""
+
+    request_id: int
+    outcome: ChangeOutcome
+
+
+ClientResponse = (
+    WriteApplied | WriteFailed | ReadAllowed | LeaseTtlResult | SessionReady | SessionResults | MembershipResult
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,4 +143,21 @@ class LeadershipStep:
     change: LeadershipChanged
 
 
-Step = Send | Commit | ReadLog | Respond | LeadershipStep | TruncateLog | FetchSnapshot | StateQuarantined
+@dataclass(frozen=True, slots=True)
+class MembershipChanged:
+    """Store `configuration` with the log and connect to its members. Stop if it gives this node an `exit_reason`."""
+
+    configuration: Configuration
+
+
+Step = (
+    Send
+    | Commit
+    | ReadLog
+    | Respond
+    | LeadershipStep
+    | TruncateLog
+    | FetchSnapshot
+    | StateQuarantined
+    | MembershipChanged
+)

@@ -509,19 +509,19 @@ class Proposals:
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 
     def pop(self, proposal_id: ProposalId) -> Proposal:
-        """Remove and return a proposal that is decided or lost."""
+        """Remove and return a decided proposal."""
         return self.in_flight.pop(proposal_id)
 
     def discard_decided(self, decided: Iterable[DecidedValue]) -> None:
         """Remove decided proposals that will not be applied."""
         for item in decided:
             if item.proposal_id is not None:
-                self.pop(item.proposal_id)
+                self.in_flight.pop(item.proposal_id, None)  # configurations are not tracked here
 
     def discard_lost(self, lost: list[ProposalId]) -> None:
         """Remove lost proposals and clear `lost`. The preceding leader change has already requeued their entries."""
         for proposal_id in lost:
-            self.pop(proposal_id)
+            self.in_flight.pop(proposal_id, None)
         lost.clear()
 
     def requeue_all(self) -> None:

@@ -1,27 +1,38 @@
 """Replicated cluster metadata: the members' names and URLs, and the active alarms.
 
 Alarms are replicated so that every replica rejects the same commands. NOSPACE blocks commands that add data, but allows
-deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected members
+deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
 """
 
 import json
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmRequest, RequestOp
 
-from kvstore.state.checksums import ALARMS, MEMBERS
+from kvstore.state.checksums import ALARMS, MEMBERS, META
 from kvstore.state.errors import CorruptCluster, MemberNotFound, NoSpace
 from kvstore.state.results import MemberPublished
 from kvstore.state.state_hash import StateHash
+
+MEMBER_SET = "member_set"
+"""Name of the `meta` row that holds the `MemberSet`. It is absent until the membership first changes."""
 
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
 _BLOCKED_BY_NOSPACE = ("put", "lease_grant")
 _BLOCKED_BY_CORRUPT = (*_BLOCKED_BY_NOSPACE, "delete_range", "txn", "lease_revoke", "compaction")
+
+
+class MemberSet(NamedTuple):
+    """The newest applied configuration, by node number. A member's generation changes when it is replaced."""
+
+    voters: Sequence[int]
+    generations: Mapping[int, int]
 
 
 class Members:
@@ -41,11 +52,35 @@ class Members:
         ]
 
     def publish(self, member: PublishMember) -> MemberPublished:
-        """Insert or replace a member's name and URLs."""
+        """Insert or replace a member's name and URLs. A node that was removed meanwhile is ignored."""
+        current = self._member_set()
+        if current is not None and member.node_id not in current.generations:
+            return MemberPublished(member.node_id)
         row = (member.node_id, member.name, json.dumps(list(member.client_urls)), json.dumps(list(member.peer_urls)))
         MEMBERS.write(self._connection, [row])
         self._hash.add_event("member", *row)
         return MemberPublished(member.node_id)
+
+    def voters(self) -> Sequence[int]:
+        """Return the node numbers of the voters."""
+        current = self._member_set()
+        return [member.node_id for member in self.all()] if current is None else current.voters
+
+    def reconfigure(self, members: MemberSet) -> list[int]:
+        """Store a new membership. Delete the members that were removed or replaced, and return their numbers."""
+        previous = self._member_set()
+        generations = {} if previous is None else previous.generations
+        published = [member.node_id for member in self.all()]
+        gone = [number for number in published if members.generations.get(number) != generations.get(number, 0)]
+        self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(number,) for number in gone])
+        META.write(self._connection, [(MEMBER_SET, json.dumps([members.voters, sorted(members.generations.items())]))])
+        return gone
+
+    def _member_set(self) -> MemberSet | None:
+        for _, value in list(META.read(self._connection, "WHERE name = ?", MEMBER_SET)):
+            voters, generations = json.loads(value)
+            return MemberSet(voters, dict(generations))
+        return None
 
 
 class Alarms:
@@ -67,9 +102,10 @@ class Alarms:
         """Raise `CorruptCluster` or `NoSpace` if an alarm blocks the command."""
         command = entry.WhichOneof("command")
         kinds = [alarm for _, alarm in self.active]
-        corrupt = kinds.count(CORRUPT)
-        if corrupt and command in _BLOCKED_BY_CORRUPT and 2 * corrupt >= len(self._members.all()):
-            raise CorruptCluster
+        if CORRUPT in kinds and command in _BLOCKED_BY_CORRUPT:
+            voters = self._members.voters()
+            if 2 * sum((voter, CORRUPT) in self.active for voter in voters) >= len(voters):
+                raise CorruptCluster
         if NOSPACE in kinds and (
             command in _BLOCKED_BY_NOSPACE
             or (command == "txn" and _contains_put((*entry.txn.success, *entry.txn.failure)))

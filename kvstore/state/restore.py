@@ -13,6 +13,7 @@ the default bump happens at the first start, in `finish_restore`.
 import sqlite3
 
 from kvstore.state.checksums import META, RESPONSES
+from kvstore.state.cluster import MEMBER_SET
 from kvstore.state.schema import clear_installed, read_progress, write_progress
 from kvstore.state.sessions import TOKEN_HASH_PREFIX
 from kvstore.state.store import Store
@@ -36,6 +37,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
     connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{TOKEN_HASH_PREFIX}*", _BUMP_PENDING))
+    connection.execute("DELETE FROM meta WHERE name = ?", (MEMBER_SET,))
     progress = read_progress(connection)
     # A log that starts at slot 0 is taken to hold the whole state, but the bump is in no log.
     applied_end = max(progress.applied_end, 1)

@@ -17,12 +17,20 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from kvproto.command_pb2 import CommandBatch, PublishMember
-from kvproto.etcd.rpc_pb2 import AlarmMember, KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse
+from kvproto.etcd.rpc_pb2 import (
+    AlarmMember,
+    AlarmRequest,
+    KeyValue,
+    RangeRequest,
+    RangeResponse,
+    TxnRequest,
+    TxnResponse,
+)
 
 from kvstore.state.apply import Executor
 from kvstore.state.budget import Budget
 from kvstore.state.checksums import CONFIGURATIONS
-from kvstore.state.cluster import Alarms, Members
+from kvstore.state.cluster import Alarms, Members, MemberSet
 from kvstore.state.errors import KeyNotProvided, StateReplaced, UnknownCommand, translate_error, translate_open_error
 from kvstore.state.history import Change, ChangeReader, GarbageCollector, KvHash
 from kvstore.state.leases import Lease, LeaseTable
@@ -169,12 +177,24 @@ class Store:
         self._leases.take_changes()  # discard those of the previous iteration
         self._in_iteration = True
 
-    def apply(self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None) -> list[Result]:
+    def apply(
+        self,
+        slot: int,
+        batch: CommandBatch | None,
+        *,
+        configuration: bytes | None = None,
+        members: MemberSet | None = None,
+    ) -> list[Result]:
         """Run `apply_in_steps` to its end without pausing."""
-        return finish(self.apply_in_steps(slot, batch, configuration=configuration))
+        return finish(self.apply_in_steps(slot, batch, configuration=configuration, members=members))
 
     def apply_in_steps(
-        self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None
+        self,
+        slot: int,
+        batch: CommandBatch | None,
+        *,
+        configuration: bytes | None = None,
+        members: MemberSet | None = None,
     ) -> Work[list[Result]]:
         """Apply the value decided in a slot: a batch, a configuration, or neither for a no-op.
 
@@ -182,6 +202,7 @@ class Store:
             slot: Must equal `applied_end`.
             batch: The decided commands.
             configuration: The decided configuration. It is hashed, so its encoding must be canonical.
+            members: The members of that configuration. All others lose their published URLs and their alarms.
 
         Returns:
             One result per entry of the batch.
@@ -200,6 +221,9 @@ class Store:
                     results.append((yield from self._executor.apply(slot, entry)))
             if configuration is not None:
                 self._hash.add_event("configuration", configuration)
+            if members is not None:
+                for number in self._members.reconfigure(members):
+                    self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=number))
             yield from self._hash.end_slot(slot, self._revisions.rows)
         except sqlite3.Error as error:
             raise translate_error(error) from error

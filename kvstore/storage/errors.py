@@ -3,10 +3,7 @@
 The acceptor log converts every `sqlite3.Error` and `OSError` into one of these.
 """
 
-from collections.abc import Mapping
 from pathlib import Path
-
-from kvstore.paxos.types import NodeId
 
 _CANNOT_VOTE = "this node must not vote with this log"
 
@@ -37,17 +34,6 @@ class MixedFiles(StorageError):
         super().__init__(
             f"{directory} has files of two nodes: acceptor.db belongs to {in_database}, high-water to {in_file}; "
             "nothing was touched; restore the correct file, or remove the wrong one to recover from the other nodes"
-        )
-
-
-class WrongPeers(StorageError):
-    """The configured peers differ from those at cluster bootstrap, which suggests another cluster."""
-
-    def __init__(self, directory: Path | str, *, stored: Mapping[NodeId, str], given: Mapping[NodeId, str]) -> None:
-        old, new = (",".join(f"{node}={peers[node]}" for node in sorted(peers)) for peers in (stored, given))
-        super().__init__(
-            f"data directory of another cluster: {directory} was created with --peers {old}, not {new}; "
-            "nothing was touched; use the original --peers, or give this node its own directory"
         )
 
 
@@ -139,6 +125,13 @@ class LogRollbackDetected(_CorruptLog):
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the acceptor log was rolled back to an old copy: {reason}")
+
+
+class UnfinishedReset(_CorruptLog):
+    """A reset of the log was interrupted, or was made by a release that kept the acceptor's identity."""
+
+    def __init__(self) -> None:
+        super().__init__("an earlier reset of the acceptor log has not finished")
 
 
 class CorruptRecord(_CorruptLog):

@@ -14,7 +14,7 @@ from kvstore.paxos.types import Slot
 from kvstore.storage.errors import MissingRecord
 from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.interface import Identity, RecoveredLog
-from kvstore.storage.records import LEARN, RECOVERY_DONE, Anchor, Row, decode_value, verify_checksum
+from kvstore.storage.records import LEARN, Anchor, Row, decode_value, verify_checksum
 
 _BLOCK_SLOTS = 1024
 _EMPTY_BLOCK = array("q", [0]) * _BLOCK_SLOTS
@@ -82,15 +82,12 @@ class LogIndex:
         self.chain = anchor.chain
         self.promised = anchor.promised
         self.slots = SlotIndex(anchor.first_slot)
-        self.is_recovering = anchor.is_recovering
 
     def add(self, row: Row) -> None:
         """Add the next record, which was just written or verified."""
         self.sequence, self.chain = row.sequence, row.chain
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
-        elif row.kind == RECOVERY_DONE:
-            self.is_recovering = False
         if row.implies_promise and (row.round, row.node) > self.promised:
             self.promised = row.ballot
 
@@ -126,7 +123,6 @@ class LogIndex:
             accepted=accepted,
             first_slot=self.anchor.first_slot,
             log_end=self.slots.end,
-            is_recovering=self.is_recovering,
         )
 
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int, read: RowReader) -> tuple[DecidedEntry, ...]:
@@ -164,7 +160,6 @@ class LogIndex:
             chain=chain,
             promised=self.promised,
             first_slot=first_slot,
-            is_recovering=self.is_recovering,
         )
 
     def truncate(self, anchor: Anchor) -> None:

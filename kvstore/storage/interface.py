@@ -10,7 +10,7 @@ from typing import Protocol
 
 from kvstore.paxos.durability import AcceptedValue, Write
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import Ballot, NodeId, Slot
+from kvstore.paxos.types import VERSION, Ballot, Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage.errors import WrongCluster
 
 STORAGE_ID_TIME_BYTES = 6
@@ -23,9 +23,10 @@ class Identity:
     """The owner of a log.
 
     Attributes:
+        node_id: The node number, without a generation.
         storage_id: Generated when the data directory is initialized, so that peers can detect a replaced disk.
         incarnation: Incremented each time the log is opened.
-        cluster_id: None until cluster bootstrap completes.
+        cluster_id: None until the node has bootstrapped or joined a cluster.
     """
 
     node_id: NodeId
@@ -36,12 +37,16 @@ class Identity:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterInfo:
-    """The settings that all initial members agreed on at cluster bootstrap.
+    """The settings that all initial members agreed on at cluster bootstrap, and the membership since then.
 
     Attributes:
-        peers: Peer address (`host:port`) of each member.
+        peers: Peer address (`host:port`) of each initial member.
         alpha: Number of slots after which a decided configuration takes effect.
         lease_ms: Read lease duration; 0 disables lease reads.
+        version: The initial cluster version.
+        generation: The generation of this log's acceptor id.
+        latest: The newest configuration known to be decided, if the membership has changed. It is kept here because
+            a node that has lost its state database must still find its peers.
     """
 
     cluster_id: bytes
@@ -49,6 +54,30 @@ class ClusterInfo:
     peers: Mapping[NodeId, str]
     alpha: int
     lease_ms: int = 0
+    version: int = VERSION
+    generation: int = 0
+    latest: Configuration | None = None
+
+    @property
+    def initial_configuration(self) -> Configuration:
+        """The configuration of the cluster's first slot."""
+        return Configuration(
+            epoch=1,
+            voters=tuple(sorted(self.peers)),
+            addresses=self.peers,
+            lease_ms=self.lease_ms,
+            storage_ids=self.storage_ids,
+            version=self.version,
+        )
+
+    @property
+    def configuration(self) -> Configuration:
+        """The newest configuration known to be decided."""
+        return self.latest or self.initial_configuration
+
+    def is_founder(self, identity: Identity) -> bool:
+        """Return whether the log with this identity took part in cluster bootstrap, as opposed to joining later."""
+        return self.storage_ids.get(identity.node_id) == identity.storage_id
 
     @property
     def created_at_ms(self) -> int:
@@ -60,6 +89,23 @@ class ClusterInfo:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Predecessor:
+    """What a reset could salvage from the corrupt log, so that the new one can take its place in the cluster.
+
+    Attributes:
+        storage_ids: The cluster knows the node by one of these. There are several after repeated resets.
+        cluster_id: Empty if unknown.
+        addresses: Peer addresses of the members.
+        was_member: Whether the node had finished bootstrapping or joining.
+    """
+
+    storage_ids: tuple[bytes, ...]
+    cluster_id: bytes
+    addresses: tuple[str, ...]
+    was_member: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveredLog:
     """The acceptor state read from the log at startup.
 
@@ -67,14 +113,12 @@ class RecoveredLog:
         promised: Highest ballot promised or accepted. Ballots of learned values do not count.
         accepted: Latest record of each requested slot.
         log_end: One past the highest recorded slot.
-        is_recovering: The log was reset and acceptor recovery has not finished.
     """
 
     promised: Ballot
     accepted: dict[Slot, AcceptedValue]
     first_slot: Slot
     log_end: Slot
-    is_recovering: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +139,15 @@ class AcceptorLog(Protocol):
 
     @property
     def cluster_info(self) -> ClusterInfo | None:
-        """The result of cluster bootstrap, or None before it completes."""
+        """The node's cluster, or None until it has bootstrapped or joined one."""
+
+    @property
+    def acceptor_id(self) -> NodeId:
+        """The id under which this log votes. It is final once `cluster_info` is stored."""
+
+    @property
+    def predecessor(self) -> Predecessor | None:
+        """The corrupt log that this one replaces, until `cluster_info` is stored."""
 
     @property
     def sequence(self) -> int:
@@ -127,6 +179,9 @@ class AcceptorLog(Protocol):
     def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
         """Durably store the result of cluster bootstrap, or raise `WrongCluster` on a conflict. Idempotent."""
 
+    def store_configuration(self, configuration: Configuration) -> None:
+        """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
+
     def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         """Remember how far a peer's log is durable. This is persisted with a later commit or on `close`."""
 
@@ -150,7 +205,7 @@ def validate_cluster_info(stored: ClusterInfo | None, given: ClusterInfo, identi
         if stored != given:
             raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(given))
         return False
-    storage_id = given.storage_ids.get(identity.node_id)
+    storage_id = given.configuration.storage_ids.get(acceptor_id(identity.node_id, given.generation))
     if storage_id != identity.storage_id:
         raise WrongCluster(
             f"storage id of node {identity.node_id}",

@@ -9,7 +9,7 @@ from random import Random
 
 from kvstore.paxos.durability import Write
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage.errors import DiskFull, WrongNode
 from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.index import LogIndex
@@ -18,6 +18,7 @@ from kvstore.storage.interface import (
     ClusterInfo,
     Identity,
     LogStats,
+    Predecessor,
     RecoveredLog,
     validate_cluster_info,
 )
@@ -56,9 +57,11 @@ class MemoryDisk:
     high_water: MemoryHighWater = field(default_factory=MemoryHighWater)
     full: bool = False
 
-    def reset_log(self, node_id: NodeId, *, now_s: int) -> None:
-        """Replace the log with an empty, recovering one, like `recovery.reset_log`."""
-        meta = build_reset_meta(self.high_water.mark, self.meta, node_id=node_id, now_s=now_s)
+    def reset_log(self, node_id: NodeId, *, rng: Random) -> None:
+        """Replace the log with an empty one that has a new storage id, like `recovery.reset_log`."""
+        meta = build_reset_meta(
+            self.high_water.mark, self.meta, node_id=node_id, storage_id=rng.randbytes(STORAGE_ID_BYTES)
+        )
         assert meta is not None, f"cannot identify the disk as node {node_id}'s"
         self.meta = meta
         self.records = {}
@@ -105,8 +108,18 @@ class MemoryAcceptorLog:
 
     @property
     def cluster_info(self) -> ClusterInfo | None:
-        """The result of cluster bootstrap, or None before it completes."""
+        """The node's cluster, or None until it has bootstrapped or joined one."""
         return self._meta.cluster_info
+
+    @property
+    def acceptor_id(self) -> NodeId:
+        """The id under which this log votes. It is final once `cluster_info` is stored."""
+        return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
+
+    @property
+    def predecessor(self) -> Predecessor | None:
+        """The corrupt log that this one replaces, until `cluster_info` is stored."""
+        return None if self._meta.cluster_info else self._meta.predecessor
 
     @property
     def sequence(self) -> int:
@@ -153,6 +166,14 @@ class MemoryAcceptorLog:
         identity = replace(self._meta.identity, cluster_id=cluster_info.cluster_id)
         self._store(replace(self._meta, identity=identity, cluster_info=cluster_info))
         self._end_commit()
+
+    def store_configuration(self, configuration: Configuration) -> None:
+        """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
+        assert self._meta.cluster_info is not None, "the node has not joined a cluster"
+        if configuration.epoch > self._meta.cluster_info.configuration.epoch:
+            self._begin_commit()
+            self._store(replace(self._meta, cluster_info=replace(self._meta.cluster_info, latest=configuration)))
+            self._end_commit()
 
     def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         """Remember a peer's log sequence, to be stored with the next commit."""

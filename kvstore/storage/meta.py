@@ -10,13 +10,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore.paxos.types import Ballot, NodeId, Slot
+from kvstore.paxos.types import VERSION_MIN, Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
-from kvstore.storage.interface import ClusterInfo, Identity
-from kvstore.storage.records import Anchor
+from kvstore.storage.interface import ClusterInfo, Identity, Predecessor
+from kvstore.storage.records import Anchor, configuration_from_json, configuration_to_json
 
 # Row names and JSON keys are part of the stored format, so some differ from the names used in the code.
 _IDENTITY, _ANCHOR, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
+_PREDECESSOR = "predecessor"
 _STORAGE_ID, _STORAGE_IDS, _IS_RECOVERING = "birth_id", "births", "is_amnesiac"
 
 
@@ -28,6 +29,7 @@ class Meta:
     anchor: Anchor
     cluster_info: ClusterInfo | None
     peer_sequences: dict[NodeId, int]
+    predecessor: Predecessor | None = None
 
 
 def read_meta(connection: sqlite3.Connection) -> Meta | None:
@@ -60,6 +62,7 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
         ),
         cluster_info=cluster_info,
         peer_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
+        predecessor=_decode_predecessor(rows[_PREDECESSOR]) if _PREDECESSOR in rows else None,
     )
 
 
@@ -89,6 +92,9 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
         "alpha": cluster_info.alpha,
         "lease_ms": cluster_info.lease_ms,
+        "version": cluster_info.version,
+        "generation": cluster_info.generation,
+        "latest": cluster_info.latest and configuration_to_json(cluster_info.latest),
     }
     _write(connection, _CLUSTER_INFO, fields)
 
@@ -98,6 +104,26 @@ def write_peer_sequences(connection: sqlite3.Connection, sequences: Mapping[Node
     _write(connection, _PEERS, {str(node): sequence for node, sequence in sequences.items()})
 
 
+def write_predecessor(connection: sqlite3.Connection, predecessor: Predecessor) -> None:
+    """Store what is known about the corrupt log that this one replaces."""
+    fields = {
+        "storage_ids": [storage_id.hex() for storage_id in predecessor.storage_ids],
+        "cluster_id": predecessor.cluster_id.hex(),
+        "addresses": predecessor.addresses,
+        "was_member": predecessor.was_member,
+    }
+    _write(connection, _PREDECESSOR, fields)
+
+
+def _decode_predecessor(fields: dict[str, Any]) -> Predecessor:
+    return Predecessor(
+        storage_ids=tuple(map(bytes.fromhex, fields["storage_ids"])),
+        cluster_id=bytes.fromhex(fields["cluster_id"]),
+        addresses=tuple(fields["addresses"]),
+        was_member=fields["was_member"],
+    )
+
+
 def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
     return ClusterInfo(
         cluster_id=bytes.fromhex(fields["cluster_id"]),
@@ -105,6 +131,9 @@ def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
         peers={NodeId(int(node)): address for node, address in fields["peers"].items()},
         alpha=fields["alpha"],
         lease_ms=fields["lease_ms"],
+        version=fields.get("version", VERSION_MIN),
+        generation=fields.get("generation", 0),
+        latest=configuration_from_json(fields["latest"]) if fields.get("latest") else None,
     )
 
 

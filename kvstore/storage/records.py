@@ -14,13 +14,13 @@ import struct
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import NamedTuple, assert_never
+from typing import Any, NamedTuple, assert_never
 
-from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, RecoveryDoneRecord
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
+from kvstore.paxos.types import VERSION_MIN, ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.storage.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
 
-PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4  # values of Row.kind
+PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4  # values of Row.kind; the last occurs only in logs of format 1
 CHAIN_BYTES = 16
 
 _CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, value length or -1
@@ -41,7 +41,8 @@ def encode_value(value: Value) -> bytes:
         case Noop():
             return _NOOP_BYTES
         case Configuration():
-            return _CONFIGURATION_HEADER + _encode_configuration(value)
+            text = json.dumps(configuration_to_json(value), sort_keys=True, separators=(",", ":"))
+            return _CONFIGURATION_HEADER + text.encode()
         case _:
             assert_never(value)
 
@@ -57,28 +58,40 @@ def decode_value(encoded: bytes) -> Value:
         assert len(encoded) == len(_NOOP_BYTES), f"a no-op has no payload, not {len(encoded) - 2} bytes"
         return Noop()
     assert kind == _CONFIGURATION, f"unknown value kind {kind}"
-    return _decode_configuration(encoded[2:])
+    return configuration_from_json(json.loads(encoded[2:]))
 
 
-def _encode_configuration(configuration: Configuration) -> bytes:
-    fields = {
+def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
+    """Return the stored form of a configuration."""
+    return {
         "epoch": configuration.epoch,
         "voters": configuration.voters,
         "learners": configuration.learners,
         "addresses": {str(node_id): address for node_id, address in configuration.addresses.items()},
         "lease_ms": configuration.lease_ms,
+        "storage_ids": {str(node_id): storage_id.hex() for node_id, storage_id in configuration.storage_ids.items()},
+        "promoting": configuration.promoting,
+        "leaving": configuration.leaving,
+        "removed": configuration.removed,
+        "version": configuration.version,
+        "change_ids": configuration.change_ids,
     }
-    return json.dumps(fields, sort_keys=True, separators=(",", ":")).encode()
 
 
-def _decode_configuration(payload: bytes) -> Configuration:
-    fields = json.loads(payload)
+def configuration_from_json(fields: dict[str, Any]) -> Configuration:
+    """Read a stored configuration. One from before membership could change lacks the fields after `lease_ms`."""
     return Configuration(
         epoch=fields["epoch"],
         voters=tuple(NodeId(n) for n in fields["voters"]),
         learners=tuple(NodeId(n) for n in fields["learners"]),
         addresses={NodeId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
         lease_ms=fields["lease_ms"],
+        storage_ids={NodeId(int(n)): bytes.fromhex(text) for n, text in fields.get("storage_ids", {}).items()},
+        promoting=tuple(fields.get("promoting", ())),
+        leaving=tuple(fields.get("leaving", ())),
+        removed=tuple(fields.get("removed", ())),
+        version=fields.get("version", VERSION_MIN),
+        change_ids=tuple(fields.get("change_ids", ())),
     )
 
 
@@ -113,8 +126,6 @@ def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | Non
             return PROMISE, None, ballot, None
         case LearnRecord(slot, ballot, value):
             return LEARN, slot, ballot, encode_value(value)
-        case RecoveryDoneRecord(ballot):
-            return RECOVERY_DONE, None, ballot, None
         case _:
             assert_never(record)
 
@@ -145,7 +156,7 @@ def verify_checksum(row: Row) -> None:
 class Anchor:
     """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
 
-    `is_recovering` is set if the log was reset and acceptor recovery had not finished when the anchor was written.
+    `is_recovering` marks a log of format 1 that was reset. It has lost votes unless a RECOVERY_DONE record follows.
     """
 
     sequence: int
@@ -155,18 +166,12 @@ class Anchor:
     is_recovering: bool = False
 
 
-def initial_anchor(*, node_id: NodeId, storage_id: bytes, reset_sequence: int | None = None) -> Anchor:
-    """Return the anchor of an empty log. With `reset_sequence`, the log starts there and needs acceptor recovery."""
+def initial_anchor(*, node_id: NodeId, storage_id: bytes) -> Anchor:
+    """Return the anchor of an empty log."""
     chain = hashlib.blake2b(
         storage_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_BYTES, person=b"kv-acceptor-log"
     )
-    return Anchor(
-        sequence=reset_sequence or 0,
-        chain=chain.digest(),
-        promised=ZERO_BALLOT,
-        first_slot=Slot(0),
-        is_recovering=reset_sequence is not None,
-    )
+    return Anchor(sequence=0, chain=chain.digest(), promised=ZERO_BALLOT, first_slot=Slot(0))
 
 
 def build_rows(records: Iterable[Record], *, sequence: int, chain: bytes) -> list[Row]:

@@ -1,7 +1,7 @@
 """Startup of the acceptor log: initialize a new one, verify an existing one, or reset a corrupt one.
 
-A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an empty log with the
-same identity, marked as recovering; `kvstore.paxos.acceptor_recovery` then makes it a voter again.
+A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an empty log with a
+new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
 """
 
 import secrets
@@ -9,24 +9,35 @@ import sqlite3
 import time
 from collections.abc import Generator, Iterable
 from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from kvstore.paxos.types import NodeId
 from kvstore.storage import schema
 from kvstore.storage.directory import DataDirectory, sync_directory
-from kvstore.storage.errors import LogIntegrityError, MixedFiles, StorageError, UnreadableLog, WrongNode
+from kvstore.storage.errors import (
+    LogIntegrityError,
+    MixedFiles,
+    StorageError,
+    UnfinishedReset,
+    UnreadableLog,
+    WrongNode,
+)
 from kvstore.storage.high_water import HighWaterFile, HighWaterMark, read_mark
 from kvstore.storage.index import LogIndex
-from kvstore.storage.interface import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity
-from kvstore.storage.meta import Meta, read_meta, write_anchor, write_cluster_info, write_identity, write_peer_sequences
-from kvstore.storage.records import Anchor, Row, initial_anchor, verify_row
+from kvstore.storage.interface import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, Predecessor
+from kvstore.storage.meta import (
+    Meta,
+    read_meta,
+    write_anchor,
+    write_identity,
+    write_predecessor,
+)
+from kvstore.storage.records import RECOVERY_DONE, Anchor, Row, initial_anchor, verify_row
 from kvstore.storage.schema import translate_errors
 
-RESET_SEQUENCE_GAP: Final = 1 << 30  # a sequence jump of this size indicates a log reset
-_RESET_INCARNATION_GAP: Final = 1 << 16
-_RECORDS_PER_S: Final = 1_000_000_000  # above any real append rate
-_EPOCH_S: Final = 1_577_836_800  # 2020-01-01; incarnations have 31 bits, which lasts until 2088
+_RESET_FILE: Final = "acceptor.db.reset"
 
 
 # Initialization
@@ -135,12 +146,16 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
         StorageError: If a row fails `verify_row`.
     """
     index = LogIndex(anchor)
+    is_recovering = anchor.is_recovering
     chain_at_mark = anchor.chain if mark.sequence == anchor.sequence else None
     for row in rows:
         verify_row(row, sequence=index.sequence, chain=index.chain)
         index.add(row)
+        is_recovering = is_recovering and row.kind != RECOVERY_DONE
         if row.sequence == mark.sequence:
             chain_at_mark = row.chain
+    if is_recovering:
+        raise UnfinishedReset
     if index.sequence < mark.sequence:
         raise LogIntegrityError(
             "records were lost", in_file=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
@@ -184,7 +199,7 @@ def read_rows(connection: sqlite3.Connection, *, anchor: Anchor, path: Path) -> 
 
 
 def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
-    """Replace the log with an empty, recovering one. The old database is kept as `acceptor.db.damaged`.
+    """Replace the log with an empty one that has a new storage id. The old one is kept as `acceptor.db.damaged`.
 
     Returns:
         False, with nothing changed, if the remaining files do not identify a node or contradict `node_id`.
@@ -195,62 +210,58 @@ def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
     data = DataDirectory(directory)
     data.lock()
     try:
-        now_s = int(time.time()) - _EPOCH_S
-        mark, old_meta = _try_read_mark(data.high_water), try_read_meta(data.database)
-        meta = build_reset_meta(mark, old_meta, node_id=node_id, now_s=now_s)
-        if meta is not None:
-            with translate_errors(data.database):
-                _replace_files(data, meta)
-        return meta is not None
+        with translate_errors(data.database):
+            if not (data.path / _RESET_FILE).exists():
+                mark, old_meta = _try_read_mark(data.high_water), try_read_meta(data.database)
+                meta = build_reset_meta(mark, old_meta, node_id=node_id, storage_id=_new_storage_id())
+                if meta is None:
+                    return False
+                _prepare_reset(data, meta)
+            _finish_reset(data)
+        return True
     finally:
         data.unlock()
 
 
-def build_reset_meta(
-    mark: HighWaterMark | None, meta: Meta | None, *, node_id: NodeId | None, now_s: int
-) -> Meta | None:
-    """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node.
+def check_no_reset_pending(data: DataDirectory) -> None:
+    """Raise `UnfinishedReset` if `reset_log` was interrupted and must be called again."""
+    if (data.path / _RESET_FILE).exists():
+        raise UnfinishedReset
 
-    The new sequence and incarnation derive from the wall clock `now_s`, far above the old ones (assuming less than one
-    restart per second on average). Peers therefore accept the new log and reject the old one if it is ever restored,
-    and resetting that restored copy again reuses no numbers.
-    """
+
+def build_reset_meta(
+    mark: HighWaterMark | None, meta: Meta | None, *, node_id: NodeId | None, storage_id: bytes
+) -> Meta | None:
+    """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node."""
     sources = [source for source in (mark, None if meta is None else meta.identity) if source is not None]
     if not sources:
         return None
     node_id = node_id or sources[0].node_id
     if any((source.node_id, source.storage_id) != (node_id, sources[0].storage_id) for source in sources):
         return None
-    cluster_info = None if meta is None else meta.cluster_info
-    sequence = max(0 if mark is None else mark.sequence, 0 if meta is None else meta.anchor.sequence)
-    incarnation = max(source.incarnation for source in sources)
+    cluster = None if meta is None else meta.cluster_info
+    if meta is not None and meta.predecessor is not None and meta.predecessor.was_member and cluster is None:
+        predecessor = replace(meta.predecessor, storage_ids=(*meta.predecessor.storage_ids, sources[0].storage_id))
+    else:
+        cluster_id = max(source.cluster_id or b"" for source in sources)
+        predecessor = Predecessor(
+            storage_ids=(sources[0].storage_id,),
+            cluster_id=cluster_id,
+            addresses=() if cluster is None else tuple(cluster.configuration.addresses.values()),
+            was_member=bool(cluster_id) or (meta is not None and meta.anchor.is_recovering),
+        )
     return Meta(
-        identity=Identity(
-            node_id=node_id,
-            storage_id=sources[0].storage_id,
-            incarnation=_advance_counter(incarnation, now=now_s, gap=_RESET_INCARNATION_GAP),
-            cluster_id=None if cluster_info is None else cluster_info.cluster_id,
-        ),
-        anchor=initial_anchor(
-            node_id=node_id,
-            storage_id=sources[0].storage_id,
-            reset_sequence=_advance_counter(sequence, now=now_s * _RECORDS_PER_S, gap=RESET_SEQUENCE_GAP),
-        ),
-        cluster_info=cluster_info,
-        peer_sequences={} if meta is None else meta.peer_sequences,
+        identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
+        anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
+        cluster_info=None,
+        peer_sequences={},
+        predecessor=predecessor,
     )
 
 
-def _advance_counter(number: int, *, now: int, gap: int) -> int:
-    """Return the clock-derived value `now`, or skip ahead by `gap` if the clock has gone backwards."""
-    return now if now > number else number + gap
-
-
-def _replace_files(data: DataDirectory, meta: Meta) -> None:
-    """Replace the high-water file first and the database last.
-
-    If this is interrupted, one file still identifies the node and verification fails, so the reset is repeated.
-    """
+def _prepare_reset(data: DataDirectory, meta: Meta) -> None:
+    """Atomically create the new database beside the old one. From then on the old one is never opened again."""
+    assert meta.predecessor is not None
     new = data.database.with_name(f"{data.database.name}.new")
     for leftover in data.path.glob(f"{new.name}*"):
         leftover.unlink()
@@ -259,18 +270,33 @@ def _replace_files(data: DataDirectory, meta: Meta) -> None:
         schema.migrate(connection)
         write_identity(connection, meta.identity)
         write_anchor(connection, meta.anchor)
-        if meta.cluster_info is not None:
-            write_cluster_info(connection, meta.cluster_info)
-        if meta.peer_sequences:
-            write_peer_sequences(connection, meta.peer_sequences)
+        write_predecessor(connection, meta.predecessor)
         connection.execute("COMMIT")
-    create_high_water_file(data, meta)
+    new.rename(data.path / _RESET_FILE)
+    sync_directory(data.path)
+
+
+def _finish_reset(data: DataDirectory) -> None:
+    """Move the new database into place. Opening it creates its high-water file, as for any new log."""
+    data.high_water.unlink(missing_ok=True)
     for suffix in ("-wal", ""):
         old = data.database.with_name(data.database.name + suffix)
         if old.exists():
             old.rename(data.database.with_name(f"{data.database.name}.damaged{suffix}"))
-    new.rename(data.database)
     sync_directory(data.path)
+    (data.path / _RESET_FILE).rename(data.database)
+    sync_directory(data.path)
+
+
+def read_node_id(directory: Path) -> NodeId | None:
+    """Return the number of the node that owns a data directory, or None if it is new or unreadable."""
+    if not directory.is_dir():
+        return None
+    data = DataDirectory(directory)
+    if (mark := _try_read_mark(data.high_water)) is not None:
+        return mark.node_id
+    meta = try_read_meta(data.database) or try_read_meta(data.path / _RESET_FILE, immutable=True)
+    return None if meta is None else meta.identity.node_id
 
 
 def _try_read_mark(path: Path) -> HighWaterMark | None:

@@ -16,7 +16,7 @@ from sqlite_utils import Database
 from kvstore.storage.directory import translate_os_errors
 from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2  # has the tables of version 1, whose readers would overlook membership changes
 PAGE_BYTES = 4096
 # WAL length that triggers a checkpoint. With 30 kB records, 256 has the same mean cost as SQLite's default of 1,000
 # but lowers the worst append from 5.8 ms to 1.8 ms.

@@ -4,7 +4,7 @@ Each `append` is one transaction with one fsync, followed by an update of the hi
 """
 
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +12,7 @@ from typing import Self
 
 from kvstore.paxos.durability import Write
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage import schema
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import (
@@ -21,16 +21,15 @@ from kvstore.storage.errors import (
     LogWriteFailed,
     StorageError,
     WrongNode,
-    WrongPeers,
     WrongReadMode,
 )
 from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
-from kvstore.storage.interface import ClusterInfo, Identity, LogStats, RecoveredLog, validate_cluster_info
+from kvstore.storage.interface import ClusterInfo, Identity, LogStats, Predecessor, RecoveredLog, validate_cluster_info
 from kvstore.storage.meta import Meta, write_anchor, write_cluster_info, write_identity, write_peer_sequences
 from kvstore.storage.records import Row, build_rows
 from kvstore.storage.recovery import (
-    RESET_SEQUENCE_GAP,
+    check_no_reset_pending,
     check_owner,
     check_same_owner,
     create_high_water_file,
@@ -53,16 +52,13 @@ class SqliteAcceptorLog:
     """An `AcceptorLog` in a data directory. Create it with `open` and use it only on that thread."""
 
     @classmethod
-    def open(
-        cls, directory: Path, *, node_id: NodeId, peers: Mapping[NodeId, str] | None = None, lease_ms: int | None = None
-    ) -> Self:
+    def open(cls, directory: Path, *, node_id: NodeId, lease_ms: int | None = None) -> Self:
         """Lock the directory, initialize or verify its log, and start a new incarnation.
 
         Args:
             directory: The data directory, which is created if missing.
             node_id: The node that must own the log.
-            peers: If given, must match the peer addresses stored at cluster bootstrap.
-            lease_ms: If given, must match the read lease duration stored at cluster bootstrap.
+            lease_ms: If given, an initial member's read lease duration. A node that joined uses the cluster's.
 
         Raises:
             StorageError: If the log is in use, corrupt or does not match the arguments. It is left unchanged.
@@ -72,6 +68,7 @@ class SqliteAcceptorLog:
             check_owner(data, read_mark(data.high_water), node_id)  # before writing the lock file
             data.lock()
             undo.callback(data.unlock)
+            check_no_reset_pending(data)
             mark = read_mark(data.high_water)
             if mark is not None and not data.database.exists():
                 raise LogIntegrityError(
@@ -84,10 +81,14 @@ class SqliteAcceptorLog:
                 check_same_owner(directory, mark, meta.identity)
                 if meta.identity.node_id != node_id:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
-                if peers is not None and meta.cluster_info is not None and meta.cluster_info.peers != peers:
-                    raise WrongPeers(directory, stored=meta.cluster_info.peers, given=peers)
-                if lease_ms is not None and meta.cluster_info is not None and meta.cluster_info.lease_ms != lease_ms:
-                    raise WrongReadMode(directory, stored_lease_ms=meta.cluster_info.lease_ms, given_lease_ms=lease_ms)
+                cluster = meta.cluster_info
+                if (
+                    lease_ms is not None
+                    and cluster
+                    and cluster.is_founder(meta.identity)
+                    and cluster.lease_ms != lease_ms
+                ):
+                    raise WrongReadMode(directory, stored_lease_ms=cluster.lease_ms, given_lease_ms=lease_ms)
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity(meta.identity, mark)
                 rows = read_rows(connection, anchor=meta.anchor, path=data.database)
@@ -113,6 +114,7 @@ class SqliteAcceptorLog:
         self._high_water = high_water
         self._identity = meta.identity
         self._cluster_info = meta.cluster_info
+        self._predecessor = meta.predecessor
         self._index = index
         self._peer_sequences = dict(meta.peer_sequences)
         self._peers_changed = False
@@ -129,8 +131,18 @@ class SqliteAcceptorLog:
 
     @property
     def cluster_info(self) -> ClusterInfo | None:
-        """The result of cluster bootstrap, or None before it completes."""
+        """The node's cluster, or None until it has bootstrapped or joined one."""
         return self._cluster_info
+
+    @property
+    def acceptor_id(self) -> NodeId:
+        """The id under which this log votes. It is final once `cluster_info` is stored."""
+        return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
+
+    @property
+    def predecessor(self) -> Predecessor | None:
+        """The corrupt log that this one replaces, until `cluster_info` is stored."""
+        return None if self._cluster_info else self._predecessor
 
     @property
     def sequence(self) -> int:
@@ -193,12 +205,18 @@ class SqliteAcceptorLog:
         self._identity = replace(self._identity, cluster_id=cluster_info.cluster_id)
         self._write_high_water_mark()
 
+    def store_configuration(self, configuration: Configuration) -> None:
+        """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
+        assert self._cluster_info is not None, "the node has not joined a cluster"
+        if configuration.epoch > self._cluster_info.configuration.epoch:
+            cluster_info = replace(self._cluster_info, latest=configuration)
+            with self._transaction():
+                write_cluster_info(self._connection, cluster_info)
+            self._cluster_info = cluster_info
+
     def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         """Remember a peer's log sequence, to be stored with a later commit."""
         if log_sequence > self.peer_sequence(node_id):
-            if log_sequence - self.peer_sequence(node_id) >= RESET_SEQUENCE_GAP:
-                # The peer reset its log. That must be durable no later than the promise that lets it recover.
-                self._peers_due = self._commits
             self._peer_sequences[node_id] = log_sequence
             self._peers_changed = True
 

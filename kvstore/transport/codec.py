@@ -9,11 +9,25 @@ Encoding fills protobufs in place, because constructors copy submessages and an 
 import itertools
 import math
 from collections.abc import Callable
+from dataclasses import fields
 from typing import Any, Final, assert_never, get_args
 
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
+from kvstore.paxos.membership import (
+    AddMember,
+    Change,
+    ChangeOutcome,
+    Join,
+    ListMembers,
+    MemberProgress,
+    PromoteMember,
+    Reason,
+    Refusal,
+    RemoveMember,
+    UpdateMember,
+)
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -34,6 +48,8 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.replica.messages import (
+    ChangeReply,
+    ChangeRequest,
     Forward,
     ForwardRejected,
     LeaseTtl,
@@ -138,6 +154,8 @@ def _encode_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> 
     out.sent_at = message.sent_at
     out.decided_end = message.decided_end
     out.lease_s = message.lease_s
+    out.durable_epoch = message.durable_epoch
+    out.version = message.version
 
 
 def _decode_heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
@@ -147,6 +165,8 @@ def _decode_heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
         _decode_seconds(wire, "sent_at"),
         _decode_slot(wire, "decided_end"),
         _decode_seconds(wire, "lease_s"),
+        wire.durable_epoch,
+        wire.version,
     )
 
 
@@ -335,6 +355,72 @@ def _decode_state_digest(wire: pb.StateDigest) -> StateDigest:
     return StateDigest(_decode_slot(wire, "end"), wire.digest, wire.version, _decode_slot(wire, "start_slot"))
 
 
+# Membership changes. These are rare, so their fields are copied by name.
+
+_CHANGES: Final[dict[str, type[Change]]] = {
+    "add": AddMember,
+    "join": Join,
+    "promote": PromoteMember,
+    "remove": RemoveMember,
+    "update": UpdateMember,
+    "list_members": ListMembers,
+}
+
+
+def _fields_of(source: Any, kind: Any = None) -> dict[str, Any]:
+    """Return the attributes of `source` that the dataclass `kind`, by default its own class, has as fields."""
+    return {field.name: getattr(source, field.name) for field in fields(kind or source)}
+
+
+def _encode_change_request(out: pb.ChangeRequest, message: ChangeRequest) -> None:
+    change = {name: _fields_of(message.change) for name, kind in _CHANGES.items() if isinstance(message.change, kind)}
+    out.CopyFrom(pb.ChangeRequest(change_id=message.change_id, epoch=message.epoch, **change))
+
+
+def _decode_change_request(wire: pb.ChangeRequest) -> ChangeRequest:
+    name = wire.WhichOneof("change")
+    if name is None or not wire.change_id:
+        raise MalformedMessage("ChangeRequest without a change or its id")
+    kind = _CHANGES[name]
+    change = join_from_wire(wire.join) if kind is Join else kind(**_fields_of(getattr(wire, name), kind))
+    return ChangeRequest(wire.change_id, wire.epoch, change)
+
+
+def _encode_change_reply(out: pb.ChangeReply, message: ChangeReply) -> None:
+    out.change_id = message.change_id
+    out.configuration.CopyFrom(configuration_to_wire(message.outcome.configuration))
+    if message.outcome.refusal is not None:
+        out.refusal.CopyFrom(refusal_to_wire(message.outcome.refusal))
+    for member in message.outcome.progress:
+        out.progress.add(**_fields_of(member))
+
+
+def _decode_change_reply(wire: pb.ChangeReply) -> ChangeReply:
+    refusal = refusal_from_wire(wire.refusal) if wire.HasField("refusal") else None
+    progress = tuple(MemberProgress(**_fields_of(member, MemberProgress)) for member in wire.progress)
+    return ChangeReply(wire.change_id, ChangeOutcome(configuration_from_wire(wire.configuration), refusal, progress))
+
+
+def join_to_wire(join: Join) -> pb.JoinMember:
+    """Convert a `Join` to its protobuf form."""
+    return pb.JoinMember(**_fields_of(join))
+
+
+def join_from_wire(wire: pb.JoinMember) -> Join:
+    """Convert a `Join` from its protobuf form, without validating it."""
+    return Join(**_fields_of(wire, Join) | {"predecessors": tuple(wire.predecessors)})
+
+
+def refusal_to_wire(refusal: Refusal) -> pb.Refusal:
+    """Convert a refusal to its protobuf form."""
+    return pb.Refusal(reason=refusal.reason.value, message=refusal.message)
+
+
+def refusal_from_wire(wire: pb.Refusal) -> Refusal:
+    """Convert a refusal from its protobuf form. A reason that only a newer release knows becomes `INVALID`."""
+    return Refusal(next((reason for reason in Reason if reason.value == wire.reason), Reason.INVALID), wire.message)
+
+
 # Fields
 
 
@@ -355,13 +441,7 @@ def _encode_value(out: pb.Value, value: Value) -> None:
         case Noop():
             out.noop.SetInParent()
         case Configuration():
-            configuration = out.configuration
-            configuration.epoch = value.epoch
-            configuration.voters.extend(value.voters)
-            configuration.learners.extend(value.learners)
-            for node_id, address in value.addresses.items():
-                configuration.addresses[node_id] = address
-            configuration.lease_ms = value.lease_ms
+            out.configuration.CopyFrom(configuration_to_wire(value))
         case _:
             assert_never(value)
 
@@ -391,7 +471,7 @@ def _decode_seconds(wire: Any, name: str) -> float:
 def _decode_ballot(wire: Any, name: str = "ballot") -> Ballot:
     ballot = getattr(wire, name)
     ballot_round, node_id = ballot.round, ballot.node_id
-    if 0 < ballot_round <= NUMBER_MAX and node_id:
+    if 0 < ballot_round <= NUMBER_MAX and 0 < node_id <= NUMBER_MAX:
         return Ballot(ballot_round, node_id)
     raise MalformedMessage(f"{wire.DESCRIPTOR.name} has the zero ballot {_decode_ballot_or_zero(wire, name)}")
 
@@ -403,7 +483,7 @@ def _decode_ballot_or_zero(wire: Any, name: str) -> Ballot:
     ballot = getattr(wire, name)
     if ballot.round > NUMBER_MAX:
         raise MalformedMessage(f"round {ballot.round} exceeds {NUMBER_MAX}")
-    if (ballot.round == 0) != (ballot.node_id == 0):
+    if (ballot.round == 0) != (ballot.node_id == 0) or ballot.node_id > NUMBER_MAX:
         raise MalformedMessage(f"invalid ballot {ballot.round}.{ballot.node_id}")
     return Ballot(ballot.round, NodeId(ballot.node_id))
 
@@ -416,12 +496,18 @@ def _decode_value(wire: Any) -> Value:
         case "noop":
             return Noop()
         case "configuration":
-            return _decode_configuration(value.configuration)
+            return configuration_from_wire(value.configuration)
         case _:
             raise MalformedMessage(f"{wire.DESCRIPTOR.name} in slot {wire.slot} without a value")
 
 
-def _decode_configuration(wire: pb.Configuration) -> Configuration:
+def configuration_to_wire(configuration: Configuration) -> pb.Configuration:
+    """Convert a configuration to its protobuf form."""
+    return pb.Configuration(**_fields_of(configuration))
+
+
+def configuration_from_wire(wire: pb.Configuration) -> Configuration:
+    """Validate and convert a configuration. Raises `MalformedMessage`."""
     voters, learners = tuple(wire.voters), tuple(wire.learners)
     if not voters or list(voters) != sorted(set(voters)):
         raise MalformedMessage(f"voters must be non-empty, sorted and distinct: {voters}")
@@ -429,6 +515,10 @@ def _decode_configuration(wire: pb.Configuration) -> Configuration:
         raise MalformedMessage(f"learners must be distinct and not voters: learners {learners}, voters {voters}")
     if 0 in voters or 0 in learners or 0 in wire.addresses:
         raise MalformedMessage("configuration contains the invalid node id 0")
+    if max((*voters, *learners, *wire.removed)) > NUMBER_MAX:
+        raise MalformedMessage(f"configuration contains a node id above {NUMBER_MAX}")
+    if not {*wire.promoting, *wire.leaving} <= set(learners):
+        raise MalformedMessage(f"promoting and leaving members must be among the learners {learners}")
     if wire.epoch > NUMBER_MAX:
         raise MalformedMessage(f"epoch {wire.epoch} exceeds {NUMBER_MAX}")
     return Configuration(
@@ -438,6 +528,12 @@ def _decode_configuration(wire: pb.Configuration) -> Configuration:
         # Protobuf maps are unordered, but every replica must store the same encoding (the Determinism invariant).
         addresses={NodeId(node_id): wire.addresses[node_id] for node_id in sorted(wire.addresses)},
         lease_ms=wire.lease_ms,
+        storage_ids={NodeId(node_id): wire.storage_ids[node_id] for node_id in sorted(wire.storage_ids)},
+        promoting=tuple(map(NodeId, wire.promoting)),
+        leaving=tuple(map(NodeId, wire.leaving)),
+        removed=tuple(map(NodeId, wire.removed)),
+        version=wire.version,
+        change_ids=tuple(wire.change_ids),
     )
 
 
@@ -466,6 +562,8 @@ _KINDS: Final[tuple[tuple[type[PeerMessage], str, Callable[[Any, Any], None], Ca
     (LeaseTtl, "lease_ttl", _encode_lease_ttl, _decode_lease_ttl),
     (LeaseTtlReply, "lease_ttl_reply", _encode_lease_ttl_reply, _decode_lease_ttl_reply),
     (StateDigest, "state_digest", _encode_state_digest, _decode_state_digest),
+    (ChangeRequest, "change_request", _encode_change_request, _decode_change_request),
+    (ChangeReply, "change_reply", _encode_change_reply, _decode_change_reply),
 )
 _TO_WIRE: Final = {message: (field, encoder) for message, field, encoder, _ in _KINDS}
 _FROM_WIRE: Final = {field: decoder for _, field, _, decoder in _KINDS}

@@ -3,19 +3,24 @@
 A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it (the
 Log integrity invariant). A wiped node has a new storage id. A restored node shows a lower log sequence than before:
 each node reports its sequence periodically, and its peers persist the highest value.
+
+Each side brings the newest configuration that it knows to be decided, and the higher epoch says who is a member. A
+lagging node thus admits a leader that it has never heard of, and a removed node learns of its removal when it dials.
 """
 
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.membership import check_version, format_nodes
+from kvstore.paxos.types import VERSION, Configuration, NodeId, node_number
+from kvstore.transport.codec import configuration_from_wire, configuration_to_wire
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
 
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = VERSION
 
 
 class Channel(enum.Enum):
@@ -31,17 +36,25 @@ _CHANNEL_FROM_WIRE: dict[int, Channel] = {wire: channel for channel, wire in _CH
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Handshake:
-    """The dialing node's identity. `log_sequence` is the sequence number of its last durable log record."""
+    """The dialing node's identity.
+
+    Attributes:
+        configuration: The newest that it knows to be decided. None from a release without membership changes.
+        log_sequence: Sequence number of its last durable log record.
+        address: Its advertised peer address.
+        version: Highest cluster version that it supports.
+    """
 
     cluster_id: bytes
     node_id: NodeId
     storage_id: bytes
     incarnation: int
-    configuration_epoch: int
+    configuration: Configuration | None
     log_sequence: int
     to_node_id: NodeId
     channel: Channel
-    protocol_version: int = PROTOCOL_VERSION
+    address: str = ""
+    version: int = VERSION
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,10 +63,10 @@ class HandshakeContext:
 
     node_id: NodeId
     cluster_id: bytes
-    members: tuple[NodeId, ...]
-    storage_ids: Mapping[NodeId, bytes]
+    configuration: Configuration
     incarnation_seen: int
     log_sequence_seen: int
+    version: int = VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +77,7 @@ class HandshakeRejection:
     log_sequence_seen: int = 0
     incarnation_seen: int = 0
     cluster_id: bytes = b""
+    configuration: Configuration | None = None
 
 
 class PeerHistory:
@@ -93,42 +107,46 @@ class PeerHistory:
 
 def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:
     """Return the rejection of an unacceptable handshake, or None to accept it."""
-    reason = _check_identity(handshake, context)
+    peer = node_number(handshake.node_id)
+    if handshake.cluster_id != context.cluster_id:
+        return HandshakeRejection(
+            f"node {peer} belongs to cluster {handshake.cluster_id.hex() or 'none'}, "
+            f"this node to cluster {context.cluster_id.hex()}",
+            cluster_id=context.cluster_id,
+        )
+    newest = context.configuration
+    if handshake.configuration is not None and handshake.configuration.epoch > newest.epoch:
+        newest = handshake.configuration
+    reason = (
+        check_version(newest, peer, handshake.version)
+        or check_version(newest, node_number(context.node_id), context.version)
+        or _check_member(handshake, newest)
+        or _check_destination(handshake, context.node_id)
+    )
     if reason is not None:
-        cluster_id = b"" if handshake.cluster_id == context.cluster_id else context.cluster_id
-        return HandshakeRejection(reason, cluster_id=cluster_id)
+        return HandshakeRejection(reason, configuration=context.configuration)
     if handshake.incarnation < context.incarnation_seen:
         return HandshakeRejection(
-            f"node {handshake.node_id} has incarnation {handshake.incarnation}, below the last seen, "
+            f"node {peer} has incarnation {handshake.incarnation}, below the last seen, "
             f"{context.incarnation_seen}; is it running twice, or on an old copy of its data directory?",
             incarnation_seen=context.incarnation_seen,
         )
     if handshake.log_sequence < context.log_sequence_seen:
         return HandshakeRejection(
-            f"node {handshake.node_id} has log sequence {handshake.log_sequence}, below the last seen, "
+            f"node {peer} has log sequence {handshake.log_sequence}, below the last seen, "
             f"{context.log_sequence_seen}; was its data directory restored from an old copy?",
             log_sequence_seen=context.log_sequence_seen,
         )
     return None
 
 
-def _check_identity(handshake: Handshake, context: HandshakeContext) -> str | None:
-    peer = handshake.node_id
-    if handshake.protocol_version != PROTOCOL_VERSION:
-        return f"node {peer} speaks protocol version {handshake.protocol_version}, this node {PROTOCOL_VERSION}"
-    if handshake.cluster_id != context.cluster_id:
-        return (
-            f"node {peer} belongs to cluster {handshake.cluster_id.hex() or 'none'}, "
-            f"this node to cluster {context.cluster_id.hex()}"
-        )
-    if handshake.to_node_id != context.node_id:
-        return f"node {peer} dialed node {handshake.to_node_id}, but reached node {context.node_id}"
-    if peer == context.node_id:
-        return f"two nodes are running with node id {peer}"
-    if peer not in context.members or peer not in context.storage_ids:
-        members = ", ".join(str(member) for member in context.members)
-        return f"node {peer} is not a member: the configuration has nodes {members}"
-    storage_id = context.storage_ids[peer]
+def _check_member(handshake: Handshake, configuration: Configuration) -> str | None:
+    peer = node_number(handshake.node_id)
+    storage_id = configuration.storage_ids.get(handshake.node_id)
+    if storage_id is None:
+        if configuration.find(peer) not in (None, handshake.node_id):
+            return f"node {peer} was replaced, and this is its old data directory"
+        return f"node {peer} is not a member: the configuration has nodes {format_nodes(configuration.members)}"
     if handshake.storage_id != storage_id:
         return (
             f"node {peer} has storage id {handshake.storage_id.hex()}, but the cluster expects {storage_id.hex()}: "
@@ -137,15 +155,48 @@ def _check_identity(handshake: Handshake, context: HandshakeContext) -> str | No
     return None
 
 
+def _check_destination(handshake: Handshake, node_id: NodeId) -> str | None:
+    peer, dialed, reached = map(node_number, (handshake.node_id, handshake.to_node_id, node_id))
+    if handshake.to_node_id != node_id:
+        found = "another generation of it" if dialed == reached else f"node {reached}"
+        return f"node {peer} dialed node {dialed}, but reached {found}"
+    if handshake.node_id == node_id:
+        return f"two nodes are running with node id {peer}"
+    return None
+
+
+def rejection_to_wire(rejection: HandshakeRejection) -> pb.HandshakeReply:
+    """Convert a rejection to its protobuf form."""
+    return pb.HandshakeReply(
+        reason=rejection.reason,
+        log_sequence_seen=rejection.log_sequence_seen,
+        incarnation_seen=rejection.incarnation_seen,
+        cluster_id=rejection.cluster_id,
+        configuration=rejection.configuration and configuration_to_wire(rejection.configuration),
+    )
+
+
+def rejection_from_wire(reply: pb.HandshakeReply) -> HandshakeRejection:
+    """Extract the rejection from a reply. Raises `MalformedMessage` if its configuration is invalid."""
+    return HandshakeRejection(
+        reply.reason, reply.log_sequence_seen, reply.incarnation_seen, reply.cluster_id, _configuration_of(reply)
+    )
+
+
+def _configuration_of(wire: pb.Handshake | pb.HandshakeReply) -> Configuration | None:
+    return configuration_from_wire(wire.configuration) if wire.HasField("configuration") else None
+
+
 def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
     """Convert a handshake to its protobuf form."""
     return pb.Handshake(
-        protocol_version=handshake.protocol_version,
+        protocol_version=handshake.version,
         cluster_id=handshake.cluster_id,
         node_id=handshake.node_id,
         storage_id=handshake.storage_id,
         incarnation=handshake.incarnation,
-        configuration_epoch=handshake.configuration_epoch,
+        configuration=handshake.configuration and configuration_to_wire(handshake.configuration),
+        address=handshake.address,
         log_sequence=handshake.log_sequence,
         to_node_id=handshake.to_node_id,
         channel=_CHANNEL_TO_WIRE[handshake.channel],
@@ -162,16 +213,17 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
         raise MalformedMessage(f"node {wire.node_id} requested unknown channel {wire.channel}")
     if wire.node_id == 0:
         raise MalformedMessage("handshake has the invalid node id 0")
-    for name in ("incarnation", "configuration_epoch", "log_sequence"):
+    for name in ("node_id", "incarnation", "log_sequence"):
         if getattr(wire, name) > NUMBER_MAX:
             raise MalformedMessage(f"node {wire.node_id} has {name} {getattr(wire, name)}, above {NUMBER_MAX}")
     return Handshake(
-        protocol_version=wire.protocol_version,
+        version=wire.protocol_version,
         cluster_id=wire.cluster_id,
         node_id=NodeId(wire.node_id),
         storage_id=wire.storage_id,
         incarnation=wire.incarnation,
-        configuration_epoch=wire.configuration_epoch,
+        configuration=_configuration_of(wire),
+        address=wire.address,
         log_sequence=wire.log_sequence,
         to_node_id=NodeId(wire.to_node_id),
         channel=channel,

@@ -29,7 +29,7 @@ class Noop(_message.Message):
     def __init__(self) -> None: ...
 
 class Configuration(_message.Message):
-    __slots__ = ("epoch", "voters", "learners", "addresses", "lease_ms")
+    __slots__ = ("epoch", "voters", "learners", "addresses", "lease_ms", "storage_ids", "promoting", "leaving", "removed", "version", "change_ids")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -37,17 +37,36 @@ class Configuration(_message.Message):
         key: int
         value: str
         def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
+    class StorageIdsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: bytes
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[bytes] = ...) -> None: ...
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
+    PROMOTING_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_IDS_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     voters: _containers.RepeatedScalarFieldContainer[int]
     learners: _containers.RepeatedScalarFieldContainer[int]
     addresses: _containers.ScalarMap[int, str]
     lease_ms: int
-    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., lease_ms: _Optional[int] = ...) -> None: ...
+    storage_ids: _containers.ScalarMap[int, bytes]
+    promoting: _containers.RepeatedScalarFieldContainer[int]
+    leaving: _containers.RepeatedScalarFieldContainer[int]
+    removed: _containers.RepeatedScalarFieldContainer[int]
+    version: int
+    change_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., lease_ms: _Optional[int] = ..., storage_ids: _Optional[_Mapping[int, bytes]] = ..., promoting: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., removed: _Optional[_Iterable[int]] = ..., version: _Optional[int] = ..., change_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Value(_message.Message):
     __slots__ = ("noop", "payload", "configuration")
@@ -158,18 +177,22 @@ class Heartbeat(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., read_round: _Optional[int] = ..., sent_at: _Optional[float] = ..., quorum_rto_s: _Optional[float] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("ballot", "read_round", "sent_at", "decided_end", "lease_s")
+    __slots__ = ("ballot", "read_round", "sent_at", "decided_end", "lease_s", "durable_epoch", "version")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     READ_ROUND_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     LEASE_S_FIELD_NUMBER: _ClassVar[int]
+    DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     read_round: int
     sent_at: float
     decided_end: int
     lease_s: float
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., read_round: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., lease_s: _Optional[float] = ...) -> None: ...
+    durable_epoch: int
+    version: int
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., read_round: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., lease_s: _Optional[float] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
     __slots__ = ("from_slot",)
@@ -271,8 +294,112 @@ class StateDigest(_message.Message):
     start_slot: int
     def __init__(self, end: _Optional[int] = ..., digest: _Optional[bytes] = ..., version: _Optional[int] = ..., start_slot: _Optional[int] = ...) -> None: ...
 
+class AddMember(_message.Message):
+    __slots__ = ("address", "is_learner", "number")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    IS_LEARNER_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    is_learner: bool
+    number: int
+    def __init__(self, address: _Optional[str] = ..., is_learner: bool = ..., number: _Optional[int] = ...) -> None: ...
+
+class JoinMember(_message.Message):
+    __slots__ = ("number", "address", "storage_id", "is_learner", "replace", "predecessors", "was_member", "version")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_LEARNER_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_FIELD_NUMBER: _ClassVar[int]
+    PREDECESSORS_FIELD_NUMBER: _ClassVar[int]
+    WAS_MEMBER_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    address: str
+    storage_id: bytes
+    is_learner: bool
+    replace: bool
+    predecessors: _containers.RepeatedScalarFieldContainer[bytes]
+    was_member: bool
+    version: int
+    def __init__(self, number: _Optional[int] = ..., address: _Optional[str] = ..., storage_id: _Optional[bytes] = ..., is_learner: bool = ..., replace: bool = ..., predecessors: _Optional[_Iterable[bytes]] = ..., was_member: bool = ..., version: _Optional[int] = ...) -> None: ...
+
+class PromoteMember(_message.Message):
+    __slots__ = ("number",)
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    def __init__(self, number: _Optional[int] = ...) -> None: ...
+
+class RemoveMember(_message.Message):
+    __slots__ = ("number",)
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    def __init__(self, number: _Optional[int] = ...) -> None: ...
+
+class UpdateMember(_message.Message):
+    __slots__ = ("number", "address")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    address: str
+    def __init__(self, number: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
+
+class ListMembers(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ChangeRequest(_message.Message):
+    __slots__ = ("change_id", "epoch", "add", "join", "promote", "remove", "update", "list_members")
+    CHANGE_ID_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ADD_FIELD_NUMBER: _ClassVar[int]
+    JOIN_FIELD_NUMBER: _ClassVar[int]
+    PROMOTE_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_FIELD_NUMBER: _ClassVar[int]
+    LIST_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    change_id: str
+    epoch: int
+    add: AddMember
+    join: JoinMember
+    promote: PromoteMember
+    remove: RemoveMember
+    update: UpdateMember
+    list_members: ListMembers
+    def __init__(self, change_id: _Optional[str] = ..., epoch: _Optional[int] = ..., add: _Optional[_Union[AddMember, _Mapping]] = ..., join: _Optional[_Union[JoinMember, _Mapping]] = ..., promote: _Optional[_Union[PromoteMember, _Mapping]] = ..., remove: _Optional[_Union[RemoveMember, _Mapping]] = ..., update: _Optional[_Union[UpdateMember, _Mapping]] = ..., list_members: _Optional[_Union[ListMembers, _Mapping]] = ...) -> None: ...
+
+class Refusal(_message.Message):
+    __slots__ = ("reason", "message")
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    reason: int
+    message: str
+    def __init__(self, reason: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
+
+class MemberProgress(_message.Message):
+    __slots__ = ("node_id", "is_reachable", "lag_slots")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
+    LAG_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    is_reachable: bool
+    lag_slots: int
+    def __init__(self, node_id: _Optional[int] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ...) -> None: ...
+
+class ChangeReply(_message.Message):
+    __slots__ = ("change_id", "configuration", "refusal", "progress")
+    CHANGE_ID_FIELD_NUMBER: _ClassVar[int]
+    CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    change_id: str
+    configuration: Configuration
+    refusal: Refusal
+    progress: _containers.RepeatedCompositeFieldContainer[MemberProgress]
+    def __init__(self, change_id: _Optional[str] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., progress: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ...) -> None: ...
+
 class PeerMessage(_message.Message):
-    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "lease_ttl", "lease_ttl_reply", "state_digest")
+    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "lease_ttl", "lease_ttl_reply", "state_digest", "change_request", "change_reply")
     PRE_VOTE_FIELD_NUMBER: _ClassVar[int]
     PRE_VOTE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -293,6 +420,8 @@ class PeerMessage(_message.Message):
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_REPLY_FIELD_NUMBER: _ClassVar[int]
     STATE_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_REPLY_FIELD_NUMBER: _ClassVar[int]
     pre_vote: PreVote
     pre_vote_reply: PreVoteReply
     prepare: Prepare
@@ -313,32 +442,36 @@ class PeerMessage(_message.Message):
     lease_ttl: LeaseTtl
     lease_ttl_reply: LeaseTtlReply
     state_digest: StateDigest
-    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., lease_ttl: _Optional[_Union[LeaseTtl, _Mapping]] = ..., lease_ttl_reply: _Optional[_Union[LeaseTtlReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ...) -> None: ...
+    change_request: ChangeRequest
+    change_reply: ChangeReply
+    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., lease_ttl: _Optional[_Union[LeaseTtl, _Mapping]] = ..., lease_ttl_reply: _Optional[_Union[LeaseTtlReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "storage_id", "incarnation", "configuration_epoch", "log_sequence", "to_node_id", "channel")
+    __slots__ = ("protocol_version", "cluster_id", "node_id", "storage_id", "incarnation", "log_sequence", "to_node_id", "channel", "configuration", "address")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    CONFIGURATION_EPOCH_FIELD_NUMBER: _ClassVar[int]
     LOG_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     TO_NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
+    CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: bytes
     node_id: int
     storage_id: bytes
     incarnation: int
-    configuration_epoch: int
     log_sequence: int
     to_node_id: int
     channel: Channel
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., configuration_epoch: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_node_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ...) -> None: ...
+    configuration: Configuration
+    address: str
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_node_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., address: _Optional[str] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
-    __slots__ = ("accepted", "reason", "node_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id")
+    __slots__ = ("accepted", "reason", "node_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -346,6 +479,7 @@ class HandshakeReply(_message.Message):
     LOG_SEQUENCE_SEEN_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_SEEN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
     node_id: int
@@ -353,7 +487,8 @@ class HandshakeReply(_message.Message):
     log_sequence_seen: int
     incarnation_seen: int
     cluster_id: bytes
-    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+    configuration: Configuration
+    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("handshake", "messages")
@@ -426,3 +561,25 @@ class HelloReply(_message.Message):
     peers: str
     error: str
     def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known: _Optional[_Iterable[_Union[MemberIdentity, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., peers: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
+
+class JoinRequest(_message.Message):
+    __slots__ = ("join", "cluster_id")
+    JOIN_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    join: JoinMember
+    cluster_id: bytes
+    def __init__(self, join: _Optional[_Union[JoinMember, _Mapping]] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+
+class JoinReply(_message.Message):
+    __slots__ = ("cluster_id", "alpha", "initial", "configuration", "refusal")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    ALPHA_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_FIELD_NUMBER: _ClassVar[int]
+    CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: bytes
+    alpha: int
+    initial: Configuration
+    configuration: Configuration
+    refusal: Refusal
+    def __init__(self, cluster_id: _Optional[bytes] = ..., alpha: _Optional[int] = ..., initial: _Optional[_Union[Configuration, _Mapping]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ...) -> None: ...

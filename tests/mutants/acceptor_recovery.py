@@ -3,6 +3,7 @@
 from typing import Final
 
 from kvstore.paxos.acceptor_recovery import AcceptorRecovery
+
 from kvstore.paxos.follower import Follower
 from kvstore.storage.index import LogIndex
 from tests.mutants.mutant import Edit, Mutant

@@ -1,0 +1,208 @@
+"""Joining a running cluster, as a new node or in place of a lost disk. Free of I/O, so that the simulator runs it too.
+
+The node creates its log first, and then asks any member to bind the log's storage id to an acceptor id. The request is
+idempotent, so the node can be interrupted anywhere. It stores the reply, fetches a snapshot and runs as a learner until
+the leader promotes it.
+
+A node that has reset its corrupt log joins in the same way. It is a new acceptor, so the promises that it has lost
+belong to an id that never votes again (the Stable identity invariant).
+"""
+
+import itertools
+from collections.abc import Sequence
+from typing import Final
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.membership import ChangeOutcome, Join, Reason, Refusal
+from kvstore.paxos.types import NODE_NUMBER_MAX, VERSION, Configuration, generation_of
+from kvstore.storage.interface import STORAGE_ID_BYTES, AcceptorLog, ClusterInfo
+from kvstore.transport.codec import (
+    configuration_from_wire,
+    configuration_to_wire,
+    join_from_wire,
+    join_to_wire,
+    refusal_from_wire,
+    refusal_to_wire,
+)
+from kvstore.transport.wire import MalformedMessage
+
+_TEMPORARY_REASONS: Final = (Reason.IN_PROGRESS, Reason.NO_QUORUM)
+
+
+class JoinFailed(Exception):
+    """The node cannot join, and retrying would not help. The message is for the operator."""
+
+    def __init__(self, reason: Reason, message: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+def must_rejoin(log: AcceptorLog) -> bool:
+    """Return whether the log replaces a member's corrupt one and has not been admitted yet."""
+    return log.predecessor is not None and log.predecessor.was_member
+
+
+class Joiner:
+    """The joining node's side. The driver sends `request` to `next_address` until `on_reply` returns True.
+
+    Args:
+        log: The node's log, which belongs to no cluster yet.
+        address: The node's advertised peer address.
+        seeds: Peer addresses of members. Those that the data directory remembers are tried too.
+        state: The configurations in the node's state database.
+        has_data: Whether the state database has applied any slot.
+        is_learner: Stay a learner.
+        replace: Take over from the member with the same node number.
+        version: Highest cluster version that the node supports.
+
+    Attributes:
+        waiting_for: Why the last attempt did not succeed.
+
+    Raises:
+        JoinFailed: If the state is of unknown origin, or no member's address is known.
+    """
+
+    def __init__(
+        self,
+        log: AcceptorLog,
+        *,
+        address: str,
+        seeds: Sequence[str] = (),
+        state: Sequence[EffectiveConfiguration] = (),
+        has_data: bool = False,
+        is_learner: bool = False,
+        replace: bool = False,
+        version: int = VERSION,
+    ) -> None:
+        assert log.cluster_info is None, "the node has already joined"
+        if has_data and not must_rejoin(log):
+            raise JoinFailed(
+                Reason.WRONG_CLUSTER, "state.db holds data that may be another cluster's; join with an empty directory"
+            )
+        self._log = log
+        self._address = address
+        predecessor = log.predecessor
+        join = Join(
+            number=log.identity.node_id,
+            address=address,
+            storage_id=log.identity.storage_id,
+            is_learner=is_learner,
+            # A reset node may still have --replace among its flags, but must not evict its own successor.
+            replace=replace and not must_rejoin(log),
+            predecessors=predecessor.storage_ids if predecessor else (),
+            was_member=must_rejoin(log),
+            version=version,
+        )
+        self.request = pb.JoinRequest(
+            join=join_to_wire(join), cluster_id=predecessor.cluster_id if predecessor else b""
+        )
+        self.waiting_for = "no member has been contacted yet"
+        self._attempts = itertools.count()
+        self._seeds: list[str] = []
+        self._add_seeds([*seeds, *(predecessor.addresses if predecessor else ())])
+        self._add_seeds([address for entry in state for address in entry.configuration.addresses.values()])
+        if not self._seeds:
+            raise JoinFailed(Reason.INVALID, "no other member's address is known; name one with --join")
+        self._foreign_seeds: set[str] = set()
+        self._current_seed = self._seeds[0]
+
+    def next_address(self) -> str:
+        """Return the peer address to try next."""
+        self._current_seed = self._seeds[next(self._attempts) % len(self._seeds)]
+        return self._current_seed
+
+    def on_reply(self, reply: pb.JoinReply | None) -> bool:
+        """Process a reply, or None after a failed call. Return True once the node's membership is durable.
+
+        Raises:
+            JoinFailed: If the cluster has refused the node for good.
+        """
+        if reply is None:
+            self.waiting_for = f"{self._current_seed} is unreachable or has no quorum"
+            return False
+        try:
+            configuration, initial = map(configuration_from_wire, (reply.configuration, reply.initial))
+        except MalformedMessage as error:
+            self.waiting_for = f"{self._current_seed} sent an invalid reply: {error}"
+            return False
+        if reply.HasField("refusal"):
+            self._on_refusal(refusal_from_wire(reply.refusal), configuration)
+            return False
+        identity = self._log.identity
+        member = configuration.find(identity.node_id)
+        if member is None or configuration.storage_ids.get(member) != identity.storage_id:
+            raise JoinFailed(Reason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining")
+        self._log.store_cluster_info(
+            ClusterInfo(
+                cluster_id=reply.cluster_id,
+                storage_ids=initial.storage_ids,
+                peers=initial.addresses,
+                alpha=reply.alpha,
+                lease_ms=initial.lease_ms,
+                version=initial.version,
+                generation=generation_of(member),
+                latest=configuration,
+            )
+        )
+        return True
+
+    def _on_refusal(self, refusal: Refusal, configuration: Configuration) -> None:
+        self.waiting_for = refusal.message
+        if refusal.reason in _TEMPORARY_REASONS:
+            self._add_seeds(list(configuration.addresses.values()))
+            return
+        if refusal.reason is Reason.WRONG_CLUSTER:  # Another cluster may have taken over a former member's address.
+            self._foreign_seeds.add(self._current_seed)
+            if len(self._foreign_seeds) < len(self._seeds):
+                return
+        raise JoinFailed(refusal.reason, refusal.message)
+
+    def _add_seeds(self, addresses: Sequence[str]) -> None:
+        self._seeds = [seed for seed in dict.fromkeys([*self._seeds, *addresses]) if seed != self._address]
+
+
+def refresh_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
+    """Store the configuration from a member's reply to an empty `JoinRequest`, if it is newer.
+
+    Raises:
+        JoinFailed: If the member belongs to another cluster.
+        MalformedMessage: If the reply is invalid.
+    """
+    assert log.cluster_info is not None, "the node has not joined"
+    if reply.cluster_id != log.cluster_info.cluster_id:
+        message = _describe_wrong_cluster(stored=log.cluster_info.cluster_id, reached=reply.cluster_id)
+        raise JoinFailed(Reason.WRONG_CLUSTER, message)
+    log.store_configuration(configuration_from_wire(reply.configuration))
+
+
+def parse_join(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:
+    """Return the change that a member must request for a joining node, or the reply if no change is needed."""
+    join, refusal = join_from_wire(request.join), None
+    if request.cluster_id not in (b"", cluster.cluster_id):
+        message = _describe_wrong_cluster(stored=request.cluster_id, reached=cluster.cluster_id)
+        refusal = Refusal(Reason.WRONG_CLUSTER, message)
+    elif len(join.storage_id) == STORAGE_ID_BYTES and 0 < join.number <= NODE_NUMBER_MAX:
+        return join
+    elif request.HasField("join"):
+        refusal = Refusal(Reason.INVALID, f"invalid node id {join.number} or {len(join.storage_id)}-byte storage id")
+    return join_reply(cluster, ChangeOutcome(cluster.configuration, refusal))
+
+
+def join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:
+    """Build the reply to a joining node from the outcome of its change."""
+    return pb.JoinReply(
+        cluster_id=cluster.cluster_id,
+        alpha=cluster.alpha,
+        initial=configuration_to_wire(cluster.initial_configuration),
+        configuration=configuration_to_wire(outcome.configuration),
+        refusal=None if outcome.refusal is None else refusal_to_wire(outcome.refusal),
+    )
+
+
+def _describe_wrong_cluster(*, stored: bytes, reached: bytes) -> str:
+    return (
+        f"data directory of another cluster: it belongs to cluster {stored.hex()}, not {reached.hex()}; "
+        "join with an empty directory"
+    )

@@ -1,0 +1,316 @@
+"""Membership changes as pure functions from one `Configuration` to the next.
+
+A member goes through these states, one configuration per step:
+
+    added ──Join──▶ learner ──caught up──▶ voter ──RemoveMember──▶ leaving ──▶ removed
+
+An added member has an address but no disk yet. Joining binds its acceptor id to one storage id for good (the Stable
+identity invariant); a new disk for the same node number gets the next generation's id. A leaving member is a learner
+that stays until the remaining voters no longer need its copy of the log.
+
+Changes name members by node number. `kvstore.replica.reconfiguration` decides when a change is safe to make.
+"""
+
+import enum
+from dataclasses import dataclass, replace
+from typing import Final, assert_never
+
+from kvstore.paxos.types import NODE_NUMBER_MAX, VERSION, Configuration, NodeId, acceptor_id, generation_of, node_number
+
+MEMBERS_MAX: Final = 32
+CHANGE_IDS_MAX: Final = 16
+_ADDRESS_LENGTH_MAX: Final = 300
+
+
+@dataclass(frozen=True, slots=True)
+class AddMember:
+    """Reserve an address and a number (0 for the next unused one) for a node that will join later."""
+
+    address: str
+    is_learner: bool = False
+    number: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """Admit the disk `storage_id` as node `number`, which is added first if necessary.
+
+    Attributes:
+        is_learner: Do not promote the node. A member that already exists keeps its role.
+        replace: Take over from whichever disk the node had.
+        predecessors: Take over only from one of these disks, which the node has reset itself.
+        was_member: Do not add the node, because it must have been removed if it is unknown.
+        version: Highest cluster version that the node supports.
+    """
+
+    number: int
+    address: str
+    storage_id: bytes
+    is_learner: bool = False
+    replace: bool = False
+    predecessors: tuple[bytes, ...] = ()
+    was_member: bool = False
+    version: int = VERSION
+
+
+@dataclass(frozen=True, slots=True)
+class PromoteMember:
+    """Make a learner a voter."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveMember:
+    """Remove a learner, or make a voter leave."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateMember:
+    """Change a member's peer address."""
+
+    number: int
+    address: str
+
+
+@dataclass(frozen=True, slots=True)
+class ListMembers:
+    """Change nothing; only get the leader's view of the members."""
+
+
+Change = AddMember | Join | PromoteMember | RemoveMember | UpdateMember | ListMembers
+
+
+class Reason(enum.Enum):
+    """Why a change was refused. The values are part of the peer protocol."""
+
+    INVALID = 1
+    ID_EXISTS = 2
+    ADDRESS_EXISTS = 3
+    NOT_FOUND = 4
+    LAST_VOTER = 5
+    NO_QUORUM = 6
+    IN_PROGRESS = 7
+    NOT_LEARNER = 8
+    LEARNER_NOT_READY = 9
+    STILL_ALIVE = 10
+    TOO_MANY_MEMBERS = 11
+    VERSION = 12
+    WRONG_CLUSTER = 13
+
+
+@dataclass(frozen=True, slots=True)
+class Refusal:
+    """A change was not made. `message` is for the operator."""
+
+    reason: Reason
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
+class MemberProgress:
+    """The leader's view of a member. `lag_slots` counts the decided slots that the member is not known to have."""
+
+    node_id: NodeId
+    is_reachable: bool
+    lag_slots: int
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeOutcome:
+    """The membership after a change has taken effect or was refused."""
+
+    configuration: Configuration
+    refusal: Refusal | None = None
+    progress: tuple[MemberProgress, ...] = ()
+
+
+def next_configuration(current: Configuration, change: Change, *, change_id: str = "") -> Configuration | Refusal:
+    """Return the configuration that `change` leads to, which is `current` itself if there is nothing to do."""
+    match change:
+        case ListMembers():
+            return current
+        case AddMember():
+            changed = _add(current, change)
+        case Join():
+            changed = _join(current, change)
+        case PromoteMember() | RemoveMember() | UpdateMember():
+            changed = _change_member(current, change)
+        case _:
+            assert_never(change)
+    if isinstance(changed, Refusal):
+        return changed
+    return current if changed == current else next_epoch(changed, change_id=change_id)
+
+
+def next_epoch(changed: Configuration, *, change_id: str = "") -> Configuration:
+    """Turn a modified copy of a configuration into its successor."""
+    return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
+
+
+def exit_reason(configuration: Configuration, node_id: NodeId, *, version: int = VERSION) -> str | None:
+    """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""
+    number = node_number(node_id)
+    if node_id in configuration.members:
+        return check_version(configuration, number, version)
+    if (successor := configuration.find(number)) is not None:
+        return (
+            f"node {number} was replaced by a node at {configuration.addresses.get(successor)}; "
+            "its old data directory can never be used again and may be deleted"
+        )
+    return f"node {number} was removed from the cluster; to add it again, use --join with an empty data directory"
+
+
+def check_version(configuration: Configuration, number: int, version: int) -> str | None:
+    """Return an error message if a node that supports cluster versions up to `version` is too old."""
+    if version >= configuration.version:
+        return None
+    return (
+        f"node {number} supports version {version}, but the cluster is at version {configuration.version}; upgrade it"
+    )
+
+
+def format_nodes(nodes: tuple[NodeId, ...]) -> str:
+    """Return the sorted node numbers, separated by commas."""
+    return ", ".join(map(str, sorted(map(node_number, nodes))))
+
+
+def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
+    number = change.number or max(map(node_number, current.members + current.removed)) + 1
+    if not 0 < number <= NODE_NUMBER_MAX:
+        return Refusal(Reason.INVALID, f"node id {number} is not from 1 to {NODE_NUMBER_MAX}")
+    if current.find(number) is not None:
+        return Refusal(Reason.ID_EXISTS, f"node {number} is already a member; choose another id")
+    if len(current.members) >= MEMBERS_MAX:
+        return Refusal(Reason.TOO_MANY_MEMBERS, f"the cluster has the maximum of {MEMBERS_MAX} members; remove one")
+    earlier = [generation_of(removed) for removed in current.removed if node_number(removed) == number]
+    member = acceptor_id(number, max(earlier, default=-1) + 1)
+    added = replace(
+        current,
+        learners=_with(current.learners, member),
+        promoting=current.promoting if change.is_learner else _with(current.promoting, member),
+        removed=tuple(removed for removed in current.removed if node_number(removed) != number),
+    )
+    return _set_address(added, member, change.address)
+
+
+def _join(current: Configuration, join: Join) -> Configuration | Refusal:
+    if join.number == 0:
+        return _not_found(current, join.number)
+    if too_old := check_version(current, join.number, join.version):
+        return Refusal(Reason.VERSION, too_old)
+    member = current.find(join.number)
+    if member is None:
+        if join.replace or join.was_member:
+            return _not_found(current, join.number, "; to add it, use --join with an empty directory and no --replace")
+        added = _add(current, AddMember(join.address, join.is_learner, join.number))
+    elif member in current.leaving:
+        return Refusal(Reason.IN_PROGRESS, f"node {join.number} is being removed")
+    elif current.storage_ids.get(member, join.storage_id) == join.storage_id and member in current.learners:
+        added = _set_address(current, member, join.address)
+    else:
+        added = _replace_member(current, member, join)
+    if isinstance(added, Refusal):
+        return added
+    member = added.find(join.number)
+    assert member is not None
+    return replace(added, storage_ids={**added.storage_ids, member: join.storage_id})
+
+
+def _replace_member(current: Configuration, member: NodeId, join: Join) -> Configuration | Refusal:
+    if current.storage_ids.get(member) == join.storage_id:  # Not a retry: a voter has run since it joined.
+        return Refusal(
+            Reason.ID_EXISTS,
+            f"the data directory of node {join.number} is a copy from before it joined; empty it and use --replace",
+        )
+    if not join.replace and current.storage_ids.get(member) not in join.predecessors:
+        return Refusal(
+            Reason.ID_EXISTS,
+            f"node {join.number} is already a member, with another data directory; "
+            "choose another id, or use --replace if that directory is lost",
+        )
+    if current.voters == (member,):
+        return Refusal(Reason.STILL_ALIVE, f"node {join.number} is running and is the only voter; choose another id")
+    is_learner = member not in current.voters + current.promoting
+    return _add(_drop(current, member), AddMember(join.address, is_learner, join.number))
+
+
+def _change_member(
+    current: Configuration, change: PromoteMember | RemoveMember | UpdateMember
+) -> Configuration | Refusal:
+    member = current.find(change.number)
+    if member is None:
+        return _not_found(current, change.number)
+    match change:
+        case PromoteMember():
+            return _promote(current, member)
+        case RemoveMember():
+            return _remove(current, member)
+        case UpdateMember():
+            return _set_address(current, member, change.address)
+        case _:
+            assert_never(change)
+
+
+def _promote(current: Configuration, member: NodeId) -> Configuration | Refusal:
+    if member in current.voters:
+        return Refusal(Reason.NOT_LEARNER, f"node {node_number(member)} is already a voter")
+    if member not in current.storage_ids:
+        return Refusal(Reason.LEARNER_NOT_READY, f"node {node_number(member)} has not joined yet; start it first")
+    return replace(
+        current,
+        voters=_with(current.voters, member),
+        learners=_without(current.learners, member),
+        promoting=_without(current.promoting, member),
+        leaving=_without(current.leaving, member),
+    )
+
+
+def _remove(current: Configuration, member: NodeId) -> Configuration | Refusal:
+    if member in current.learners:
+        return _drop(current, member)
+    if current.voters == (member,):
+        return Refusal(Reason.LAST_VOTER, f"node {node_number(member)} is the last voter; add another one first")
+    return replace(
+        current,
+        voters=_without(current.voters, member),
+        learners=_with(current.learners, member),
+        leaving=_with(current.leaving, member),
+    )
+
+
+def _drop(current: Configuration, member: NodeId) -> Configuration:
+    return replace(
+        current,
+        voters=_without(current.voters, member),
+        learners=_without(current.learners, member),
+        promoting=_without(current.promoting, member),
+        leaving=_without(current.leaving, member),
+        addresses={other: address for other, address in current.addresses.items() if other != member},
+        storage_ids={other: storage_id for other, storage_id in current.storage_ids.items() if other != member},
+        removed=_with(current.removed, member),
+    )
+
+
+def _set_address(current: Configuration, member: NodeId, address: str) -> Configuration | Refusal:
+    if not 0 < len(address) <= _ADDRESS_LENGTH_MAX:
+        return Refusal(Reason.INVALID, f"a peer address has 1 to {_ADDRESS_LENGTH_MAX} characters, not {len(address)}")
+    owner = current.find_address(address)
+    if owner is not None and owner != member:
+        return Refusal(Reason.ADDRESS_EXISTS, f"{address} is already the peer address of node {node_number(owner)}")
+    return replace(current, addresses={**current.addresses, member: address})
+
+
+def _not_found(current: Configuration, number: int, advice: str = "") -> Refusal:
+    members = format_nodes(current.members)
+    return Refusal(Reason.NOT_FOUND, f"node {number} is not a member: the cluster has nodes {members}{advice}")
+
+
+def _with(nodes: tuple[NodeId, ...], node_id: NodeId) -> tuple[NodeId, ...]:
+    return tuple(sorted((*nodes, node_id)))
+
+
+def _without(nodes: tuple[NodeId, ...], node_id: NodeId) -> tuple[NodeId, ...]:
+    return tuple(other for other in nodes if other != node_id)

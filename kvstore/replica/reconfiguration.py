@@ -1,0 +1,325 @@
+"""Carries out membership changes: any node takes requests, and the leader makes one change at a time.
+
+The leader proposes a configuration only if the members that answer its heartbeats form a quorum of it. It then fills
+the next α slots with no-ops and waits until the configuration is *settled*: a quorum of its voters has checkpointed a
+state in which it is in effect. Before that, a power failure could send them back to the old configuration, whose
+members would be needed again. Only a settled change is acknowledged or followed by another.
+
+Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
+members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from math import inf
+from typing import Final
+
+from kvstore.paxos.configurations import is_quorum
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.effects import ClusterProgress
+from kvstore.paxos.membership import (
+    CHANGE_IDS_MAX,
+    Change,
+    ChangeOutcome,
+    Join,
+    ListMembers,
+    MemberProgress,
+    PromoteMember,
+    Reason,
+    Refusal,
+    RemoveMember,
+    format_nodes,
+    next_configuration,
+    next_epoch,
+)
+from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.messages import ChangeReply, ChangeRequest
+from kvstore.replica.steps import MembershipResult
+from kvstore.replica.writes import Overloaded
+
+PROMOTION_LAG_SLOTS_MAX: Final = 128
+_REQUESTS_MAX: Final = 1024
+_EXPIRY_RETRIES: Final = 4  # the leader drops a request whose sender has stopped repeating it
+
+
+@dataclass(slots=True)
+class _LocalRequest:
+    request_id: int
+    message: ChangeRequest
+    send_at: float = -inf
+
+
+@dataclass(slots=True)
+class _ReceivedRequest:
+    sender: NodeId
+    message: ChangeRequest
+    arrived_at: float
+    repeated_at: float
+
+
+class Membership:
+    """A replica's view of the membership, and its requests to change it.
+
+    Attributes:
+        configuration: The newest configuration known to be decided. A peer may have reported it ahead of the log.
+        is_active: Whether `run` has anything to do.
+    """
+
+    def __init__(
+        self,
+        config: ReplicaConfig,
+        paxos: Paxos,
+        configuration: Configuration,
+        *,
+        send: Callable[[NodeId, ChangeRequest | ChangeReply], None],
+    ) -> None:
+        self._config = config
+        self._paxos = paxos
+        self._send = send
+        self._coordinator = Coordinator(config, paxos, reply=self._reply)
+        self.configuration = self._reported = configuration
+        self.is_active = True
+        self._requests: dict[str, _LocalRequest] = {}
+        self._request_count = 0
+        self._results: list[MembershipResult] = []
+        self._leader: NodeId | None = None  # to which the requests were last sent
+
+    def request(self, change: Change) -> int:
+        """Start a change and return the request id of its `MembershipResult`. Raises `Overloaded`."""
+        if len(self._requests) >= _REQUESTS_MAX:
+            raise Overloaded
+        self._request_count += 1
+        message = ChangeRequest(self._change_id(self._request_count), self.configuration.epoch, change)
+        self._requests[message.change_id] = _LocalRequest(self._request_count, message)
+        self.is_active = True
+        return self._request_count
+
+    def cancel(self, request_id: int) -> None:
+        """Stop retrying a request. The change may still be made."""
+        self._requests.pop(self._change_id(request_id), None)
+
+    def learn(self, configuration: Configuration | None) -> None:
+        """Adopt a decided configuration if it is newer than the known one."""
+        if configuration is None or configuration.epoch <= self.configuration.epoch:
+            return
+        self.configuration = configuration
+        self.is_active = True
+        if self._config.node_id not in configuration.members:  # The leader's reply can no longer reach this node.
+            for change_id in configuration.change_ids:
+                self._complete(change_id, ChangeOutcome(configuration))
+
+    def on_decided(self) -> None:
+        """Follow the core after it has decided a configuration or installed a snapshot."""
+        self.learn(self._paxos.configurations()[-1].configuration)
+        self.is_active = True
+
+    def receive(self, sender: NodeId, message: ChangeRequest | ChangeReply, now: float) -> None:
+        """Handle a follower's request or the leader's reply."""
+        self.is_active = True
+        if isinstance(message, ChangeRequest):
+            self._coordinator.receive(sender, message, now)
+        else:
+            self._complete(message.change_id, message.outcome)
+            self.learn(message.outcome.configuration)
+
+    def run(self, now: float) -> None:
+        """Send the requests that are due and, as leader, take the next step of a change."""
+        leader = self._paxos.leader
+        for request in self._requests.values():
+            if now < request.send_at and leader == self._leader:
+                continue
+            request.send_at = now + self._config.retry_s
+            if leader == self._config.node_id:
+                self._coordinator.receive(leader, request.message, now)
+            elif leader is not None:
+                self._send(leader, request.message)
+        self._leader = leader
+        has_work = self._coordinator.run(self.configuration, now)
+        self.is_active = has_work or bool(self._requests) or self._has_output
+
+    def take_results(self) -> list[MembershipResult]:
+        """Return the results of local requests since the last call."""
+        results, self._results = self._results, []
+        return results
+
+    def take_new_configuration(self) -> Configuration | None:
+        """Return `configuration` if it has changed since the last call."""
+        reported, self._reported = self._reported, self.configuration
+        return None if reported is self.configuration else self.configuration
+
+    def next_deadline(self) -> float:
+        """Return when to call `run` next. The leader needs no timer of its own, since it runs for every heartbeat."""
+        if self._has_output or self._paxos.needs_padding:
+            return -inf
+        return min((request.send_at for request in self._requests.values()), default=inf)
+
+    @property
+    def _has_output(self) -> bool:
+        return bool(self._results) or self._reported is not self.configuration
+
+    def _change_id(self, request_id: int) -> str:
+        return f"{self._config.node_id}.{self._config.incarnation}.{request_id}"
+
+    def _reply(self, to: NodeId, reply: ChangeReply) -> None:
+        if to == self._config.node_id:
+            self._complete(reply.change_id, reply.outcome)
+        else:
+            self._send(to, reply)
+
+    def _complete(self, change_id: str, outcome: ChangeOutcome) -> None:
+        if (request := self._requests.pop(change_id, None)) is not None:
+            self._results.append(MembershipResult(request.request_id, outcome))
+
+
+class Coordinator:
+    """The leader's side of membership changes. `reply` delivers an outcome to the node that requested it."""
+
+    def __init__(self, config: ReplicaConfig, paxos: Paxos, *, reply: Callable[[NodeId, ChangeReply], None]) -> None:
+        self._config = config
+        self._paxos = paxos
+        self._reply = reply
+        self._requests: dict[str, _ReceivedRequest] = {}
+        self._refusals: dict[str, Refusal] = {}  # so that a duplicate of a refused request cannot succeed
+
+    def receive(self, sender: NodeId, message: ChangeRequest, now: float) -> None:
+        """Queue a request, or drop it if too many are waiting. Its sender repeats it until it gets a reply."""
+        if message.change_id in self._requests:
+            self._requests[message.change_id].repeated_at = now
+        elif len(self._requests) < _REQUESTS_MAX:
+            self._requests[message.change_id] = _ReceivedRequest(sender, message, arrived_at=now, repeated_at=now)
+
+    def run(self, current: Configuration, now: float) -> bool:
+        """Answer requests and propose the next configuration if possible. Return whether a leader has more to do."""
+        progress = self._paxos.progress()
+        if progress is None:
+            self._requests.clear()
+        else:
+            if self._may_propose(current, progress):
+                self._continue_changes(current, progress, now)
+            for request in list(self._requests.values()):
+                if now - request.repeated_at > _EXPIRY_RETRIES * self._config.retry_s:
+                    del self._requests[request.message.change_id]
+                else:
+                    self._serve(request, current, progress, now)
+        return bool(
+            self._requests
+            or current.leaving
+            or any(member in current.storage_ids for member in current.promoting)
+            or current.version < self._paxos.version
+            or len(self._paxos.configurations()) > 1
+        )
+
+    def _is_settled(self, current: Configuration, progress: ClusterProgress) -> bool:
+        durable = [member for member, report in progress.reports.items() if report.durable_epoch >= current.epoch]
+        return self._paxos.status().configuration_epoch == current.epoch and is_quorum(current, durable)
+
+    def _may_propose(self, current: Configuration, progress: ClusterProgress) -> bool:
+        return self._paxos.may_reconfigure and self._is_settled(current, progress)
+
+    def _continue_changes(self, current: Configuration, progress: ClusterProgress, now: float) -> None:
+        """Take the next step that needs no request."""
+        if self._config.node_id in current.leaving:
+            if (successor := self._paxos.best_successor()) is not None:
+                self._paxos.transfer_leadership(successor, now)
+            return
+        changes: list[Change] = [RemoveMember(node_number(member)) for member in current.leaving]
+        changes += [PromoteMember(node_number(member)) for member in current.promoting]
+        since = now - progress.timeout_s / 2
+        for change in changes:
+            target = next_configuration(current, change)
+            if isinstance(target, Configuration) and _check_health(current, target, progress, since=since) is None:
+                self._paxos.propose_configuration(target, now)
+                return
+        started = [progress.reports.get(member) for member in current.storage_ids]
+        version = min((0 if report is None else report.version for report in started), default=0)
+        if version > current.version:
+            self._paxos.propose_configuration(next_epoch(replace(current, version=version)), now)
+
+    def _serve(self, request: _ReceivedRequest, current: Configuration, progress: ClusterProgress, now: float) -> None:
+        """Answer a request, propose its change, or leave it waiting."""
+        change_id = request.message.change_id
+        if isinstance(request.message.change, ListMembers):
+            has_heard_all = progress.reports.keys() >= current.storage_ids.keys()
+            is_informed = has_heard_all or now - progress.leader_since >= progress.timeout_s / 2
+            result: Configuration | Refusal | None = current if is_informed else None
+        elif change_id in current.change_ids:
+            result = current if self._is_settled(current, progress) and not current.leaving else None
+        else:
+            result = self._refusals.get(change_id) or self._evaluate(request, current, progress, now)
+        if isinstance(result, Refusal):
+            self._refusals[change_id] = result
+            if len(self._refusals) > _REQUESTS_MAX:
+                del self._refusals[next(iter(self._refusals))]
+        elif result is not current:
+            if result is not None:
+                self._paxos.propose_configuration(result, now)
+            return
+        del self._requests[change_id]
+        members = tuple(self._member_progress(member, progress, now) for member in current.members)
+        outcome = ChangeOutcome(current, result if isinstance(result, Refusal) else None, members)
+        self._reply(request.sender, ChangeReply(change_id, outcome))
+
+    def _evaluate(
+        self, request: _ReceivedRequest, current: Configuration, progress: ClusterProgress, now: float
+    ) -> Configuration | Refusal | None:
+        """Return the configuration to propose, `current` if there is nothing to do, a refusal, or None to wait."""
+        message = request.message
+        if message.epoch < current.epoch - CHANGE_IDS_MAX:  # Too old to tell whether it is a duplicate.
+            return Refusal(Reason.IN_PROGRESS, "many other changes overtook this one; check the member list and retry")
+        if not self._may_propose(current, progress) or current.leaving:
+            return self._check_in_progress(message.change_id)
+        target = next_configuration(current, message.change, change_id=message.change_id)
+        # Only replies to heartbeats sent after the request count: an operator may have stopped a node just before.
+        live = progress.replied_since(request.arrived_at)
+        if isinstance(target, Refusal) or target is current:
+            return target if is_quorum(current, live) else None  # A deposed leader's configuration may be outdated.
+        replaced = current.find(message.change.number) if isinstance(message.change, Join) else None
+        if replaced is not None and replaced not in target.members:
+            if replaced in live:
+                where = f"node {node_number(replaced)} is still running at {current.addresses.get(replaced)}"
+                return Refusal(Reason.STILL_ALIVE, f"{where}; stop it before you replace it")
+            if not progress.is_silent(replaced, now):
+                return None
+        refusal = _check_health(current, target, progress, since=request.arrived_at)
+        is_overdue = now - request.arrived_at >= progress.timeout_s
+        return (refusal or target) if refusal is None or is_overdue else None
+
+    def _check_in_progress(self, change_id: str) -> Refusal | None:
+        """Refuse a request that overlaps with another. It just waits for the steps that the leader takes by itself."""
+        pending = self._paxos.pending_configuration
+        if pending is None or not pending.change_ids or not pending.change_ids[-1] or change_id in pending.change_ids:
+            return None
+        return Refusal(Reason.IN_PROGRESS, "another membership change is in progress; retry when it has finished")
+
+    def _member_progress(self, member: NodeId, progress: ClusterProgress, now: float) -> MemberProgress:
+        report = progress.reports.get(member)
+        if report is not None and not progress.is_silent(member, now):
+            return MemberProgress(member, is_reachable=True, lag_slots=report.lag_slots)
+        lag_slots = self._paxos.status().decided_end - (0 if report is None else report.decided_end)
+        return MemberProgress(member, is_reachable=False, lag_slots=max(0, lag_slots))
+
+
+def _check_health(
+    current: Configuration, target: Configuration, progress: ClusterProgress, *, since: float
+) -> Refusal | None:
+    """Refuse `target` unless its new voters have caught up and the members heard from `since` then are a quorum."""
+    live = progress.replied_since(since)
+    for voter in target.voters:
+        if voter in current.voters:
+            continue
+        if voter not in live:
+            return Refusal(Reason.LEARNER_NOT_READY, f"node {node_number(voter)} is not responding; is it running?")
+        report = progress.reports[voter]
+        if report.lag_slots > PROMOTION_LAG_SLOTS_MAX or report.durable_epoch < current.epoch:
+            behind = f"node {node_number(voter)} is still catching up ({report.lag_slots} slots behind)"
+            return Refusal(Reason.LEARNER_NOT_READY, f"{behind}; retry later")
+    for configuration in (target, current):
+        if not is_quorum(configuration, live):
+            silent = format_nodes(tuple(voter for voter in configuration.voters if voter not in live))
+            return Refusal(
+                Reason.NO_QUORUM,
+                f"the change needs {configuration.quorum_size} of the voters {format_nodes(configuration.voters)}; "
+                f"first restart, replace or remove those that are not responding: {silent}",
+            )
+    return None

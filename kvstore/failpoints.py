@@ -16,6 +16,7 @@ POINTS = (
     "apply.after",
     "truncate.before",
     "truncate.after",
+    "join.replied",
     "snapshot.fetched",
     "install.before",
     "install.after",

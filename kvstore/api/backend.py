@@ -13,6 +13,8 @@ from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
 
 from kvstore.api.errors import ApiError
+from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.paxos.types import Configuration
 from kvstore.state import Result, Store
 
 SessionSink = Callable[[Sequence[tuple[int, Result]]], None]
@@ -30,22 +32,13 @@ class HeaderFields(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """A node's view of consensus. `leader` is a node id, or None if no leader is known."""
+    """A node's view of consensus. `leader` is a member id, or None if no leader is known."""
 
     leader: int | None
     decided_end: int
     is_learner: bool
     election_grace_s: float = 0.0
     """While there is no leader: seconds left until that counts as an outage rather than an ordinary election."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConfiguredMember:
-    """A member of the Paxos configuration. `peer_address` is `host:port`."""
-
-    node_id: int
-    peer_address: str
-    is_learner: bool = False
 
 
 class SnapshotData(Protocol):
@@ -132,8 +125,11 @@ class Backend(StateBackend, Protocol):
     def status(self) -> NodeStatus:
         """Return this node's current view of consensus."""
 
-    def configuration(self) -> Sequence[ConfiguredMember]:
-        """Return the members of the latest decided configuration, ordered by node id."""
+    def configuration(self) -> Configuration:
+        """Return the newest configuration that this node knows to be decided."""
+
+    async def change_members(self, change: Change) -> ChangeOutcome:
+        """Send `change` to the leader and wait until it is in effect or refused. If cancelled, it may still happen."""
 
     def snapshot(self) -> AbstractAsyncContextManager[SnapshotData]:
         """Copy the current state without blocking writes. The copy occupies disk space until the context exits."""

@@ -1,43 +1,177 @@
-"""etcd's Cluster service. Members come from the Paxos configuration; each publishes its own name and URLs."""
+"""etcd's Cluster service. Members come from the Paxos configuration; each publishes its own name and client URLs.
 
-from typing import NoReturn
+Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
+etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
+"""
 
-from kvproto.command_pb2 import PublishMember
-from kvproto.etcd.rpc_pb2 import Member, MemberListRequest, MemberListResponse
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from kvproto.etcd.rpc_pb2 import (
+    Member,
+    MemberAddRequest,
+    MemberAddResponse,
+    MemberDetails,
+    MemberListRequest,
+    MemberListResponse,
+    MemberPromoteRequest,
+    MemberPromoteResponse,
+    MemberRemoveRequest,
+    MemberRemoveResponse,
+    MemberUpdateRequest,
+    MemberUpdateResponse,
+)
 from kvproto.status import Code
 
-from kvstore.api.backend import ConfiguredMember
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
+from kvstore.paxos.membership import (
+    AddMember,
+    Change,
+    ChangeOutcome,
+    ListMembers,
+    PromoteMember,
+    Reason,
+    RemoveMember,
+    UpdateMember,
+)
+from kvstore.paxos.types import NODE_NUMBER_MAX, Configuration, NodeId, node_number
+
+_DETAILS_TIMEOUT_S: Final = 2.0
+_PEER_URL: Final = re.compile(r"http://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
+_WILDCARDS: Final = ("0.0.0.0:", "[::]:")
+
+_INVALID_URLS: Final = (Code.INVALID_ARGUMENT, "given member URLs are invalid")
+_ETCD_ERRORS: Final = {
+    Reason.ID_EXISTS: (Code.FAILED_PRECONDITION, "member ID already exist"),
+    Reason.ADDRESS_EXISTS: (Code.FAILED_PRECONDITION, "Peer URLs already exists"),
+    Reason.NOT_FOUND: (Code.NOT_FOUND, "member not found"),
+    Reason.LAST_VOTER: (Code.FAILED_PRECONDITION, "re-configuration failed due to not enough started members"),
+    Reason.NO_QUORUM: (Code.UNAVAILABLE, "unhealthy cluster"),
+    Reason.NOT_LEARNER: (Code.FAILED_PRECONDITION, "can only promote a learner member"),
+    Reason.LEARNER_NOT_READY: (
+        Code.FAILED_PRECONDITION,
+        "can only promote a learner member which is in sync with leader",
+    ),
+}
 
 
 class ClusterService(Service):
-    """Handlers of `etcdserverpb.Cluster`."""
+    """Handlers of `etcdserverpb.Cluster`. A change returns once it is in effect."""
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
-        """List members by node id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
+        """List members by id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
         await self._check_call(context)
         if request.linearizable:
             await self._read_barrier(context)
-        store = self._backend.store
-        published = {member.node_id: member for member in store.members()}
-        response = MemberListResponse(
-            members=[_member(member, published.get(member.node_id)) for member in self._backend.configuration()]
-        )
-        response.header.revision = store.revision
+        if request.with_details:
+            members = await self._detailed_members(context)
+        else:
+            members = self._members(self._backend.configuration())
+        response = MemberListResponse(members=members)
+        response.header.revision = self._backend.store.revision
         return self._fill_header(response)
 
-    async def change_members(self, _request: object, _context: Context) -> NoReturn:
-        """Reject MemberAdd, MemberRemove, MemberUpdate and MemberPromote, which are not implemented."""
-        raise ApiError(Code.UNIMPLEMENTED, "kvstore: members cannot be changed yet; membership is fixed at bootstrap")
+    async def member_add(self, request: MemberAddRequest, context: Context) -> MemberAddResponse:
+        """Add a member, whose node is started afterwards."""
+        await self._check_call(context)
+        address = _parse_peer_urls(request.peerURLs, context)
+        if request.ID > NODE_NUMBER_MAX:
+            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_NUMBER_MAX}")
+        members = await self._change(AddMember(address, request.isLearner, request.ID), context)
+        added = next((member for member in members if f"http://{address}" in member.peerURLs), None)
+        return self._fill_header(MemberAddResponse(member=added, members=members))
+
+    async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
+        """Remove a member. Its node exits, after transferring leadership if it is the leader."""
+        await self._check_call(context)
+        members = await self._change(RemoveMember(_member_number(request.ID, context)), context)
+        return self._fill_header(MemberRemoveResponse(members=members))
+
+    async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
+        """Change a member's peer address. Established connections stay open."""
+        await self._check_call(context)
+        address = _parse_peer_urls(request.peerURLs, context)
+        members = await self._change(UpdateMember(_member_number(request.ID, context), address), context)
+        return self._fill_header(MemberUpdateResponse(members=members))
+
+    async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
+        """Make a learner that has caught up a voter."""
+        await self._check_call(context)
+        members = await self._change(PromoteMember(_member_number(request.ID, context)), context)
+        return self._fill_header(MemberPromoteResponse(members=members))
+
+    async def _change(self, change: Change, context: Context) -> list[Member]:
+        """Carry out a change and return the resulting members, or raise `ApiError`."""
+        outcome = await self._with_deadline(self._backend.change_members(change), context)
+        if (refusal := outcome.refusal) is None:
+            return self._members(outcome.configuration)
+        if refusal.reason in _ETCD_ERRORS:
+            raise _etcd_error(*_ETCD_ERRORS[refusal.reason], refusal.message, context)
+        raise ApiError(Code.FAILED_PRECONDITION, f"kvstore: {refusal.message}")
+
+    async def _detailed_members(self, context: Context) -> list[Member]:
+        """List the members with their roles and, if a leader answers, their progress."""
+        outcome = ChangeOutcome(self._backend.configuration())
+        if self._backend.status().leader is not None:
+            with suppress(ApiError):
+                context = replace(context, timeout_s=min(context.timeout_s / 2, _DETAILS_TIMEOUT_S))
+                outcome = await self._with_deadline(self._backend.change_members(ListMembers()), context)
+        members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
+        for progress in outcome.progress:
+            details = members[node_number(progress.node_id)].details
+            details.is_reachable, details.lag_slots = progress.is_reachable, progress.lag_slots
+        return list(members.values())
+
+    def _members(self, configuration: Configuration, *, with_roles: bool = False) -> list[Member]:
+        published = {member.node_id: member for member in self._backend.store.members()}
+        members = []
+        for node_id in sorted(configuration.members, key=node_number):
+            role = _role(configuration, node_id, leader=self._backend.status().leader)
+            member = Member(
+                ID=node_number(node_id),
+                isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
+                details=MemberDetails(role=role) if with_roles else None,
+            )
+            if not (address := configuration.addresses[node_id]).startswith(_WILDCARDS):
+                member.peerURLs.append(f"http://{address}")
+            attributes = published.get(member.ID)
+            if attributes is not None and (with_roles or role != MemberDetails.JOINING):
+                member.name = attributes.name
+                member.clientURLs.extend(attributes.client_urls)
+                if not member.peerURLs:
+                    member.peerURLs.extend(attributes.peer_urls)
+            members.append(member)
+        return members
 
 
-def _member(configured: ConfiguredMember, published: PublishMember | None) -> Member:
-    member = Member(ID=configured.node_id, isLearner=configured.is_learner)
-    if published is not None:
-        member.name = published.name
-        member.clientURLs.extend(published.client_urls)
-        member.peerURLs.extend(published.peer_urls)
-    if not member.peerURLs and not configured.peer_address.startswith(("0.0.0.0:", "[::]:")):
-        member.peerURLs.append(f"http://{configured.peer_address}")
-    return member
+def _role(configuration: Configuration, node_id: NodeId, *, leader: int | None) -> "MemberDetails.Role":
+    if node_id in configuration.voters:
+        return MemberDetails.LEADER if node_number(node_id) == leader else MemberDetails.VOTER
+    if node_id in configuration.leaving:
+        return MemberDetails.LEAVING
+    return MemberDetails.JOINING if node_id in configuration.promoting else MemberDetails.LEARNER
+
+
+def _member_number(member_id: int, context: Context) -> NodeId:
+    if not 0 < member_id <= NODE_NUMBER_MAX:
+        raise _etcd_error(*_ETCD_ERRORS[Reason.NOT_FOUND], f"there is no node {member_id}", context)
+    return NodeId(member_id)
+
+
+def _parse_peer_urls(urls: Sequence[str], context: Context) -> str:
+    """Return the `host:port` of a member's only peer URL, or raise `ApiError`."""
+    match = _PEER_URL.fullmatch(urls[0].strip()) if len(urls) == 1 else None
+    if match is None or not 0 < int(match[2]) < 65536 or f"{match[1]}:" in _WILDCARDS:
+        details = f"expected one http://HOST:PORT that peers can reach, got {','.join(urls)[:300]!r}"
+        raise _etcd_error(*_INVALID_URLS, details, context)
+    return f"{match[1]}:{int(match[2])}"
+
+
+def _etcd_error(code: Code, text: str, details: str, context: Context) -> ApiError:
+    """Build one of etcd's errors. Its clients compare the whole message, so details are added only on request."""
+    wants_details = ("kvstore-error-details", "true") in context.metadata
+    return ApiError(code, f"etcdserver: {text}: {details}" if wants_details else f"etcdserver: {text}")

@@ -25,6 +25,7 @@ from kvproto.status import Code
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
+from kvstore.paxos.types import node_number
 from kvstore.state.errors import RequestRejected
 
 ETCD_API_VERSION = "3.4.0"
@@ -119,9 +120,7 @@ class MaintenanceService(Service):
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
-        if request.targetID not in (
-            member.node_id for member in self._backend.configuration() if not member.is_learner
-        ):
+        if request.targetID not in [node_number(voter) for voter in self._backend.configuration().voters]:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
         if request.targetID != leader:
             await self._with_deadline(self._backend.move_leader(request.targetID), context)

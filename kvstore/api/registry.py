@@ -94,10 +94,10 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
         _method("/etcdserverpb.Maintenance/MoveLeader", maintenance.move_leader),
         _method("/etcdserverpb.Maintenance/Snapshot", stream_handler=maintenance.snapshot),
         _method("/etcdserverpb.Cluster/MemberList", cluster.member_list),
-        _method("/etcdserverpb.Cluster/MemberAdd", cluster.change_members),
-        _method("/etcdserverpb.Cluster/MemberRemove", cluster.change_members),
-        _method("/etcdserverpb.Cluster/MemberUpdate", cluster.change_members),
-        _method("/etcdserverpb.Cluster/MemberPromote", cluster.change_members),
+        _method("/etcdserverpb.Cluster/MemberAdd", cluster.member_add),
+        _method("/etcdserverpb.Cluster/MemberRemove", cluster.member_remove),
+        _method("/etcdserverpb.Cluster/MemberUpdate", cluster.member_update),
+        _method("/etcdserverpb.Cluster/MemberPromote", cluster.member_promote),
     )
     return {method.path: method for method in methods}
 

@@ -4,6 +4,8 @@ Identity, address and timing flags have their etcd meaning. Flags that tune etcd
 Flags that would be unsafe to ignore, such as those for TLS and discovery, are rejected.
 """
 
+import asyncio
+import itertools
 import logging
 import re
 import sys
@@ -34,6 +36,8 @@ from kvstore.server.config import (
 )
 from kvstore.server.logs import configure
 from kvstore.server.server import serve
+from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_member_number
+from kvstore.storage.recovery import read_node_id
 
 logger = logging.getLogger(__name__)
 
@@ -126,7 +130,15 @@ def build_config(
     quota_backend_bytes: int,
     watch_progress_interval: str,
 ) -> ServerConfig:
-    """Translate etcd's flags to a `ServerConfig`, or raise `ConfigError`. Node ids follow the sorted member names."""
+    """Translate etcd's flags to a `ServerConfig`.
+
+    The initial members are numbered in the order of their names. A later member asks its peers for the id that
+    MemberAdd assigned. After the first start, the id comes from the data directory.
+
+    Raises:
+        ConfigError: If a flag is invalid.
+        ClusterMismatch: If the member is to join a cluster that cannot be reached or has not added it.
+    """
     advertised = _parse_single_url(initial_advertise_peer_urls or _PEER_URL, "--initial-advertise-peer-urls")
     members = _parse_members(initial_cluster or f"{name}=http://{advertised}")
     if name not in members:
@@ -136,12 +148,24 @@ def build_config(
             f"--initial-cluster has {members[name]} for {name}, --initial-advertise-peer-urls has {advertised}"
         )
     directory = Path(data_dir or f"{name}.etcd")
-    if initial_cluster_state == "existing" and not (directory / "acceptor.db").exists():
-        raise ConfigError(f"--initial-cluster-state existing: {directory} has no data; adding members is unsupported")
+    if directory.is_dir() and not any(directory.iterdir()):
+        directory.chmod(0o700)  # launchers often create the directory with default permissions
+    is_new, position = initial_cluster_state == "new", list(members).index(name)
+    addresses = [address for other, address in members.items() if other != name]
+    node_id: int | None = read_node_id(directory)
+    if node_id is None and not is_new and not addresses:
+        raise ConfigError(
+            f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
+        )
+    if node_id is None:
+        node_id = 1 + position if is_new else asyncio.run(find_member_number(members[name], addresses))
+    # The other members' numbers matter only for bootstrap.
+    peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
+    peers[node_id] = members[name]
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
     config = ServerConfig.build(
-        node_id=1 + list(members).index(name),
-        peers=",".join(f"{number}={address}" for number, address in enumerate(members.values(), 1)),
+        node_id=node_id,
+        peers=",".join(f"{number}={address}" for number, address in peers.items()),
         listen_client=str(clients[0]),
         listen_peer=str(_parse_single_url(listen_peer_urls, "--listen-peer-urls")),
         advertise_client=advertise_client_urls,
@@ -153,7 +177,13 @@ def build_config(
         quota_backend_bytes=quota_backend_bytes or QUOTA_BYTES,
         watch_progress_interval=watch_progress_interval,
     )
-    return replace(config, name=name, extra_listen_client=tuple(clients[1:]), cluster_token=initial_cluster_token)
+    return replace(
+        config,
+        name=name,
+        may_bootstrap=is_new,
+        extra_listen_client=tuple(clients[1:]),
+        cluster_token=initial_cluster_token,
+    )
 
 
 def _parse_members(text: str) -> dict[str, Address]:
@@ -199,7 +229,7 @@ def _parse_url(url: str, flag: str) -> Address:
     "--initial-cluster-state",
     type=click.Choice(["new", "existing"]),
     default="new",
-    help="With 'existing', the data directory must already belong to a member.",
+    help="With 'existing', join a running cluster after 'etcdctl member add'.",
 )
 @click.option("--heartbeat-interval", default=100, help="Heartbeat interval in milliseconds.")
 @click.option("--election-timeout", default=1000, help="Election timeout in milliseconds.")
@@ -235,9 +265,14 @@ def command(context: click.Context, /, *, log_level: str, version: bool, **setti
     configure(level=level, log_format="text", node_id=config.node_id)
     if ignored_flags:
         logger.info("ignoring unsupported flags", extra={"flags": ignored_flags})
-    if config.data_dir.is_dir() and not any(config.data_dir.iterdir()):
-        config.data_dir.chmod(0o700)  # launchers often create the directory with default permissions
-    run_node(serve(config))
+    try:
+        run_node(serve(config))
+    except ReplacementNeeded as error:
+        raise ClusterMismatch(
+            f"member {config.node_id:x} has already been bootstrapped with another data directory. To replace it, run "
+            f"'etcdctl member remove {config.node_id:x}' and 'etcdctl member add', then start it with "
+            "an empty directory and --initial-cluster-state existing"
+        ) from error
 
 
 for _name in (*IGNORED_FLAGS, *REJECTED_FLAGS):

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import os
 import resource
+import shlex
 import sys
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
@@ -25,7 +26,8 @@ from kvstore.server.config import (
     load_toml,
 )
 from kvstore.server.logs import LogFormat, configure
-from kvstore.server.server import ClusterMismatch, serve
+from kvstore.server.server import serve
+from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 from kvstore.state.errors import StateUnusable
 from kvstore.storage.errors import StorageError
 
@@ -38,12 +40,16 @@ Examples:
   kv-server
   # Node 1 of three, also serving clients on port 2379
   kv-server --id 1 --peers 1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400
+  # Add node 4 to that cluster while it runs
+  kv-server --id 4 --listen-peer 127.0.0.1:2410 --join 127.0.0.1:2379
+  # Replace node 3, which has lost its data directory
+  kv-server --id 3 --listen-peer 127.0.0.1:2400 --join 127.0.0.1:2379 --replace
   # Settings from a file, with lines such as: heartbeat-ms = 50
   kv-server --config node1.toml
 
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
-configuration file. The exit status is 0 after SIGTERM or SIGINT, 1 after a fatal error, and 2 if the settings or the
-data directory prevent the start."""
+configuration file. The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, 1 after a fatal error, and
+2 if the settings or the data directory prevent the start."""
 
 HELP_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "show_default": True}
 RETENTION_HELP: Final = (
@@ -115,7 +121,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     for name, value in settings.items():
         if name not in valid_names:
             raise ConfigError(f"--config {path}: unknown setting {name!r}; expected one of {', '.join(valid_names)}")
-        if isinstance(value, bool) or not isinstance(value, str | int):
+        if (isinstance(value, bool) and name not in ("learner", "replace")) or not isinstance(value, str | int):
             raise ConfigError(f"--config {path}: {name} is {value!r}; expected a string or an integer")
     context.default_map = {**settings, **(context.default_map or {})}
 
@@ -129,18 +135,47 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     callback=_load_config,
     help="TOML file whose keys are the names of these flags.",
 )
-@click.option("--id", type=int, help="Id of this node, starting at 1. Required with --peers.")
+@click.option("--id", type=int, help="Id of this node, starting at 1. Required with --peers or --join.")
 @click.option(
     "--peers",
     metavar="ID=HOST:PORT,…",
-    help="Peer addresses of all nodes, including this one. Must be equal on all nodes.  [default: 1=127.0.0.1:2380]",
+    help="Peer addresses of the initial members of a new cluster, including this node. Must be equal on all of them. "
+    "Later starts use the stored member list.  [default: 1=127.0.0.1:2380]",
+)
+@click.option(
+    "--join",
+    metavar="HOST:PORT,…",
+    help="Client endpoints of a running cluster to join. The node fetches a snapshot and votes once it has caught up. "
+    "The same command restarts it.",
+)
+@click.option("--learner", is_flag=True, help="Join as a read replica, which does not vote until it is promoted.")
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="With an empty data directory, take the place of the failed member with this --id. Its old directory can "
+    "never be used again.",
 )
 @click.option(
     "--listen-client",
     metavar="HOST:PORT",
-    help="Address to listen on for clients.  [default: this node's --peers entry, with the port minus 1]",
+    help="Address to listen on for clients.  [default: this node's peer address, with the port minus 1]",
 )
-@click.option("--listen-peer", metavar="HOST:PORT", help="Address to listen on for peers.  [default: from --peers]")
+@click.option(
+    "--listen-peer",
+    metavar="HOST:PORT",
+    help="Address to listen on for peers.  [default: from --advertise-peer or --peers]",
+)
+@click.option(
+    "--advertise-peer",
+    metavar="HOST:PORT",
+    help="Address at which peers reach this node. The node updates the member list if that has another address.  "
+    "[default: --listen-peer, unless --peers is given]",
+)
+@click.option(
+    "--peer-addresses",
+    metavar="ID=HOST:PORT,…",
+    help="New peer addresses of members that have moved at the same time. This node's entry acts as --advertise-peer.",
+)
 @click.option(
     "--advertise-client",
     metavar="URL,…",
@@ -198,7 +233,13 @@ def command(*, log_level: str, log_format: LogFormat, **settings: Any) -> None:
     except ValueError as error:
         raise ConfigError(str(error)) from error
     configure(level=log_level, log_format=log_format, node_id=config.node_id)
-    run_node(serve(config))
+    try:
+        run_node(serve(config))
+    except ReplacementNeeded as error:
+        if config.replace:
+            raise
+        command_line = shlex.join(["kv-server", *sys.argv[1:], "--replace"])
+        raise ClusterMismatch(f"{error}. If node {config.node_id} has lost its data, run: {command_line}") from error
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ connection's share of the quotas and invokes their handlers.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
 
@@ -112,13 +112,13 @@ class Dispatcher:
 
     def __init__(
         self,
-        methods: Mapping[str, Method],
         *,
         in_flight_max: int = IN_FLIGHT_MAX,
         on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
         self._on_corruption = on_corruption
-        self.methods = dict(methods)  # by path; `Frontend.suspend` replaces entries, so do not cache them
+        self.methods: dict[str, Method] = {}  # by path; `Frontend.suspend` removes entries, so do not cache them
+        self.fallback: Method | None = None  # serves all other paths
         self.receive_budget = BufferQuota()
         self.buffers = BufferTracker()
         self.requests = Quota(in_flight_max)  # unary calls only
@@ -127,6 +127,10 @@ class Dispatcher:
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.saw_late_request = False  # set when a request is rejected during shutdown
         self.completed: Counter[tuple[str, str]] = Counter()  # by method path and status code name
+
+    def find(self, path: str) -> Method | None:
+        """Return the method that serves a gRPC path now."""
+        return self.methods.get(path, self.fallback)
 
     def record_failure(self, error: Exception, method: Method, *, calls: int = 1) -> ApiError:
         """Count `calls` failed calls, and return the error to send to their clients."""

@@ -326,7 +326,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     # Streaming calls
 
     def _on_call_started(self, stream_id: int, head: RequestHead) -> None:
-        method = self._dispatcher.methods.get(head.path)
+        method = self._dispatcher.find(head.path)
         self._streams[stream_id] = _StreamCall(stream_id, method, head, self._calls, self._flush_soon)
 
     def _on_message(self, stream_id: int, message: bytes) -> None:

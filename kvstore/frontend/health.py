@@ -5,7 +5,7 @@ watchers of a service disconnects, the other stops receiving updates.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from typing import Any, Final
 
 from grpc_health.v1 import health_pb2
@@ -21,8 +21,8 @@ _Status = health_pb2.HealthCheckResponse
 class HealthService:
     """Reports one status, initially NOT_SERVING, for all of `services`."""
 
-    def __init__(self, services: Collection[str]) -> None:
-        self._services = frozenset(services) | {""}  # "" is the server as a whole
+    def __init__(self) -> None:
+        self.services = {""}  # "" is the server as a whole
         self._serving = False
         self._closed = False
         self._watchers = 0
@@ -48,7 +48,7 @@ class HealthService:
         )
 
     async def _check(self, request: Any, _context: Context) -> Any:
-        if request.service not in self._services:
+        if request.service not in self.services:
             raise ApiError(Code.NOT_FOUND, f"unknown service {request.service!r}")
         return self._response(request.service)
 
@@ -75,7 +75,7 @@ class HealthService:
             self._watchers -= 1
 
     def _response(self, service: str) -> Any:
-        if service not in self._services:
+        if service not in self.services:
             return _Status(status=_Status.SERVICE_UNKNOWN)
         return _Status(status=_Status.SERVING if self._serving and not self._closed else _Status.NOT_SERVING)
 

@@ -6,14 +6,14 @@ gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 prefac
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any, Final, NoReturn, Protocol, cast
 
+from google.protobuf.empty_pb2 import Empty
 from prometheus_client import CollectorRegistry
 
 from kvstore.api import Context, Method, NotReady
 from kvstore.frontend.admission import IN_FLIGHT_MAX, Dispatcher, FrontendMetrics
-from kvstore.frontend.gateway import Converter, HttpConnection, Probes, json_routes
+from kvstore.frontend.gateway import Converter, HttpConnection, Probes
 from kvstore.frontend.grpc_connection import GrpcConnection
 from kvstore.frontend.health import HealthService
 from kvstore.frontend.reflection import reflection_method
@@ -111,7 +111,7 @@ class Frontend:
     """Serves the API to clients. Create it on the event loop that will run it.
 
     Args:
-        methods: The API's methods by gRPC path.
+        methods: The API's methods by gRPC path. `resume` can add more.
         metrics: The registry served at `/metrics`. The frontend adds its own collector.
         in_flight_max: Limit on concurrent unary calls.
         connections_max: Limit on open connections. Defaults to the clients' share of the file descriptor limit.
@@ -132,17 +132,15 @@ class Frontend:
         if tls is not None:
             # gRPC clients offer only h2. Clients that offer both, such as curl, want JSON, which needs HTTP/1.1.
             tls.set_alpn_protocols(["http/1.1", "h2"])
-        self._methods = methods
-        self._health = HealthService({method.service for method in methods.values()})
-        served = dict(methods) | {method.path: method for method in self._health.methods()}
-        reflection = reflection_method(served.values())
-        served[reflection.path] = reflection
-        dispatcher = self._dispatcher = Dispatcher(served, in_flight_max=in_flight_max, on_corruption=on_corruption)
+        self._methods: dict[str, Method] = {}
+        self._health = HealthService()
+        dispatcher = self._dispatcher = Dispatcher(in_flight_max=in_flight_max, on_corruption=on_corruption)
+        self.resume(methods)
         metrics = metrics or CollectorRegistry()
-        routes, probes, converter = json_routes(methods), Probes(dispatcher.methods, metrics), Converter()
+        probes, converter = Probes(dispatcher.find, metrics), Converter()
         self._connections = _Connections(
             make_grpc=lambda on_closed: GrpcConnection(dispatcher, on_closed),
-            make_http=lambda on_closed: HttpConnection(dispatcher, routes, probes, converter, on_closed),
+            make_http=lambda on_closed: HttpConnection(dispatcher, probes, converter, on_closed),
         )
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
         self._listener = Listener(
@@ -196,15 +194,17 @@ class Frontend:
         def reject(_request: object, _context: Context) -> NoReturn:
             raise NotReady(reason)
 
-        for path, method in self._methods.items():
-            if method.handler is None:
-                self._dispatcher.methods[path] = replace(method, stream_handler=reject)
-            else:
-                self._dispatcher.methods[path] = replace(method, handler=reject, batch_handler=None)
+        self._dispatcher.fallback = Method("/suspended", reject, Empty, Empty, stream_handler=reject)
+        for path in self._methods:
+            self._dispatcher.methods.pop(path, None)
 
-    def resume(self) -> None:
-        """Serve API calls again after `suspend`."""
-        self._dispatcher.methods.update(self._methods)
+    def resume(self, methods: Mapping[str, Method]) -> None:
+        """End a suspension, and serve `methods` in addition to the earlier ones."""
+        self._methods |= methods
+        self._health.services |= {method.service for method in methods.values()}
+        served = [*self._methods.values(), *self._health.methods()]
+        self._dispatcher.methods = {method.path: method for method in (*served, reflection_method(served))}
+        self._dispatcher.fallback = None
 
     async def stop(self, *, grace_s: float) -> None:
         """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.

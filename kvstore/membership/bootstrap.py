@@ -14,8 +14,7 @@ different id means that its data directory was replaced, and it must not vote (t
 
 import asyncio
 import hashlib
-import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 from typing import Final
@@ -26,11 +25,8 @@ from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from kvstore.transport.wire import call_hello
 
-logger = logging.getLogger(__name__)
-
 STORAGE_ID_BYTES: Final = 16
 _POLL_INTERVAL_S: Final = 0.1
-_REPORT_INTERVAL_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +42,7 @@ class BootstrapFailure:
     """This node cannot join the configured cluster. `reason` is a message for the operator."""
 
     reason: str
+    is_wiped: bool = False  # the cluster knows this node with another data directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +122,9 @@ class ClusterBootstrap:
         if self.outcome is not None:
             return
         if reply.error:
-            self._fail(reply.error)
+            expected = _decode_storage_ids(reply).get(self.node_id, self._storage_id)
+            is_wiped = bool(reply.cluster_id) and expected != self._storage_id
+            self.outcome = BootstrapFailure(reply.error, is_wiped)
         elif reply.node_id != node_id:
             self._fail(
                 f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "
@@ -217,12 +216,14 @@ class ClusterBootstrap:
 def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterIdentity) -> str:
     cluster, storage_ids = identity.cluster_id.hex(), identity.storage_ids
     if node_id not in storage_ids:
-        return f"node {node_id} is not a member of cluster {cluster}, which has nodes {sorted(storage_ids)}"
+        return (
+            f"node {node_id} is not among the initial members {sorted(storage_ids)} of cluster {cluster}; "
+            "to add it, start it with --join instead of --peers"
+        )
     return (
         f"this node's data directory was wiped or replaced: the cluster {cluster} knows node {node_id} by "
         f"storage id {storage_ids[node_id].hex()}, but this directory has {storage_id.hex()}. The node may have lost "
-        "promises and must not vote. Start it with its original directory, even an old copy; otherwise run the "
-        "cluster without it, or restore a new cluster from a backup"
+        "promises and must not vote"
     )
 
 
@@ -239,12 +240,36 @@ def _decode_storage_ids(reply: pb.HelloReply) -> dict[NodeId, bytes]:
     return {NodeId(member.node_id): member.storage_id for member in members}
 
 
-async def bootstrap_cluster(bootstrap: ClusterBootstrap, *, rng: Random) -> ClusterIdentity | BootstrapFailure:
-    """Poll all initial peers until the bootstrap succeeds or fails. The caller must serve `Hello` meanwhile."""
+async def bootstrap_cluster(
+    bootstrap: ClusterBootstrap, *, rng: Random, report: Callable[[str], None] = lambda _reason: None
+) -> ClusterIdentity | BootstrapFailure:
+    """Poll all initial peers until the bootstrap succeeds or fails. The caller must serve `Hello` meanwhile.
+
+    Args:
+        bootstrap: The state machine to drive.
+        rng: Source of polling jitter.
+        report: Called repeatedly with a message that names the missing peers.
+    """
     if bootstrap.outcome is not None:
         return bootstrap.outcome
-    tasks = [asyncio.create_task(_poll_peer(bootstrap, node_id, rng)) for node_id in bootstrap.others]
-    tasks.append(asyncio.create_task(_report_progress(bootstrap)))
+    silent = set(bootstrap.others)
+
+    async def poll(node_id: NodeId) -> None:
+        while True:
+            query = bootstrap.make_query()
+            if (reply := await call_hello(bootstrap.peers[node_id], query.request)) is None:
+                silent.add(node_id)
+            else:
+                silent.discard(node_id)
+                bootstrap.on_reply(node_id, query, reply)
+            if bootstrap.outcome is not None:
+                return
+            await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
+            # No peer can confirm while another is silent, so the unconfirmed ones are to blame only if all answer.
+            if missing := {peer: bootstrap.peers[peer] for peer in silent or bootstrap.waiting_for}:
+                report(f"waiting for initial members {normalize_peers(missing)}")
+
+    tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.others]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
@@ -255,20 +280,3 @@ async def bootstrap_cluster(bootstrap: ClusterBootstrap, *, rng: Random) -> Clus
         await asyncio.gather(*tasks, return_exceptions=True)
     assert bootstrap.outcome is not None
     return bootstrap.outcome
-
-
-async def _poll_peer(bootstrap: ClusterBootstrap, node_id: NodeId, rng: Random) -> None:
-    while True:
-        query = bootstrap.make_query()
-        if (reply := await call_hello(bootstrap.peers[node_id], query.request)) is not None:
-            bootstrap.on_reply(node_id, query, reply)
-        if bootstrap.outcome is not None:
-            return
-        await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
-
-
-async def _report_progress(bootstrap: ClusterBootstrap) -> None:
-    while True:
-        await asyncio.sleep(_REPORT_INTERVAL_S)
-        peers = normalize_peers({node_id: bootstrap.peers[node_id] for node_id in bootstrap.waiting_for})
-        logger.info("waiting for initial peers to bootstrap the cluster", extra={"peers": peers})

@@ -5,7 +5,7 @@ import socket
 import tomllib
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from kvstore.net import is_wildcard
 from kvstore.paxos.types import NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
+from kvstore.storage.recovery import read_node_id
 
 DEFAULT_PEER_PORT = 2380
 NODE_ID_MAX = 2**31 - 1
@@ -50,24 +51,27 @@ class Address:
         return f"{self.host}:{self.port}"
 
 
-def parse_peers(text: str) -> dict[NodeId, Address]:
+_DEFAULT_PEER = Address("127.0.0.1", DEFAULT_PEER_PORT)
+
+
+def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
     """Parse `1=HOST:PORT,2=HOST:PORT` into addresses sorted by node id, or raise `ConfigError`."""
     peers: dict[NodeId, Address] = {}
     for part in filter(None, (p.strip() for p in text.split(","))):
         number, equals, address = part.partition("=")
         if not equals or not number.strip().isdigit() or not 0 < int(number) <= NODE_ID_MAX:
-            raise ConfigError(f"--peers: {part!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
+            raise ConfigError(f"{flag}: {part!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
         node_id = NodeId(int(number))
         if node_id in peers:
-            raise ConfigError(f"--peers: node {node_id} is listed twice, as {peers[node_id]} and as {address}")
-        peers[node_id] = Address.parse(address, flag="--peers")
+            raise ConfigError(f"{flag}: node {node_id} is listed twice, as {peers[node_id]} and as {address}")
+        peers[node_id] = Address.parse(address, flag=flag)
     by_address: dict[Address, NodeId] = {}
     for node_id, peer in peers.items():
         if peer in by_address:
-            raise ConfigError(f"--peers: nodes {by_address[peer]} and {node_id} have the same address, {peer}")
+            raise ConfigError(f"{flag}: nodes {by_address[peer]} and {node_id} have the same address, {peer}")
         by_address[peer] = node_id
     if not peers:
-        raise ConfigError("--peers lists no nodes; expected a value such as 1=127.0.0.1:2380")
+        raise ConfigError(f"{flag} lists no nodes; expected a value such as 1=127.0.0.1:2380")
     return dict(sorted(peers.items()))
 
 
@@ -114,13 +118,18 @@ class ServerConfig:
     """The validated settings of one node. `kv-server --help` describes the corresponding flags."""
 
     node_id: NodeId
-    peers: dict[NodeId, Address]  # includes this node
+    peers: dict[NodeId, Address]  # the initial members, or only this node
     listen_client: Address
     listen_peer: Address
     advertise_client: str  # comma-separated URLs
     data_dir: Path
     heartbeat_ms: int
     election_timeout_ms: int
+    may_bootstrap: bool = True  # whether a node without a cluster forms a new one with `peers`, or joins one
+    join: tuple[Address, ...] = ()  # client endpoints
+    learner: bool = False
+    replace: bool = False
+    peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # take precedence over the member list
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
     cluster_token: str = ""  # must be equal on all nodes
@@ -134,8 +143,8 @@ class ServerConfig:
 
     @property
     def advertise_peer(self) -> Address:
-        """This node's entry in `peers`, with a wildcard host replaced by an address of this machine."""
-        own = self.peers[self.node_id]
+        """This node's peer address, with a wildcard host replaced by an address of this machine."""
+        own = (self.peers | self.peer_addresses)[self.node_id]
         return Address(_default_host(), own.port) if is_wildcard(own.host) else own
 
     @classmethod
@@ -144,6 +153,11 @@ class ServerConfig:
         *,
         node_id: int | None = None,
         peers: str | None = None,
+        join: str | None = None,
+        learner: bool = False,
+        replace: bool = False,
+        advertise_peer: str | None = None,
+        peer_addresses: str | None = None,
         listen_client: str | None = None,
         listen_peer: str | None = None,
         advertise_client: str | None = None,
@@ -164,26 +178,27 @@ class ServerConfig:
         Raises:
             ConfigError: If a value is invalid or two values conflict.
         """
-        if peers is None:
-            if node_id is not None and node_id != 1:
-                raise ConfigError(f"--id {node_id} needs --peers, listing every node including this one")
-            peers = f"1=127.0.0.1:{DEFAULT_PEER_PORT}"
-            node_id = 1
-        members = parse_peers(peers)
-        member_ids = ", ".join(map(str, members))
-        if node_id is None:
-            raise ConfigError(f"--peers lists nodes {member_ids}; select this node with --id")
-        own_id = NodeId(node_id)
-        if own_id not in members:
-            raise ConfigError(f"--id {node_id} is not in --peers, which lists nodes {member_ids}")
-        own = members[own_id]
-        if listen_client is None:
-            if own.port == 1:
-                raise ConfigError("--listen-client is required with peer port 1, as it defaults to the port below")
-            client = Address(own.host, own.port - 1)
+        own_id = NodeId(1 if node_id is None else node_id)
+        directory = Path(data_dir) if data_dir else Path("kv-data") / str(own_id)
+        listen = Address.parse(listen_peer, flag="--listen-peer") if listen_peer else None
+        addresses = _parse_address_overrides(own_id, peer_addresses=peer_addresses, advertise_peer=advertise_peer)
+        _check_join_flags(
+            node_id, has_peers=peers is not None, has_join=join is not None, learner=learner, replace=replace
+        )
+        is_standalone = peers is None and join is None and own_id == 1
+        if peers is not None:
+            members = _parse_initial_members(peers, node_id)
+        elif not (is_standalone or join or read_node_id(directory)):
+            raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
+        elif not (is_standalone or listen or own_id in addresses):
+            raise ConfigError("--listen-peer is required without --peers")
         else:
-            client = Address.parse(listen_client, flag="--listen-client")
-        peer = Address.parse(listen_peer, flag="--listen-peer") if listen_peer else own
+            if listen is not None and not is_wildcard(listen.host):
+                addresses.setdefault(own_id, listen)
+            members = {own_id: addresses.get(own_id) or listen or _DEFAULT_PEER}
+        own = (members | addresses)[own_id]
+        peer = listen or own
+        client = _parse_listen_client(listen_client, peer=_DEFAULT_PEER if is_standalone else own)
         if client == peer:
             raise ConfigError(f"--listen-client and --listen-peer are both {client}; each needs a port of its own")
         if heartbeat_ms < 1 or election_timeout_ms < 3 * heartbeat_ms:
@@ -202,10 +217,15 @@ class ServerConfig:
         return cls(
             node_id=own_id,
             peers=members,
+            may_bootstrap=is_standalone or (peers is not None and join is None and not replace),
+            join=() if join is None else _parse_endpoints(join),
+            learner=learner,
+            replace=replace,
+            peer_addresses=addresses,
             listen_client=client,
             listen_peer=peer,
             advertise_client=_advertised_urls(advertise_client or f"http://{client}", peer_host=own.host),
-            data_dir=Path(data_dir) if data_dir else Path("kv-data") / str(own_id),
+            data_dir=directory,
             heartbeat_ms=heartbeat_ms,
             election_timeout_ms=election_timeout_ms,
             lease_ms=election_timeout_ms // 2 if read_mode == "lease" else 0,
@@ -218,6 +238,48 @@ class ServerConfig:
             ),
             watch_progress_s=watch_progress_s,
         )
+
+
+def _check_join_flags(node_id: int | None, *, has_peers: bool, has_join: bool, learner: bool, replace: bool) -> None:
+    if has_join and not 0 < (node_id or 0) <= NODE_ID_MAX:
+        raise ConfigError(f"--join needs an --id from 1 to {NODE_ID_MAX}")
+    if replace and not (has_join or has_peers):
+        raise ConfigError("--replace needs --join, with client endpoints of the running cluster")
+    if learner and not (has_join or replace):
+        raise ConfigError("--learner needs --join: all initial members of a cluster are voters")
+
+
+def _parse_endpoints(text: str) -> tuple[Address, ...]:
+    return tuple(Address.parse(part.strip().removeprefix("http://"), flag="--join") for part in text.split(","))
+
+
+def _parse_initial_members(peers: str, node_id: int | None) -> dict[NodeId, Address]:
+    members = parse_peers(peers)
+    member_ids = ", ".join(map(str, members))
+    if node_id is None:
+        raise ConfigError(f"--peers lists nodes {member_ids}; select this node with --id")
+    if node_id not in members:
+        raise ConfigError(f"--id {node_id} is not in --peers, which lists nodes {member_ids}")
+    return members
+
+
+def _parse_address_overrides(
+    node_id: NodeId, *, peer_addresses: str | None, advertise_peer: str | None
+) -> dict[NodeId, Address]:
+    addresses = parse_peers(peer_addresses, flag="--peer-addresses") if peer_addresses else {}
+    if advertise_peer:
+        own = Address.parse(advertise_peer, flag="--advertise-peer")
+        if addresses.setdefault(node_id, own) != own:
+            raise ConfigError(f"--advertise-peer is {own}, but --peer-addresses has {addresses[node_id]} for this node")
+    return addresses
+
+
+def _parse_listen_client(text: str | None, *, peer: Address) -> Address:
+    if text is not None:
+        return Address.parse(text, flag="--listen-client")
+    if peer.port == 1:
+        raise ConfigError("--listen-client is required with peer port 1, as it defaults to the port below")
+    return Address(peer.host, peer.port - 1)
 
 
 def _advertised_urls(urls: str, *, peer_host: str) -> str:

@@ -1,4 +1,4 @@
-"""The node loop: the asyncio driver of the sans-I/O `Replica`, and the node's Prometheus metrics.
+"""The node loop: the asyncio driver of the sans-I/O `Replica`.
 
 One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is
 needed. The loop performs each iteration's steps (send, commit, respond) in the order that the replica yields them.
@@ -14,7 +14,7 @@ import logging
 import math
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from io import BufferedReader
 from typing import Generic, TypeVar, assert_never
@@ -22,11 +22,8 @@ from typing import Generic, TypeVar, assert_never
 from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
-from prometheus_client import CollectorRegistry, ProcessCollector
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
 
-from kvstore.api.backend import ConfiguredMember, HeaderFields, NodeStatus, SessionSink
+from kvstore.api.backend import HeaderFields, NodeStatus, SessionSink
 from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
     ApiError,
@@ -42,8 +39,9 @@ from kvstore.bootstrap import load_configurations
 from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import LeadershipChanged, Role
+from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import Configuration, NodeId, node_number
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -52,6 +50,8 @@ from kvstore.replica.steps import (
     FetchSnapshot,
     LeadershipStep,
     LeaseTtlResult,
+    MembershipChanged,
+    MembershipResult,
     ReadAllowed,
     ReadLog,
     Respond,
@@ -187,15 +187,16 @@ class Node:
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
         self._session_opens: _PendingRequests[int] = _PendingRequests()
+        self._changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._sinks: dict[int, SessionSink] = {}
         self._request_count = 0
-        self._may_vote = replica.status().may_vote
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
         self._applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
         self._on_leadership = _Callbacks()
+        self._on_membership = _Callbacks()
         self._on_applied = _Callbacks()
         self._write_capacity = asyncio.Event()
         self._snapshot_offer: asyncio.Future[NodeId] | None = None
@@ -221,6 +222,11 @@ class Node:
     def link_lost(self, node_id: NodeId) -> None:
         """Notify the replica that the link to a peer has failed."""
         self._post(lambda now: self.replica.link_lost(node_id, now))
+
+    def learn_configuration(self, configuration: Configuration) -> None:
+        """Pass a configuration that a peer knows to be decided to the replica."""
+        if configuration.epoch > self.configuration().epoch:
+            self._post(lambda _now: self.replica.membership.learn(configuration))
 
     # Client requests
 
@@ -290,6 +296,10 @@ class Node:
         """Call `callback` after each leadership change. Return a function that unsubscribes."""
         return self._on_leadership.add(callback)
 
+    def watch_membership(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` after each new configuration. Return a function that unsubscribes."""
+        return self._on_membership.add(callback)
+
     def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
         return self._on_applied.add(callback)
@@ -337,6 +347,18 @@ class Node:
         finally:
             self.replica.cancel_lease_request(request_id)
 
+    async def change_members(self, change: Change) -> ChangeOutcome:
+        """Send `change` to the leader, and wait until it is in effect or refused."""
+        try:
+            request_id = self.replica.membership.request(change)
+        except Overloaded:
+            raise TooManyRequests from None
+        self._count_requests(1)
+        try:
+            return await self._changes.wait(request_id)
+        finally:
+            self.replica.membership.cancel(request_id)
+
     def _count_requests(self, requests: int) -> None:
         self._request_count += requests
         self._has_work.set()
@@ -346,9 +368,9 @@ class Node:
     def leader(self) -> Leader:
         """Return the leader's id, or 0 if there is none, and its client URLs."""
         status = self.replica.status()
-        leader = Leader(node_id=status.leader or 0, is_this_node=status.leader == status.node_id)
+        leader = Leader(node_id=node_number(status.leader or NodeId(0)), is_this_node=status.leader == status.node_id)
         for member in self.store.members():
-            if member.node_id == status.leader:
+            if member.node_id == leader.node_id:
                 leader.client_urls.extend(member.client_urls)
         return leader
 
@@ -359,24 +381,17 @@ class Node:
     def status(self) -> NodeStatus:
         """Return this node's view of the cluster."""
         status = self.replica.status()
-        newest = self.replica.configurations()[-1].configuration
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
-            leader=status.leader,
+            leader=status.leader and node_number(status.leader),
             decided_end=status.decided_end,
-            is_learner=status.node_id in newest.learners,
+            is_learner=status.node_id not in self.configuration().voters,
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
         )
 
-    def configuration(self) -> list[ConfiguredMember]:
-        """Return the members of the newest decided configuration, sorted by id."""
-        newest = self.replica.configurations()[-1].configuration
-        return [
-            ConfiguredMember(
-                node_id=member, peer_address=newest.addresses[member], is_learner=member in newest.learners
-            )
-            for member in sorted(newest.members)
-        ]
+    def configuration(self) -> Configuration:
+        """Return the newest configuration that is known to be decided."""
+        return self.replica.membership.configuration
 
     # Snapshots
 
@@ -464,8 +479,6 @@ class Node:
                 await self._perform(step)
             if not self.replica.is_quarantined:
                 self._notify_applied()
-            if not self._may_vote:
-                self._check_acceptor_recovery()
 
     def stop(self) -> None:
         """Make `run` return after the current iteration."""
@@ -487,14 +500,14 @@ class Node:
         successor = await selection
         if successor is None:
             return
-        logger.info("transferring leadership", extra={"successor": successor})
+        logger.info("transferring leadership", extra={"successor": node_number(successor)})
         while self.is_leader:
             await self._wait_leadership_change()
 
     async def move_leader(self, target: int) -> None:
         """Transfer leadership to `target`. Raise `LeaderTransferTimedOut` if a different node ends up as leader."""
-        await self.transfer_leadership(NodeId(target))
-        while (leader := self.replica.status().leader) is None:
+        await self.transfer_leadership(self.configuration().find(NodeId(target)))
+        while (leader := self.status().leader) is None:
             await self._wait_leadership_change()
         if leader != target:
             raise LeaderTransferTimedOut
@@ -608,6 +621,8 @@ class Node:
                 await asyncio.sleep(0)
             case LeadershipStep(change):
                 self._handle_leadership_change(change)
+            case MembershipChanged(configuration):
+                self._handle_membership_change(configuration)
             case TruncateLog(first_slot):
                 failpoint("truncate.before")
                 self._log.truncate(first_slot=first_slot)
@@ -647,6 +662,8 @@ class Node:
                 self._reads.resolve(request_id, None)
             case LeaseTtlResult(request_id, remaining_s):
                 self._leases.resolve(request_id, remaining_s)
+            case MembershipResult(request_id, outcome):
+                self._changes.resolve(request_id, outcome)
             case SessionReady(request_id, session):
                 self._session_opens.resolve(request_id, session)
             case SessionResults(session, responses):
@@ -656,16 +673,27 @@ class Node:
             case _:
                 assert_never(response)
 
-    def _check_acceptor_recovery(self) -> None:
-        self._may_vote = self.replica.status().may_vote
-        if self._may_vote:
-            logger.warning("acceptor recovery complete; this node is voting again")
+    def _handle_membership_change(self, configuration: Configuration) -> None:
+        assert self._log.cluster_info is not None
+        was_voter = self._log.acceptor_id in self._log.cluster_info.configuration.voters
+        self._log.store_configuration(configuration)
+        self._transport.set_members(configuration)
+        fields = {
+            "epoch": configuration.epoch,
+            "voters": sorted(map(node_number, configuration.voters)),
+            "learners": sorted(map(node_number, configuration.learners)),
+            "cluster_version": configuration.version,
+        }
+        logger.info("membership changed", extra=fields)
+        if self._log.acceptor_id in configuration.voters and not was_voter:
+            logger.info("promoted to voter")
+        self._on_membership.notify()
 
     def _handle_leadership_change(self, change: LeadershipChanged) -> None:
         if change.role is Role.LEADER:
             logger.info("became leader", extra={"ballot": str(change.ballot)})
         elif change.leader is not None:
-            logger.info("became follower", extra={"leader": change.leader, "ballot": str(change.ballot)})
+            logger.info("became follower", extra={"leader": node_number(change.leader), "ballot": str(change.ballot)})
         else:
             logger.info("no leader", extra={"role": change.role.value, "ballot": str(change.ballot)})
         if change.leader is not None:
@@ -678,39 +706,3 @@ class Node:
 
 def _api_error(rejection: Rejection) -> ApiError:
     return LeadershipLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)
-
-
-def create_metrics(node: Node, log: SqliteAcceptorLog) -> CollectorRegistry:
-    """Return a Prometheus registry with the consensus, storage and process metrics, collected on each scrape."""
-    registry = CollectorRegistry()
-    ProcessCollector(registry=registry)
-    registry.register(_NodeMetrics(node, log))
-    return registry
-
-
-class _NodeMetrics(Collector):
-    def __init__(self, node: Node, log: SqliteAcceptorLog) -> None:
-        self._node = node
-        self._log = log
-
-    def collect(self) -> Iterator[Metric]:
-        status, log, store = self._node.replica.status(), self._log.stats(), self._node.store
-        for name, description, value in (
-            ("kvstore_paxos_is_leader", "Whether this node is the leader (1 or 0).", self._node.is_leader),
-            ("kvstore_paxos_has_leader", "Whether this node knows a leader (1 or 0).", status.leader is not None),
-            ("kvstore_paxos_ballot_round", "Round of the promised ballot, like a Raft term.", status.promised.round),
-            ("kvstore_paxos_decided_end_slots", "Decided index (exclusive).", status.decided_end),
-            ("kvstore_log_records", "Number of records in the acceptor log.", log.records),
-            ("kvstore_log_size_bytes", "Size of the acceptor log.", log.bytes_on_disk),
-            ("kvstore_state_applied_end_slots", "Applied index (exclusive).", store.applied_end),
-            ("kvstore_state_revision", "Current revision of the store.", store.revision),
-            ("kvstore_state_compacted_revision", "Revision of the last compaction.", store.compacted_revision),
-            ("kvstore_state_size_bytes", "Size of the state database.", store.size_bytes()),
-            ("kvstore_state_size_in_use_bytes", "Database size excluding free pages.", store.size_in_use_bytes()),
-            ("kvstore_state_leases", "Number of active leases.", len(store.leases())),
-        ):
-            yield GaugeMetricFamily(name, description, float(value))
-        yield CounterMetricFamily("kvstore_log_commits", "Acceptor log commits, each synced to disk.", log.commits)
-        yield CounterMetricFamily(
-            "kvstore_messages_dropped", "Peer messages dropped because the inbox was full.", self._node.dropped_messages
-        )

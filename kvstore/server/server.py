@@ -3,9 +3,9 @@
 Start-up order:
 
 1. Check the ports, then open and verify the acceptor log before contacting any peer (the Log integrity invariant).
-2. Listen for peers and, on the first start, bootstrap the cluster.
-3. Recover the replica. After an unclean shutdown, verify the state database while clients get UNAVAILABLE.
-4. Start the node loop, connect to peers and serve clients.
+2. On the first start, or after the log was reset, bootstrap or join the cluster (see `startup`).
+3. Recover the replica. After an unclean shutdown, verify the state database.
+4. Start the node loop, connect to peers and serve clients, which got UNAVAILABLE with the reason until now.
 
 A graceful stop transfers leadership, drains requests, and closes links and databases. After a fatal error the process
 exits without any cleanup, because its in-memory state cannot be trusted.
@@ -18,13 +18,15 @@ import os
 import signal
 import sqlite3
 import sys
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn
 
+from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
+from prometheus_client import CollectorRegistry, ProcessCollector
 
 from kvstore.api import ApiError, all_methods
 from kvstore.bootstrap import (
@@ -37,15 +39,21 @@ from kvstore.bootstrap import (
 )
 from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
-from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, ClusterIdentity, bootstrap_cluster
+from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity
+from kvstore.membership.join import join_reply, parse_join
+from kvstore.net import is_wildcard
+from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import NodeId, PaxosConfig, Slot
+from kvstore.paxos.membership import UpdateMember
+from kvstore.paxos.types import NodeId, PaxosConfig
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpaceMonitor
-from kvstore.server.node import Node, create_metrics, monotonic_clock
+from kvstore.server.metrics import NodeMetrics
+from kvstore.server.node import Node, monotonic_clock
+from kvstore.server.startup import ClusterMismatch, NodeRemoved, Startup, membership_error
 from kvstore.snapshot.create import SnapshotCache
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
@@ -54,15 +62,13 @@ from kvstore.state.restore import finish_restore, read_origin
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
-from kvstore.storage.interface import ClusterInfo
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
-from kvstore.transport.snapshots import SnapshotDestination, SnapshotSource, fetch_snapshot
-from kvstore.transport.transport import MessageFilter, PeerTransport, allow_all
+from kvstore.transport.snapshots import SnapshotSource
+from kvstore.transport.transport import MessageFilter, PeerTransport
 
 logger = logging.getLogger(__name__)
 
 _DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
-_ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha
 _TRANSFER_TIMEOUT_S: Final = 2.0
 _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
@@ -71,12 +77,8 @@ _QUARANTINE_TIMEOUT_S: Final = 5.0
 _REBUILD_BACKOFF_S: Final = 60.0
 
 
-class ClusterMismatch(Exception):
-    """This node's settings or data directory do not match the cluster, so it cannot join."""
-
-
 async def serve(config: ServerConfig) -> None:
-    """Run a node until SIGTERM or SIGINT.
+    """Run a node until SIGTERM or SIGINT, or until it is removed from its cluster.
 
     Corruption that a rebuild can repair restarts the process. Any other failure of a running node exits with status 1.
 
@@ -105,6 +107,8 @@ async def serve(config: ServerConfig) -> None:
                 _restart_process(failure)
             _abort_process(failure)
         logger.info("stopping")
+    except NodeRemoved as error:
+        logger.warning("no longer a member; stopping", extra={"reason": error})
     finally:
         for task in (start_task, stop_task):
             task.cancel()
@@ -144,7 +148,7 @@ class Server:
         failure: Completes with the cause when the node must exit or restart.
     """
 
-    def __init__(self, config: ServerConfig, *, message_filter: MessageFilter = allow_all) -> None:
+    def __init__(self, config: ServerConfig, *, message_filter: MessageFilter | None = None) -> None:
         self._config = config
         self._message_filter = message_filter
         self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  only used for jitter
@@ -152,7 +156,12 @@ class Server:
         self._node: Node | None = None
         self._snapshots: SnapshotCache | None = None
         self._node_task: asyncio.Task[None] | None = None
-        self._crashing = False
+        self._metrics = CollectorRegistry()
+        ProcessCollector(registry=self._metrics)
+        self._frontend = Frontend(
+            {}, metrics=self._metrics, on_corruption=lambda error: self._required_node().quarantine(error)
+        )
+        self._crashing = self._is_leaving = False
         self._is_verified = False
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
@@ -166,18 +175,28 @@ class Server:
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
         space = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
         await space.wait_for_space()
-        log = open_log(config.data_dir, node_id=config.node_id, peers=peers, lease_ms=config.lease_ms)
+        has_peers = len(peers) > 1 or not config.may_bootstrap
+        log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, lease_ms=config.lease_ms)
         self._cleanup.callback(self._close_log, log)
         self._is_verified = consume_shutdown_marker(log.directory.state)
-        connection, store = open_store(log, has_peers=len(peers) > 1)
+        connection, store = open_store(log)
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 
+        self._frontend.suspend("this node is starting")
+        self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
+        with _reporting_bind_errors("--listen-client"):
+            for _, address in clients:
+                self._frontend.listen(str(address))
+        await self._frontend.start(self._spawn)
+
+        startup = Startup(config, log, store, self._frontend)
+        await startup.join_if_needed()
         cluster = log.cluster_info
         bootstrap = ClusterBootstrap(
             node_id=config.node_id,
             storage_id=log.identity.storage_id,
-            peers=peers,
+            peers=peers if cluster is None else cluster.peers,
             settings=_describe_shared_settings(config, origin=read_origin(connection)),
             identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
         )
@@ -185,10 +204,15 @@ class Server:
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
         with _reporting_bind_errors("--listen-peer"):
             await transport.listen()
-        cluster = cluster or await self._bootstrap_cluster(bootstrap, log, store)
+        cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
         finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
-        replica = await self._recover(log, store, peers)
+        replica = await self._recover(log, store, startup, transport)
+        await self._start_node(replica, log, transport, space)
 
+    async def _start_node(
+        self, replica: Replica, log: SqliteAcceptorLog, transport: PeerTransport, space: DiskSpaceMonitor
+    ) -> None:
+        config, frontend, store = self._config, self._frontend, replica.store
         timeout_s = config.election_timeout_ms / 1000
         node = self._node = Node(
             replica, log, transport, free_space=space.release_reserve, election_timeout_s=timeout_s
@@ -199,27 +223,22 @@ class Server:
             log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=node.replace_state
         )
         self._run_until_stop(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
-        frontend = Frontend(
-            all_methods(node, watch_progress_s=config.watch_progress_s),
-            metrics=create_metrics(node, log),
-            on_corruption=node.quarantine,
-        )
+        methods = all_methods(node, watch_progress_s=config.watch_progress_s)
+        self._metrics.register(NodeMetrics(node, log))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
         node.watch_leadership(lambda: frontend.set_serving(replica.status().leader is not None))
-        with _reporting_bind_errors("--listen-client"):
-            for _, address in clients:
-                frontend.listen(str(address))
+        node.watch_membership(lambda: self._on_membership_change(node, log.acceptor_id))
         self._cleanup.push_async_callback(self._stop_node)
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
-        frontend.suspend("this node is starting and verifying its data")
-        await frontend.start(self._spawn)
         if not self._is_verified:
+            frontend.suspend("this node is starting and verifying its data")
             await self._verify(log, node)
         self._node_task = self._spawn(node.run(), name="node")
-        transport.join(cluster_id=cluster.cluster_id, storage_ids=cluster.storage_ids, addresses=peers)
+        assert log.cluster_info is not None
+        transport.connect(log.cluster_info.cluster_id, node.configuration())
         if not self._is_verified:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
-        frontend.resume()
+        frontend.resume(methods)
         self._start_maintenance(node, log, store, space)
         # Tools that launch a node wait for this exact text.
         logger.info("ready to serve client requests on %s", config.listen_client)
@@ -248,6 +267,7 @@ class Server:
     def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpaceMonitor) -> None:
         config = self._config
         self._run_until_stop(publish_member(self._member(), node), name="publish")
+        self._run_until_stop(_publish_peer_address(config, node, log.acceptor_id), name="peer address")
         is_within_quota = config.quota_bytes is None or store.size_in_use_bytes() <= config.quota_bytes
         self._run_until_stop(
             space.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
@@ -280,17 +300,18 @@ class Server:
         return self._snapshots.acquire(snapshot_id)
 
     def _make_handshake(self, log: SqliteAcceptorLog, peer: NodeId, channel: Channel) -> Handshake:
-        identity = log.identity
-        assert identity.cluster_id is not None, "the cluster is not bootstrapped"
+        config, identity, cluster = self._config, log.identity, log.cluster_info
+        assert cluster is not None, "the cluster is not bootstrapped"
         return Handshake(
-            cluster_id=identity.cluster_id,
-            node_id=identity.node_id,
+            cluster_id=cluster.cluster_id,
+            node_id=log.acceptor_id,
             storage_id=identity.storage_id,
             incarnation=identity.incarnation,
-            configuration_epoch=0 if self._node is None else self._node.replica.status().configuration_epoch,
+            configuration=cluster.configuration,
             log_sequence=log.sequence,
             to_node_id=peer,
             channel=channel,
+            address=str(config.advertise_peer) if config.node_id in config.peer_addresses else "",
         )
 
     def _create_transport(self, log: SqliteAcceptorLog, bootstrap: ClusterBootstrap) -> PeerTransport:
@@ -299,13 +320,16 @@ class Server:
             store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
         return PeerTransport(
-            node_id=self._config.node_id,
+            node_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
             listen=str(self._config.listen_peer),
+            addresses={number: str(address) for number, address in self._config.peer_addresses.items()},
             rng=self._rng,
             history=history,
             make_handshake=partial(self._make_handshake, log),
             handle_hello=bootstrap.handle_hello,
+            handle_join=partial(self._handle_join, log),
+            on_configuration=lambda configuration: self._required_node().learn_configuration(configuration),
             on_messages=lambda sender, messages: self._required_node().receive(sender, messages),
             on_up=lambda peer: self._required_node().link_up(peer),
             on_lost=lambda peer: self._required_node().link_lost(peer),
@@ -317,39 +341,21 @@ class Server:
             spawn=self._spawn,
         )
 
-    async def _fetch_at_startup(
-        self, log: SqliteAcceptorLog, peers: dict[NodeId, str], source: NodeId, into: SnapshotDestination
-    ) -> None:
-        """Fetch a snapshot over a dedicated connection, since the peer links are not up yet."""
-        await fetch_snapshot(peers[source], self._make_handshake(log, source, Channel.BULK), into)
+    async def _handle_join(self, log: SqliteAcceptorLog, request: pb.JoinRequest) -> pb.JoinReply:
+        assert log.cluster_info is not None, "peers are accepted only once the node runs"
+        parsed = parse_join(request, log.cluster_info)
+        if isinstance(parsed, pb.JoinReply):
+            return parsed
+        try:
+            outcome = await self._required_node().change_members(parsed)
+        except ApiError as error:
+            raise CallRejected(error.code, error.message) from error
+        return join_reply(log.cluster_info, outcome)
 
-    async def _bootstrap_cluster(
-        self, bootstrap: ClusterBootstrap, log: SqliteAcceptorLog, store: Store
-    ) -> ClusterInfo:
-        outcome = await bootstrap_cluster(bootstrap, rng=self._rng)
-        if isinstance(outcome, BootstrapFailure):
-            raise ClusterMismatch(outcome.reason)
-        # A restore removes the members. A node that only lost its log keeps its identity and rejoins its cluster.
-        if store.members() and not log.recover(from_slot=Slot(store.applied_end)).is_recovering:
-            raise ClusterMismatch(
-                f"{log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
-                "kv-admin recover on this directory and kv-admin restore on the result"
-            )
-        cluster = ClusterInfo(
-            cluster_id=outcome.cluster_id,
-            storage_ids=outcome.storage_ids,
-            peers=bootstrap.peers,
-            alpha=_ALPHA,
-            lease_ms=self._config.lease_ms,
-        )
-        log.store_cluster_info(cluster)
-        bootstrap.on_persisted(outcome)
-        logger.info("cluster bootstrapped", extra={"cluster_id": outcome.cluster_id.hex(), "nodes": [*bootstrap.peers]})
-        assert log.cluster_info is not None
-        return log.cluster_info
-
-    async def _recover(self, log: SqliteAcceptorLog, store: Store, peers: dict[NodeId, str]) -> Replica:
-        """Recover the replica, first fetching a snapshot if the state was lost, however long that takes."""
+    async def _recover(
+        self, log: SqliteAcceptorLog, store: Store, startup: Startup, transport: PeerTransport
+    ) -> Replica:
+        """Recover the replica, first fetching a snapshot if the node is new or has lost its state."""
         config = self._config
         timing = PaxosConfig(
             node_id=config.node_id,
@@ -370,10 +376,9 @@ class Server:
         try:
             replica = recover(now=monotonic_clock())
         except SnapshotNeeded as gap:
-            logger.warning("waiting for a snapshot from a peer", extra={"reason": gap})
-            fetch = partial(self._fetch_at_startup, log, peers)
-            fetcher = SnapshotFetcher(log.directory.state, store, fetch=fetch, run_exclusive=_install_now)
-            await fetcher.rebuild([peer for peer in peers if peer != config.node_id], min_applied_end=gap.first_slot)
+            logger.info("waiting for a snapshot from a peer", extra={"reason": gap})
+            await startup.fetch_state(transport, min_applied_end=gap.first_slot)
+            self._is_verified = True  # the sender verified the snapshot, and its digest matched
             replica = recover(now=monotonic_clock())
         logger.info(
             "recovered",
@@ -431,6 +436,18 @@ class Server:
             logger.error("state.db is corrupt again; delaying the restart", extra={"delay_s": _REBUILD_BACKOFF_S})
             await asyncio.sleep(_REBUILD_BACKOFF_S)
         self._fail(corruption)
+
+    def _on_membership_change(self, node: Node, acceptor_id: NodeId) -> None:
+        configuration = node.configuration()
+        if (error := membership_error(configuration, acceptor_id)) is not None:
+            self._fail(error)
+        elif acceptor_id in configuration.leaving:
+            # Requests must finish while peers still talk to this node, or their outcome would be unknown.
+            self._frontend.suspend("this node is being removed from the cluster")
+            self._is_leaving = True
+        elif self._is_leaving:  # it was promoted again
+            self._frontend.resume({})
+            self._is_leaving = False
 
     def _on_stale_incarnation(self, reason: str) -> None:
         # Do not restart now: two processes with the same node id would keep evicting each other.
@@ -492,6 +509,28 @@ async def publish_member(member: PublishMember, node: Node) -> None:
             await asyncio.sleep(_PUBLISH_RETRY_S)
 
 
+async def _publish_peer_address(config: ServerConfig, node: Node, acceptor_id: NodeId) -> None:
+    """Update this node's peer address in the member list if its settings ask for that, retrying until it is done."""
+    address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
+    # Nodes that join a single node cannot dial a wildcard.
+    should_update = config.node_id in config.peer_addresses or (
+        is_wildcard_host and len(node.configuration().members) == 1
+    )
+    while (listed := node.configuration().addresses.get(acceptor_id, address)) != address:
+        if not should_update:
+            if not is_wildcard_host and listed != str(config.listen_peer):
+                fields = {"address": listed, "listen_peer": config.listen_peer}
+                logger.warning("peers dial this node at another address; --advertise-peer changes it", extra=fields)
+            return
+        with contextlib.suppress(ApiError):
+            refusal = (await node.change_members(UpdateMember(config.node_id, address))).refusal
+            if refusal is None:
+                logger.info("updated this node's peer address", extra={"address": address, "previous": listed})
+                return
+            logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
+        await asyncio.sleep(_PUBLISH_RETRY_S)
+
+
 def _describe_shared_settings(config: ServerConfig, *, origin: str) -> str:
     """Describe the settings that all nodes must share. Peers compare this text, so it is part of the protocol."""
     reads = f"reads by a lease of {config.lease_ms} ms" if config.lease_ms else ""
@@ -512,8 +551,3 @@ def _reporting_bind_errors(flag: str) -> Iterator[None]:
 async def _cancel_task(task: asyncio.Task[None]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-
-
-async def _install_now(install: Callable[[], bool]) -> bool:
-    """Install a snapshot immediately: the node loop does not run yet."""
-    return install()

@@ -6,18 +6,18 @@ does not depend on the snapshot's size, and a crash leaves either the old databa
 """
 
 import asyncio
-import itertools
 import logging
 import os
 import sqlite3
-from collections.abc import Awaitable, Callable, Sequence
+import time
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from kvstore.failpoints import failpoint
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import NodeId, node_number
 from kvstore.snapshot.create import compute_digest
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateUnusable
@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 _SYNC_INTERVAL_BYTES: Final = 16 << 20  # a single large sync would stall the log's commits
 _INSTALL_RETRY_S: Final = 0.2
-_FETCH_RETRY_S: Final = 1.0
+_PROGRESS_INTERVAL_S: Final = 2.0
 
 
 class IncomingSnapshot:
@@ -43,6 +43,7 @@ class IncomingSnapshot:
         self._digest = b""
         self._size_bytes = 0
         self._unsynced_bytes = 0
+        self._next_report_at = 0.0
         self.path.unlink(missing_ok=True)  # left by an earlier process
 
     def begin(self, header: SnapshotHeader) -> None:
@@ -54,6 +55,10 @@ class IncomingSnapshot:
     async def write(self, data: bytes) -> None:
         """Append a chunk in a worker thread. On failure, discard the download and raise `DirectoryUnusable`."""
         await asyncio.to_thread(self._append, data)
+        if self.offset == self._size_bytes or time.monotonic() >= self._next_report_at:
+            self._next_report_at = time.monotonic() + _PROGRESS_INTERVAL_S
+            percent = 100 * self.offset // self._size_bytes
+            logger.info("receiving snapshot", extra={"percent": percent, "size_bytes": self._size_bytes})
 
     def _append(self, data: bytes) -> None:
         try:
@@ -137,20 +142,14 @@ class SnapshotFetcher:
         """Fetch and install the snapshot of each peer that `next_offer` returns, until cancelled."""
         try:
             while True:
-                await self._catch_up(await next_offer())
+                await self.catch_up(await next_offer())
         finally:
             self._incoming.discard()
 
-    async def rebuild(self, sources: Sequence[NodeId], *, min_applied_end: Slot) -> None:
-        """Fetch from `sources` in rotation until the store has all slots below `min_applied_end`. For start-up only."""
-        for source in itertools.cycle(sources):
-            await self._catch_up(source)
-            if self._store.applied_end >= min_applied_end:
-                return
-            await asyncio.sleep(_FETCH_RETRY_S)
-
-    async def _catch_up(self, source: NodeId) -> None:
-        logger.info("fetching snapshot", extra={"peer": source})
+    async def catch_up(self, source: NodeId) -> None:
+        """Make one attempt to fetch and install the snapshot of `source`. A failure is only logged."""
+        peer = node_number(source)
+        logger.info("fetching snapshot", extra={"peer": peer})
         try:
             await self._fetch(source, self._incoming)
             failpoint("snapshot.fetched")
@@ -158,18 +157,18 @@ class SnapshotFetcher:
         except SnapshotTransferError as error:
             logger.warning(
                 "snapshot transfer interrupted",
-                extra={"peer": source, "offset": self._incoming.offset, "reason": error},
+                extra={"peer": peer, "offset": self._incoming.offset, "reason": error},
             )
             return  # the next offer resumes the download
         except (StorageError, StateUnusable, OSError, sqlite3.Error) as error:
-            logger.warning("discarding snapshot", extra={"peer": source, "reason": error})
+            logger.warning("discarding snapshot", extra={"peer": peer, "reason": error})
             self._incoming.discard()
             return
         while not await self._run_exclusive(partial(self._install, applied_end)):
             logger.info("state.db is in use; delaying snapshot installation")
             await asyncio.sleep(_INSTALL_RETRY_S)
         self._incoming.discard()
-        logger.info("installed snapshot", extra={"peer": source, "applied_end": self._store.applied_end})
+        logger.info("installed snapshot", extra={"peer": peer, "applied_end": self._store.applied_end})
 
     def _prepare(self) -> int:
         """Verify the download and test that it opens as a store. Return its applied end."""

@@ -24,10 +24,10 @@ from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net import Spawn
-from kvstore.paxos.types import NodeId
-from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_to_wire
+from kvstore.paxos.types import NodeId, node_number
+from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_to_wire, rejection_from_wire
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
-from kvstore.transport.wire import EOF, FRAME_BYTES_MAX, GRPC_OPTIONS, LINK_METHOD, encode_frame
+from kvstore.transport.wire import EOF, FRAME_BYTES_MAX, GRPC_OPTIONS, LINK_METHOD, MalformedMessage, encode_frame
 
 logger = logging.getLogger(__name__)
 
@@ -107,7 +107,8 @@ class PeerLink:
     """Keeps one stream to a peer open and sends queued messages on it.
 
     The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state.
-    `on_rejected` is called when the rejection changes, not on every attempt.
+    `on_rejected` is called when the rejection changes, not on every attempt. A new value of `address` takes effect at
+    the next dial.
     """
 
     def __init__(
@@ -126,7 +127,7 @@ class PeerLink:
         self.peer = peer
         self.address = address
         self._channel = channel
-        self._log_fields = {"peer": peer, "address": address, "channel": channel.value}
+        self._log_fields = {"peer": node_number(peer), "address": address, "channel": channel.value}
         self._make_handshake = make_handshake
         self._queue = queue
         self._rng = rng
@@ -214,6 +215,7 @@ class PeerLink:
     async def _connect(self) -> str:
         """Run one connection, and return why it ended."""
         self._dials += 1
+        self._log_fields["address"] = self._watchdog.address = self.address
         grpc_channel = grpc.aio.insecure_channel(self.address, options=GRPC_OPTIONS)
         try:
             call: Any = grpc_channel.stream_stream(LINK_METHOD, None, None)(None, wait_for_ready=False)
@@ -253,12 +255,11 @@ class PeerLink:
             return f"closed without a handshake reply: {await _describe_status(call)}"
         try:
             reply = pb.HandshakeReply.FromString(raw)
-        except DecodeError:
+            rejection = None if reply.accepted else rejection_from_wire(reply)
+        except (DecodeError, MalformedMessage):
             return f"malformed handshake reply of {len(raw)} bytes; check --peers"
-        if not reply.accepted:
-            return self._handle_rejection(
-                HandshakeRejection(reply.reason, reply.log_sequence_seen, reply.incarnation_seen, reply.cluster_id)
-            )
+        if rejection is not None:
+            return self._handle_rejection(rejection)
         if reply.node_id != self.peer:
             return self._handle_rejection(
                 HandshakeRejection(f"{self.address} should be node {self.peer}, but is node {reply.node_id}")

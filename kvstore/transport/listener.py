@@ -1,4 +1,4 @@
-"""The peer port, which serves the `Link`, `Hello` and `Snapshot` methods.
+"""The peer port, which serves the `Link`, `Hello`, `Join` and `Snapshot` methods.
 
 A `Link` stream delivers messages only after its handshake is accepted. It replaces the peer's previous stream on the
 same channel and all streams of older incarnations, so messages from before a restart never follow newer ones. Invalid
@@ -7,11 +7,11 @@ input ends only the call that sent it.
 
 import asyncio
 import logging
-from collections.abc import Callable
-from dataclasses import asdict, dataclass
-from typing import Final
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
@@ -20,7 +20,7 @@ from kvstore.net.http2 import BufferQuota, CallRejected
 from kvstore.paxos.types import NodeId
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
-from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire
+from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
 from kvstore.transport.inbound import CallHandler, InboundConnection, ReplyStream
 from kvstore.transport.snapshots import SnapshotHandler, SnapshotProvider, SnapshotSender
 from kvstore.transport.wire import MalformedMessage, parse_frame
@@ -28,15 +28,7 @@ from kvstore.transport.wire import MalformedMessage, parse_frame
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_TIMEOUT_S: Final = 5.0
-_FIXED_FIELDS: Final = (
-    "protocol_version",
-    "cluster_id",
-    "node_id",
-    "storage_id",
-    "incarnation",
-    "to_node_id",
-    "channel",
-)
+_FIXED_FIELDS: Final = ("version", "cluster_id", "node_id", "storage_id", "incarnation", "to_node_id", "channel")
 _SHUTTING_DOWN: Final = "the node is shutting down"
 _NOT_BOOTSTRAPPED: Final = "the node has not joined a cluster yet"
 
@@ -45,7 +37,8 @@ class PeerListener:
     """Accepts connections from peers. The callbacks run on the event loop and must not raise.
 
     `verify` returns a handshake's rejection, or None to accept it. `on_handshake` receives every accepted or refreshed
-    handshake. `on_lost` reports a protocol stream that ended without being replaced.
+    handshake. `on_lost` reports a protocol stream that ended without being replaced. Only `handle_join` may raise:
+    `CallRejected` or `MalformedMessage`.
     """
 
     def __init__(
@@ -56,6 +49,7 @@ class PeerListener:
         address: str,
         verify: Callable[[Handshake], HandshakeRejection | None],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
+        handle_join: Callable[[pb.JoinRequest], Awaitable[pb.JoinReply]],
         on_handshake: Callable[[Handshake], None],
         on_messages: Callable[[NodeId, list[PeerMessage]], None],
         on_lost: Callable[[NodeId], None],
@@ -64,6 +58,7 @@ class PeerListener:
     ) -> None:
         self._address = address
         self._handle_hello = handle_hello
+        self._handle_join = handle_join
         self._handshake_timeout_s = handshake_timeout_s
         self._node_id = node_id
         self._incarnation = incarnation
@@ -88,8 +83,14 @@ class PeerListener:
         return port
 
     def accept_streams(self) -> None:
-        """Start accepting `Link` and `Snapshot` calls, once this node belongs to a cluster."""
+        """Start accepting `Link`, `Join` and `Snapshot` calls, once this node belongs to a cluster."""
         self._accepts_streams = True
+
+    def disconnect(self, peer: NodeId) -> None:
+        """End the streams of a former member. The rejection of its next handshake tells it why."""
+        for channel in Channel:
+            if (stream := self._streams.get((peer, channel))) is not None:
+                stream.reply.end(Code.ABORTED, "the node is no longer a member")
 
     async def close(self, grace_s: float) -> None:
         """End all calls, and allow `grace_s` for their status to reach the peers."""
@@ -119,11 +120,21 @@ class PeerListener:
             case wire.LINK_METHOD:
                 return _LinkHandler(reply, self._on_frame, self._unregister)
             case wire.HELLO_METHOD:
-                return _HelloHandler(self._handle_hello, reply)
+                return _UnaryHandler(pb.HelloRequest, self._hello, reply)
+            case wire.JOIN_METHOD:
+                return _UnaryHandler(pb.JoinRequest, self._join, reply)
             case wire.SNAPSHOT_METHOD:
                 return SnapshotHandler(self._snapshots, reply)
             case _:
                 return None
+
+    async def _hello(self, request: pb.HelloRequest) -> pb.HelloReply:
+        return self._handle_hello(request)
+
+    async def _join(self, request: pb.JoinRequest) -> pb.JoinReply:
+        if not self._accepts_streams:
+            raise CallRejected(Code.UNAVAILABLE, _NOT_BOOTSTRAPPED)
+        return await self._handle_join(request)
 
     def _check_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
         if self._closing:
@@ -154,7 +165,7 @@ class PeerListener:
         if rejection is not None:
             fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
             logger.warning("rejected peer handshake", extra=fields)
-            response.MergeFrom(pb.HandshakeReply(**asdict(rejection)))
+            response.MergeFrom(rejection_to_wire(rejection))
             reply.send_nowait(response.SerializeToString())
             reply.end()
             return
@@ -221,22 +232,34 @@ class _LinkHandler:
             self.unregister(self, self.handshake)
 
 
-class _HelloHandler:
-    def __init__(self, handle: Callable[[pb.HelloRequest], pb.HelloReply], reply: ReplyStream) -> None:
-        self._handle = handle
-        self._reply = reply
+@dataclass(slots=True, eq=False)
+class _UnaryHandler:
+    request_class: type[Message]
+    handle: Callable[[Any], Awaitable[Message]]
+    reply: ReplyStream
+    task: asyncio.Task[None] | None = None
 
     def on_message(self, message: bytes) -> None:
-        try:
-            request = pb.HelloRequest.FromString(message)
-        except DecodeError as error:
-            logger.warning("malformed hello request", extra={"address": str(self._reply.connection)})
-            raise CallRejected(Code.INVALID_ARGUMENT, "malformed HelloRequest") from error
-        self._reply.send_nowait(self._handle(request).SerializeToString())
-        self._reply.end()
+        if self.task is not None:
+            raise CallRejected(Code.INVALID_ARGUMENT, f"a second {self.request_class.__name__} in one call")
+        self.task = asyncio.create_task(self._respond(message))
 
     def on_half_close(self) -> None:
-        self._reply.end(Code.INVALID_ARGUMENT, "missing HelloRequest")
+        if self.task is None:
+            self.reply.end(Code.INVALID_ARGUMENT, f"missing {self.request_class.__name__}")
 
     def on_end(self) -> None:
-        pass
+        if self.task is not None:
+            self.task.cancel()
+
+    async def _respond(self, message: bytes) -> None:
+        try:
+            response = await self.handle(self.request_class.FromString(message))
+        except (DecodeError, MalformedMessage) as error:
+            logger.warning("malformed peer request", extra={"address": str(self.reply.connection), "reason": error})
+            self.reply.end(Code.INVALID_ARGUMENT, f"malformed {self.request_class.__name__}")
+        except CallRejected as rejection:
+            self.reply.end(rejection.status, rejection.text)
+        else:
+            self.reply.send_nowait(response.SerializeToString())
+            self.reply.end()

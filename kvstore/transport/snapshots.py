@@ -18,7 +18,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
 from kvstore.net.http2 import CallRejected
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import NodeId, node_number
 from kvstore.transport.handshake import Handshake, HandshakeRejection, handshake_from_wire, handshake_to_wire
 from kvstore.transport.inbound import ReplyStream
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
@@ -113,7 +113,7 @@ class SnapshotSender:
         rejection = self._verify(peer)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
-        task = asyncio.get_running_loop().create_task(self._serve(request, peer.node_id, reply))
+        task = asyncio.get_running_loop().create_task(self._serve(request, node_number(peer.node_id), reply))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

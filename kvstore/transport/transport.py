@@ -1,15 +1,20 @@
-"""A node's peer transport: one listener, and an outbound link to every peer on each channel."""
+"""A node's peer transport: one listener, and an outbound link to every peer on each channel.
+
+The newest known configuration says which peers to dial and admit. A peer that has moved announces its new address in
+its handshake, so that it is reachable before the configuration has that address. Addresses never matter for safety:
+the handshake verifies who is at the other end.
+"""
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from random import Random
 from typing import Final, TypeAlias
 
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net import Spawn
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import Configuration, NodeId, node_number
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.handshake import (
     Channel,
@@ -28,21 +33,19 @@ logger = logging.getLogger(__name__)
 
 _QUEUE_MESSAGES_MAX: Final = 8192
 _QUEUE_BYTES_MAX: Final = 64 << 20
+_REMOVED_PEER_GRACE_S: Final = 0.5
 
 MessageFilter: TypeAlias = Callable[[NodeId, NodeId], bool]
-"""Returns whether a message from the first node may reach the second. Tests use it to simulate partitions."""
-
-
-def allow_all(_sender: NodeId, _receiver: NodeId) -> bool:
-    """Allow every message."""
-    return True
+"""Returns whether a message from the first node number may reach the second. Tests use it for partitions."""
 
 
 class PeerTransport:
     """Sends messages to peers and delivers theirs. The callbacks run on the event loop and must not raise.
 
     Args:
+        addresses: Addresses to dial instead of the configured ones, by node number, until that peer has connected.
         make_handshake: Builds this node's handshake for a peer and channel.
+        on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
         on_up: Called when a peer becomes usable, as defined by `LinkState`.
         on_lost: Called when a peer stops being usable.
         on_log_rollback: Called with the reason when a peer has seen a higher log sequence than this process has
@@ -60,10 +63,13 @@ class PeerTransport:
         node_id: NodeId,
         incarnation: int,
         listen: str,
+        addresses: Mapping[NodeId, str],
         rng: Random,
         history: PeerHistory,
         make_handshake: Callable[[NodeId, Channel], Handshake],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
+        handle_join: Callable[[pb.JoinRequest], Awaitable[pb.JoinReply]],
+        on_configuration: Callable[[Configuration], None],
         on_messages: Callable[[NodeId, list[PeerMessage]], None],
         on_up: Callable[[NodeId], None],
         on_lost: Callable[[NodeId], None],
@@ -71,13 +77,14 @@ class PeerTransport:
         on_stale_incarnation: Callable[[str], None],
         on_wrong_cluster: Callable[[str], None],
         open_snapshot: SnapshotProvider,
-        message_filter: MessageFilter = allow_all,
+        message_filter: MessageFilter | None = None,
         spawn: Spawn = asyncio.create_task,
     ) -> None:
         self._node_id = node_id
         self._rng = rng
         self._history = history
         self._make_handshake = make_handshake
+        self._on_configuration = on_configuration
         self._on_messages = on_messages
         self._state = LinkState(on_up=on_up, on_lost=on_lost)
         self._on_log_rollback = on_log_rollback
@@ -85,11 +92,12 @@ class PeerTransport:
         self._on_wrong_cluster = on_wrong_cluster
         self._same_cluster: dict[NodeId, bool] = {}
         self._reported_sequence: dict[NodeId, int] = {}  # the highest log sequence sent to each peer
-        self._allows = message_filter
+        self._message_filter = message_filter
         self._spawn = spawn
         self._cluster_id: bytes | None = None
-        self._storage_ids: Mapping[NodeId, bytes] = {}
-        self._addresses: Mapping[NodeId, str] = {}
+        self._configuration = Configuration(epoch=0, voters=(node_id,))
+        self._address_overrides = dict(addresses)
+        self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[NodeId, dict[Channel, PeerLink]] = {}
         self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
         self._listener = PeerListener(
@@ -98,6 +106,7 @@ class PeerTransport:
             address=listen,
             verify=self._verify,
             handle_hello=handle_hello,
+            handle_join=handle_join,
             on_handshake=self._on_handshake,
             on_messages=self._deliver,
             on_lost=lambda peer: self._state.closed(peer, Direction.INBOUND, Channel.PROTOCOL),
@@ -105,22 +114,41 @@ class PeerTransport:
         )
 
     async def listen(self) -> int:
-        """Open the peer port and return its number. Only `Hello` is served until `join`. Raises `OSError`."""
+        """Open the peer port and return its number. Only `Hello` is served until `connect`. Raises `OSError`."""
         return await self._listener.start(self._spawn)
 
-    def join(self, *, cluster_id: bytes, storage_ids: Mapping[NodeId, bytes], addresses: Mapping[NodeId, str]) -> None:
-        """Start dialing the other members and accepting their streams, after cluster bootstrap."""
-        assert self._cluster_id is None, "already joined a cluster"
+    def connect(self, cluster_id: bytes, configuration: Configuration) -> None:
+        """Start dialing the other members and accepting their streams."""
+        assert self._cluster_id is None, "already connected to a cluster"
         self._cluster_id = cluster_id
-        self._storage_ids = storage_ids
-        self._addresses = addresses
         self._listener.accept_streams()
-        for peer, address in addresses.items():
-            if peer == self._node_id:
-                continue
-            self._links[peer] = {channel: self._create_link(peer, address, channel) for channel in Channel}
+        self.set_members(configuration)
+
+    def set_members(self, configuration: Configuration) -> None:
+        """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
+        previous, self._configuration = self._configuration, configuration
+        for peer, address in previous.addresses.items():
+            if configuration.addresses.get(peer) != address:
+                self._address_overrides.pop(node_number(peer), None)
+        if self._cluster_id is None:
+            return
+        for peer in self._links.keys() - configuration.members:
+            self._disconnect(peer)
+        for peer in self.peers:
+            if peer not in self._links:
+                self._links[peer] = {channel: self._start_link(peer, channel) for channel in Channel}
             for link in self._links[peer].values():
-                link.start(self._spawn)
+                link.address = self.address_of(peer)
+
+    @property
+    def peers(self) -> list[NodeId]:
+        """The other members, voters first, except those that were added but have never started."""
+        started = self._configuration.storage_ids
+        return [peer for peer in self._configuration.members if peer != self._node_id and peer in started]
+
+    def address_of(self, peer: NodeId) -> str:
+        """Return the address at which a member is dialed."""
+        return self._address_overrides.get(node_number(peer)) or self._configuration.addresses[peer]
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
         """Queue a message without blocking. It may be lost, and is dropped if `to` is unknown."""
@@ -135,9 +163,9 @@ class PeerTransport:
 
     async def fetch_snapshot(self, source: NodeId, destination: SnapshotDestination) -> None:
         """Download a snapshot from the peer `source`. Raises `SnapshotTransferError`."""
-        if source not in self._addresses or not self._allows(source, self._node_id):
-            raise SnapshotTransferError(f"node {source} cannot be reached")
-        await fetch_snapshot(self._addresses[source], self._handshake_for(source, Channel.BULK), destination)
+        if source not in self.peers or not self._allows(source, self._node_id):
+            raise SnapshotTransferError(f"node {node_number(source)} cannot be reached")
+        await fetch_snapshot(self.address_of(source), self._handshake_for(source, Channel.BULK), destination)
 
     def stats(self) -> dict[tuple[NodeId, Channel], LinkStats]:
         """Return the state and counters of every outbound link."""
@@ -146,13 +174,24 @@ class PeerTransport:
     async def close(self, grace_s: float) -> None:
         """Flush the links for up to `grace_s`, then close all connections."""
         links = [link.close(grace_s) for channels in self._links.values() for link in channels.values()]
-        await asyncio.gather(*links)
+        await asyncio.gather(*links, *self._closing_links)
         await self._listener.close(grace_s)
 
-    def _create_link(self, peer: NodeId, address: str, channel: Channel) -> PeerLink:
-        return PeerLink(
+    def _allows(self, sender: NodeId, receiver: NodeId) -> bool:
+        return self._message_filter is None or self._message_filter(node_number(sender), node_number(receiver))
+
+    def _disconnect(self, peer: NodeId) -> None:
+        for channel, link in self._links.pop(peer).items():
+            task = self._spawn(link.close(_REMOVED_PEER_GRACE_S), name="close link")
+            self._closing_links.add(task)
+            task.add_done_callback(self._closing_links.discard)
+            self._state.closed(peer, Direction.OUTBOUND, channel)
+        self._listener.disconnect(peer)
+
+    def _start_link(self, peer: NodeId, channel: Channel) -> PeerLink:
+        link = PeerLink(
             peer=peer,
-            address=address,
+            address=self.address_of(peer),
             channel=channel,
             make_handshake=lambda: self._handshake_for(peer, channel),
             queue=OutboundQueue(channel, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
@@ -161,6 +200,8 @@ class PeerTransport:
             on_lost=lambda _: self._state.closed(peer, Direction.OUTBOUND, channel),
             on_rejected=self._handle_rejection,
         )
+        link.start(self._spawn)
+        return link
 
     def _handshake_for(self, peer: NodeId, channel: Channel) -> Handshake:
         handshake = self._make_handshake(peer, channel)
@@ -172,24 +213,26 @@ class PeerTransport:
         self._state.opened(peer, Direction.OUTBOUND, channel)
 
     def _handle_rejection(self, peer: NodeId, rejection: HandshakeRejection) -> None:
-        logger.warning("handshake rejected by peer", extra={"peer": peer, "reason": rejection.reason})
+        logger.warning("handshake rejected by peer", extra={"peer": node_number(peer), "reason": rejection.reason})
+        if rejection.configuration is not None and not rejection.cluster_id:
+            self._on_configuration(rejection.configuration)
         # Handshakes on different channels can overtake each other, so only a sequence never sent proves a rollback.
         if rejection.log_sequence_seen > self._reported_sequence[peer]:
             self._on_log_rollback(rejection.reason)
         if rejection.incarnation_seen:
             self._on_stale_incarnation(rejection.reason)
-        if rejection.cluster_id and peer not in self._same_cluster:
+        if rejection.cluster_id and peer in self._links and peer not in self._same_cluster:
             self._count_foreign_peer(peer, rejection.cluster_id)
 
     def _count_foreign_peer(self, peer: NodeId, cluster_id: bytes) -> None:
         assert self._cluster_id is not None, "links are dialed only after joining"
         self._same_cluster[peer] = False
-        remaining = sum(self._same_cluster.get(node, True) for node in self._addresses)
-        if remaining <= len(self._addresses) // 2:
+        remaining = sum(self._same_cluster.get(voter, True) for voter in self._configuration.voters)
+        if remaining < self._configuration.quorum_size:
             self._on_wrong_cluster(
-                f"data directory of another cluster: node {self._node_id} belongs to cluster {self._cluster_id.hex()}, "
-                f"node {peer} at {self._addresses[peer]} to cluster {cluster_id.hex()}; "
-                "start it with its own cluster's --peers, or with its own data directory"
+                f"data directory of another cluster: node {node_number(self._node_id)} belongs to cluster "
+                f"{self._cluster_id.hex()}, node {node_number(peer)} at {self.address_of(peer)} to cluster "
+                f"{cluster_id.hex()}; start it with its own data directory, or with an empty one and --join"
             )
 
     def _deliver(self, sender: NodeId, messages: list[PeerMessage]) -> None:
@@ -198,8 +241,12 @@ class PeerTransport:
 
     def _on_handshake(self, handshake: Handshake) -> None:
         self._history.record(handshake)
+        if handshake.configuration is not None:
+            self._on_configuration(handshake.configuration)
+        self._address_overrides[node_number(handshake.node_id)] = handshake.address
         self._state.opened(handshake.node_id, Direction.INBOUND, handshake.channel)
         for link in self._links.get(handshake.node_id, {}).values():
+            link.address = self.address_of(handshake.node_id)
             link.redial_now()
 
     def _verify(self, handshake: Handshake) -> HandshakeRejection | None:
@@ -208,8 +255,7 @@ class PeerTransport:
         context = HandshakeContext(
             node_id=self._node_id,
             cluster_id=self._cluster_id,
-            members=tuple(sorted(self._storage_ids)),
-            storage_ids=self._storage_ids,
+            configuration=self._configuration,
             incarnation_seen=self._history.incarnation(peer),
             log_sequence_seen=self._history.log_sequence(peer),
         )

@@ -32,7 +32,7 @@ class Watchdog:
     """
 
     def __init__(self, address: str, *, send_keepalive: Callable[[], None] = lambda: None) -> None:
-        self._address = address
+        self.address = address
         self._send_keepalive = send_keepalive
         self._silent_s = 0.0
         """Summed from ticks, not read from the clock, so that a pause of this process does not count."""
@@ -54,7 +54,7 @@ class Watchdog:
         """
         self.progress()
         interrupt = asyncio.timeout(None)
-        task = asyncio.create_task(self._watch(interrupt), name=f"watchdog for {self._address}")
+        task = asyncio.create_task(self._watch(interrupt), name=f"watchdog for {self.address}")
         try:
             async with interrupt:
                 yield
@@ -87,7 +87,7 @@ class Watchdog:
             self._send_keepalive()
             if self._silent_s >= _PROBE_AFTER_S:
                 self._progressed, started_at = False, loop.time()
-                reply = await call_hello(self._address, pb.HelloRequest(protocol_version=PROTOCOL_VERSION))
+                reply = await call_hello(self.address, pb.HelloRequest(protocol_version=PROTOCOL_VERSION))
                 if not self._progressed:
                     self._probe_answered = reply is not None
                     self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)

@@ -1,18 +1,21 @@
-"""The peer protocol's method paths, limits and framing, and the client side of the `Hello` call."""
+"""The peer protocol's method paths, limits and framing, and the client side of its unary calls."""
 
 import logging
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import grpc.aio
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from kvproto import paxos_pb2 as pb
 
 logger = logging.getLogger(__name__)
 
+ReplyT = TypeVar("ReplyT", bound=Message)
+
 SERVICE: Final = "kvstore.paxos.v1.Peer"
 LINK_METHOD: Final = f"/{SERVICE}/Link"
 HELLO_METHOD: Final = f"/{SERVICE}/Hello"
+JOIN_METHOD: Final = f"/{SERVICE}/Join"
 SNAPSHOT_METHOD: Final = f"/{SERVICE}/Snapshot"
 
 EOF: Final[Any] = grpc.aio.EOF  # type: ignore[attr-defined]  # the stubs lack it
@@ -71,17 +74,25 @@ def _varint(number: int) -> bytes:
 
 
 async def call_hello(address: str, request: pb.HelloRequest) -> pb.HelloReply | None:
-    """Call `Hello` on a new connection, so that no earlier stalled connection can affect it.
+    """Call `Hello`. Return None if no valid reply arrives within `HELLO_TIMEOUT_S`."""
+    return await call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=HELLO_TIMEOUT_S)
+
+
+async def call_unary(
+    address: str, method: str, request: Message, reply_class: type[ReplyT], *, timeout_s: float
+) -> ReplyT | None:
+    """Call a gRPC method on a new connection, so that no earlier stalled connection can affect it.
 
     Returns:
-        The reply, or None if no valid one arrived within `HELLO_TIMEOUT_S`.
+        The reply, or None if no valid one arrived in time.
     """
+    fields = {"address": address, "method": method}
     async with grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel:
-        hello = channel.unary_unary(HELLO_METHOD, pb.HelloRequest.SerializeToString, None)
+        call: Any = channel.unary_unary(method, None, None)
         try:
-            return pb.HelloReply.FromString(await hello(request, timeout=HELLO_TIMEOUT_S))
+            return reply_class.FromString(await call(request.SerializeToString(), timeout=timeout_s))
         except grpc.aio.AioRpcError as error:
-            logger.debug("peer did not answer hello", extra={"address": address, "reason": error.details()})
+            logger.debug("peer did not answer", extra={**fields, "reason": error.details()})
         except DecodeError as error:
-            logger.warning("malformed hello reply; check --peers", extra={"address": address, "reason": error})
+            logger.warning("malformed reply; check the address", extra={**fields, "reason": error})
     return None

@@ -10,7 +10,9 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 from kvproto.session_pb2 import Leader
 
-from kvstore.api import ApiError, ConfiguredMember, Context, HeaderFields, NodeStatus, SessionSink
+from kvstore.api import ApiError, Context, HeaderFields, NodeStatus, SessionSink
+from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
+from kvstore.paxos.types import Configuration
 from kvstore.state import PutBatchResult, Rejection, Result, SessionOpened, Store
 
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))
@@ -19,6 +21,12 @@ REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")
 def header(revision: int = 1) -> ResponseHeader:
     """Return the response header that `FakeReplica` produces at `revision`."""
     return ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=revision)
+
+
+def members(*voters: int, learners: tuple[int, ...] = ()) -> Configuration:
+    """Return a configuration of started members, with the peer ports 2380, 2390 and so on."""
+    addresses = {n: f"127.0.0.1:{2370 + 10 * n}" for n in voters + learners}
+    return Configuration(1, voters, learners, addresses, storage_ids={n: bytes([n]) * 16 for n in addresses})
 
 
 class FakeSnapshot:
@@ -41,7 +49,7 @@ class FakeReplica:
         self.quorum.set()
         self.has_leader = True
         self.election_grace_s = 0.0
-        self.members = [ConfiguredMember(node_id=1, peer_address="127.0.0.1:2380")]
+        self.members = members(1)
         self.is_learner = False
         self.proposed: list[Entry] = []
         self.renewed: list[int] = []
@@ -142,8 +150,17 @@ class FakeReplica:
             election_grace_s=self.election_grace_s,
         )
 
-    def configuration(self) -> list[ConfiguredMember]:
+    def configuration(self) -> Configuration:
         return self.members
+
+    async def change_members(self, change: Change) -> ChangeOutcome:
+        await self.quorum.wait()
+        changed = next_configuration(self.members, change)
+        if isinstance(changed, Refusal):
+            return ChangeOutcome(self.members, changed)
+        self.members = changed
+        progress = tuple(MemberProgress(n, n in changed.storage_ids, lag_slots=0) for n in changed.members)
+        return ChangeOutcome(changed, None, progress)
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[FakeSnapshot]:

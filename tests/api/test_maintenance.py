@@ -20,12 +20,12 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.api import ApiError, ConfiguredMember, Context, etcd_methods
+from kvstore.api import ApiError, Context, etcd_methods
 from kvstore.api.cluster import ClusterService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.state import Store, open_state
 from kvstore.state.work import finish
-from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
+from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header, members
 from tests.state.helpers import batch, compact, entry, put
 
 PUBLISH = PublishMember(node_id=1, name="one", client_urls=["http://c:1"], peer_urls=["http://p:1"])
@@ -64,10 +64,7 @@ def test_status_reports_missing_leader():
 def test_member_list_follows_configuration():
     """Member 2 has published nothing yet. Node 3 has, but is not in the configuration."""
     replica = FakeReplica()
-    replica.members = [
-        ConfiguredMember(node_id=1, peer_address="127.0.0.1:2380"),
-        ConfiguredMember(node_id=2, peer_address="127.0.0.1:2390", is_learner=True),
-    ]
+    replica.members = members(1, learners=(2,))
     replica.apply(Entry(publish_member=PUBLISH))
     replica.apply(Entry(publish_member=PublishMember(node_id=3, name="gone")))
 
@@ -75,7 +72,7 @@ def test_member_list_follows_configuration():
 
     assert response.header == header(1)
     assert list(response.members) == [
-        Member(ID=1, name="one", clientURLs=["http://c:1"], peerURLs=["http://p:1"]),
+        Member(ID=1, name="one", clientURLs=["http://c:1"], peerURLs=["http://127.0.0.1:2380"]),
         Member(ID=2, peerURLs=["http://127.0.0.1:2390"], isLearner=True),
     ]
     assert replica.read_barriers == 0
@@ -105,16 +102,6 @@ def test_require_leader_fails_without_leader(path):
         asyncio.run(method.handler(method.request_class(), REQUIRE_LEADER))
 
     assert (caught.value.code, caught.value.message) == (Code.UNAVAILABLE, "etcdserver: no leader")
-
-
-@pytest.mark.parametrize("change", ["Add", "Remove", "Update", "Promote"])
-def test_membership_changes_are_unimplemented(change):
-    method = etcd_methods(FakeReplica())[f"/etcdserverpb.Cluster/Member{change}"]
-
-    with pytest.raises(ApiError, match="members cannot be changed yet") as caught:
-        asyncio.run(method.handler(method.request_class(), Context()))
-
-    assert caught.value.code is Code.UNIMPLEMENTED
 
 
 def test_alarm_lifecycle():
@@ -179,7 +166,7 @@ async def test_snapshot_is_database_followed_by_sha256(tmp_path):
 
 def test_move_leader_requires_leader_and_voting_target():
     replica = FakeReplica()
-    replica.members = [ConfiguredMember(node_id=n, peer_address="", is_learner=n == 3) for n in (1, 2, 3)]
+    replica.members = members(1, 2, learners=(3,))
 
     def move(target: int) -> None:
         asyncio.run(MaintenanceService(replica).move_leader(MoveLeaderRequest(targetID=target), Context()))

@@ -20,7 +20,7 @@ from kvclient import (
 )
 from kvproto.command_pb2 import Entry, PublishMember
 
-from kvstore.api import ConfiguredMember
+from tests.api import fake_replica
 
 
 @pytest.fixture
@@ -102,7 +102,7 @@ def test_status(connect, server):
 
 def test_members(client, server):
     def publish() -> None:
-        server.replica.members.append(ConfiguredMember(node_id=2, peer_address="10.0.0.2:2380"))
+        server.replica.members = fake_replica.members(1, 2)
         member = PublishMember(node_id=1, name="one", client_urls=["http://127.0.0.1:2379"])
         server.replica.apply(Entry(publish_member=member))
 

@@ -4,7 +4,7 @@ import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest
 
-from kvstore.api import ConfiguredMember
+from tests.api.fake_replica import members
 from tests.frontend.helpers import Server, exchange, http_request, serve
 
 HEALTH = {"/health", "/health?serializable=true", "/health?exclude=NOSPACE", "/health?exclude=NOSPACE&exclude=CORRUPT"}
@@ -13,7 +13,7 @@ CORRUPT_HEALTH = HEALTH - {"/health?exclude=NOSPACE&exclude=CORRUPT"}
 
 
 def raise_alarm(server: Server, alarm: str, *member_ids: int) -> None:
-    server.replica.members = [ConfiguredMember(node_id=i, peer_address=f"host{i}:1") for i in (1, 2, 3)]
+    server.replica.members = members(1, 2, 3)
     for member_id in member_ids:
         server.replica.apply(Entry(publish_member=PublishMember(node_id=member_id)))
         server.replica.apply(Entry(alarm=AlarmRequest(action="ACTIVATE", memberID=member_id, alarm=alarm)))

@@ -75,16 +75,8 @@ _TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\
 _INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
 _AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
-
-def json_routes(methods: Mapping[str, Method]) -> dict[str, Method]:
-    """Map the gateway's URL paths to the corresponding gRPC methods."""
-    return {
-        prefix + path: methods[f"/{name}"]
-        for name, paths in _PATHS.items()
-        if f"/{name}" in methods
-        for path in paths
-        for prefix in PREFIXES
-    }
+_ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
+"""The gRPC path for each of the gateway's URL paths."""
 
 
 class HttpConnection(asyncio.Protocol):
@@ -93,14 +85,12 @@ class HttpConnection(asyncio.Protocol):
     def __init__(
         self,
         dispatcher: Dispatcher,
-        routes: Mapping[str, Method],
         probes: Probes,
         converter: Converter,
         on_closed: Callable[[], None],
     ) -> None:
         self._dispatcher = dispatcher
         self._admission = Admission(dispatcher)
-        self._routes = routes
         self._probes = probes
         self._converter = converter
         self._on_closed = on_closed
@@ -251,8 +241,8 @@ class HttpConnection(asyncio.Protocol):
 
     async def _handle_request(self, request: h11.Request, body: bytes) -> None:
         target, _, query = request.target.decode("latin-1").partition("?")
-        route = self._routes.get(target)
-        method = None if route is None else self._dispatcher.methods[route.path]
+        route = _ROUTES.get(target)
+        method = None if route is None else self._dispatcher.find(route)
         try:
             if request.method in (b"GET", b"HEAD"):
                 response = await self._handle_get(target, query)

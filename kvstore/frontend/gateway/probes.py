@@ -11,6 +11,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs
 
+from google.protobuf.message import Message
+from kvproto.etcd.rpc_pb2 import MemberListRequest, RangeRequest, StatusRequest
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
@@ -42,12 +44,12 @@ class Probes:
     """Serves the GET endpoints.
 
     Args:
-        methods: The API's methods by path. They are looked up for every probe, because the server can suspend them.
+        find_method: Returns the method that currently serves a gRPC path.
         metrics: Contents of `/metrics`.
     """
 
-    def __init__(self, methods: Mapping[str, Method], metrics: CollectorRegistry) -> None:
-        self._methods = methods
+    def __init__(self, find_method: Callable[[str], Method | None], metrics: CollectorRegistry) -> None:
+        self._find_method = find_method
         self._metrics = metrics
         self._checks: dict[str, dict[str, _Check]] = {
             "livez": {"serializable_read": self._check_alive},
@@ -84,7 +86,7 @@ class Probes:
     async def _health(self, excluded_alarms: Collection[str], *, serializable: bool) -> str:
         """Return why the node is unhealthy, or an empty string."""
         try:
-            for _, alarm in _alarms(await self._call("Maintenance/Status")):
+            for _, alarm in _alarms(await self._call("Maintenance/Status", StatusRequest())):
                 if alarm not in excluded_alarms:
                     return f"ALARM {alarm}"
             await self._check_read(serializable=serializable)
@@ -101,26 +103,28 @@ class Probes:
             return  # a restart would only begin the recovery again
 
     async def _check_read(self, *, serializable: bool) -> None:
-        if not serializable and not (await self._call("Maintenance/Status")).leader:
+        if not serializable and not (await self._call("Maintenance/Status", StatusRequest())).leader:
             raise NoLeader
-        await self._call("KV/Range", key=b"health", keys_only=True, serializable=serializable)
+        await self._call("KV/Range", RangeRequest(key=b"health", keys_only=True, serializable=serializable))
 
     async def _check_not_corrupt(self) -> None:
         """Unlike in etcd, the other members keep serving while a minority is corrupt, so they stay ready."""
-        status = await self._call("Maintenance/Status")
+        status = await self._call("Maintenance/Status", StatusRequest())
         if corrupt := {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}:
-            members = (await self._call("Cluster/MemberList")).members
-            if status.header.member_id in corrupt or 2 * len(corrupt) >= len(members):
+            members = (await self._call("Cluster/MemberList", MemberListRequest())).members
+            voters = {member.ID for member in members if not member.isLearner}
+            if status.header.member_id in corrupt or 2 * len(corrupt & voters) >= len(voters):
                 raise _CheckFailed("alarm activated: CORRUPT")
 
     async def _check_not_learner(self) -> None:
-        if (await self._call("Maintenance/Status")).isLearner:
+        if (await self._call("Maintenance/Status", StatusRequest())).isLearner:
             raise _CheckFailed("not supported for learner")
 
-    async def _call(self, name: str, **fields: object) -> Any:
-        method = self._methods[f"/etcdserverpb.{name}"]
+    async def _call(self, name: str, request: Message) -> Any:
+        method = self._find_method(f"/etcdserverpb.{name}")
+        assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is unary"
-        return await method.handler(method.request_class(**fields), Context(_PROBE_TIMEOUT_S))
+        return await method.handler(request, Context(_PROBE_TIMEOUT_S))
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:

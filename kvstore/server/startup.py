@@ -1,0 +1,244 @@
+"""How a starting node gets a cluster and a state: it bootstraps a new cluster or joins one, and fetches a snapshot.
+
+The decisions are made in `kvstore.membership`. This module makes the network calls and retries them for as long as it
+takes. Every step can be interrupted, and the next start with the same settings continues it.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Final
+
+from kvproto import paxos_pb2 as pb
+from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
+
+from kvstore.bootstrap import load_configurations
+from kvstore.failpoints import failpoint
+from kvstore.frontend import Frontend
+from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
+from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, refresh_membership
+from kvstore.paxos.membership import Reason, exit_reason
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_number
+from kvstore.server.config import Address, ServerConfig
+from kvstore.snapshot.install import SnapshotFetcher
+from kvstore.state import Store
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.interface import ClusterInfo
+from kvstore.transport.codec import configuration_from_wire
+from kvstore.transport.transport import PeerTransport
+from kvstore.transport.wire import JOIN_METHOD, MalformedMessage, call_unary
+
+logger = logging.getLogger(__name__)
+
+_ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha
+_MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
+_QUERY_TIMEOUT_S: Final = 2.0
+_JOIN_ELECTION_TIMEOUTS: Final = 5  # the leader takes one to find out that the node to replace is down
+_JOIN_RETRY_S: Final = 0.2
+_FETCH_RETRY_S: Final = 1.0
+_REPORT_INTERVAL_S: Final = 5.0
+
+
+class ClusterMismatch(Exception):
+    """This node's settings, version or data directory do not match the cluster, so it cannot take part."""
+
+
+class ReplacementNeeded(ClusterMismatch):
+    """The cluster knows this node's id, but with another data directory."""
+
+
+class NodeRemoved(ClusterMismatch):
+    """This node has just learned that it was removed from the cluster, or replaced."""
+
+
+def membership_error(configuration: Configuration, acceptor_id: NodeId) -> ClusterMismatch | None:
+    """Return why a node must exit now that it knows `configuration`, or None if it may run."""
+    reason = exit_reason(configuration, acceptor_id)
+    if reason is None:
+        return None
+    return ClusterMismatch(reason) if acceptor_id in configuration.members else NodeRemoved(reason)
+
+
+class Startup:
+    """The start-up steps that wait for other nodes. Each raises `ClusterMismatch` if it can never succeed.
+
+    Args:
+        config: The node's settings.
+        log: The node's acceptor log, which stores the outcome.
+        store: The node's state machine.
+        frontend: Tells clients and probes what the node is waiting for.
+    """
+
+    def __init__(self, config: ServerConfig, log: SqliteAcceptorLog, store: Store, frontend: Frontend) -> None:
+        self._config = config
+        self._log = log
+        self._store = store
+        self._frontend = frontend
+        self._reported = ""
+        self._reported_at = -math.inf
+
+    async def join_if_needed(self) -> None:
+        """Register with a running cluster, unless the node is a member already or is to bootstrap a new cluster."""
+        if (cluster := self._log.cluster_info) is not None:
+            await self._check_cluster(cluster)
+        elif not self._config.may_bootstrap or must_rejoin(self._log):
+            try:
+                await self._join()
+            except JoinFailed as error:
+                kind = ReplacementNeeded if error.reason is Reason.ID_EXISTS else ClusterMismatch
+                raise kind(str(error)) from error
+
+    async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
+        """Form a new cluster with the initial peers. The caller must serve `Hello` meanwhile."""
+        outcome = await bootstrap_cluster(bootstrap, rng=rng, report=self._report)
+        if isinstance(outcome, BootstrapFailure):
+            raise (ReplacementNeeded if outcome.is_wiped else ClusterMismatch)(outcome.reason)
+        if self._store.members():  # a restore removes the members
+            raise ClusterMismatch(
+                f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
+                "kv-admin recover on this directory and kv-admin restore on the result"
+            )
+        cluster = ClusterInfo(
+            cluster_id=outcome.cluster_id,
+            storage_ids=outcome.storage_ids,
+            peers=bootstrap.peers,
+            alpha=_ALPHA,
+            lease_ms=self._config.lease_ms,
+        )
+        self._log.store_cluster_info(cluster)
+        bootstrap.on_persisted(outcome)
+        logger.info("cluster bootstrapped", extra={"cluster_id": outcome.cluster_id.hex(), "nodes": [*bootstrap.peers]})
+        return self._cluster
+
+    async def fetch_state(self, transport: PeerTransport, *, min_applied_end: Slot) -> None:
+        """Fetch snapshots from the other members in turn, until the store has all slots below `min_applied_end`."""
+        log, store = self._log, self._store
+        fetcher = SnapshotFetcher(
+            log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=_install_now
+        )
+        while True:
+            transport.set_members(self._cluster.configuration)
+            for source in transport.peers:
+                self._frontend.suspend(f"this node is fetching a snapshot from node {node_number(source)}")
+                await fetcher.catch_up(source)
+                if store.applied_end >= min_applied_end:
+                    return
+            await self._refresh_membership([transport.address_of(peer) for peer in transport.peers])
+            await asyncio.sleep(_FETCH_RETRY_S)
+
+    @property
+    def _cluster(self) -> ClusterInfo:
+        assert self._log.cluster_info is not None, "the node has no cluster yet"
+        return self._log.cluster_info
+
+    async def _refresh_membership(self, addresses: Sequence[str]) -> None:
+        """Ask peers for the membership, which a node without links would otherwise never see change."""
+        for reply in await _describe_cluster(addresses):
+            try:
+                refresh_membership(self._log, reply)
+            except (JoinFailed, MalformedMessage) as error:
+                logger.warning("ignoring a peer's membership", extra={"reason": error})
+        if (failure := membership_error(self._cluster.configuration, self._log.acceptor_id)) is not None:
+            raise failure
+
+    async def _check_cluster(self, cluster: ClusterInfo) -> None:
+        """Check a restarting member. Its `--join` endpoints need not answer: those nodes may be long gone."""
+        if (reason := exit_reason(cluster.configuration, self._log.acceptor_id)) is not None:
+            raise ClusterMismatch(reason)
+        found = [f"{response.header.cluster_id:016x}" for response in await _list_members(self._config.join)]
+        if found and cluster.cluster_id.hex() not in found:
+            raise ClusterMismatch(
+                f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
+                f"{cluster.cluster_id.hex()}, but --join leads to cluster {found[0]}; join with an empty directory"
+            )
+
+    async def _join(self) -> None:
+        config = self._config
+        joiner = Joiner(
+            self._log,
+            address=str(config.advertise_peer),
+            seeds=await self._find_seeds(),
+            state=load_configurations(self._store),
+            has_data=self._store.applied_end > 0,
+            is_learner=config.learner,
+            replace=config.replace,
+        )
+        timeout_s = _QUERY_TIMEOUT_S + _JOIN_ELECTION_TIMEOUTS * config.election_timeout_ms / 1000
+        self._frontend.suspend("this node is joining the cluster")
+        while True:
+            address = joiner.next_address()
+            reply = await call_unary(address, JOIN_METHOD, joiner.request, pb.JoinReply, timeout_s=timeout_s)
+            failpoint("join.replied")
+            if joiner.on_reply(reply):
+                break
+            self._report(f"waiting to join the cluster: {joiner.waiting_for}")
+            await asyncio.sleep(_JOIN_RETRY_S)
+        logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
+
+    async def _find_seeds(self) -> list[str]:
+        """Return peer addresses of other members, from the settings and from the `--join` endpoints."""
+        config = self._config
+        known = config.peers | config.peer_addresses
+        seeds = [str(address) for number, address in known.items() if number != config.node_id]
+        while not (responses := await _list_members(config.join)):
+            if seeds or not config.join or must_rejoin(self._log):
+                break
+            self._report(f"waiting for a client endpoint in --join to answer: {','.join(map(str, config.join))}")
+            await asyncio.sleep(_JOIN_RETRY_S)
+        if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
+            raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
+        # Members that have just answered come first.
+        members = [(response.header.member_id != m.ID, m) for response in responses for m in response.members]
+        urls = [url for _, member in sorted(members, key=lambda pair: pair[0]) for url in member.peerURLs]
+        return list(dict.fromkeys([url.removeprefix("http://") for url in urls] + seeds))
+
+    def _report(self, reason: str) -> None:
+        """Show what the node is waiting for on `/readyz`, in errors to clients and in the log."""
+        self._frontend.suspend(reason)
+        if reason != self._reported or time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
+            self._reported, self._reported_at = reason, time.monotonic()
+            logger.info("not ready", extra={"reason": reason})
+
+
+async def find_member_number(address: Address, peers: Sequence[Address]) -> NodeId:
+    """Return the id that MemberAdd assigned to the peer address `address`.
+
+    Raises:
+        ClusterMismatch: If none of `peers` answers, or the cluster has no such member.
+    """
+    replies = await _describe_cluster([str(peer) for peer in peers])
+    if not replies:
+        raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {','.join(map(str, peers))}")
+    newest = configuration_from_wire(max((reply.configuration for reply in replies), key=lambda wire: wire.epoch))
+    node_id = newest.find_address(str(address))
+    if node_id is None:
+        raise ClusterMismatch(
+            f"no member has the peer URL http://{address}; first run: etcdctl member add NAME --peer-urls=http://{address}"
+        )
+    return node_number(node_id)
+
+
+async def _describe_cluster(peers: Sequence[str]) -> list[pb.JoinReply]:
+    """Return the descriptions of the cluster from those peer addresses that answer."""
+    calls = (
+        call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply, timeout_s=_QUERY_TIMEOUT_S) for peer in peers
+    )
+    return [reply for reply in await asyncio.gather(*calls) if reply is not None and reply.HasField("configuration")]
+
+
+async def _list_members(endpoints: Sequence[Address]) -> list[MemberListResponse]:
+    """Return the member lists of those client endpoints that answer."""
+    request = MemberListRequest()
+    calls = (
+        call_unary(str(endpoint), _MEMBER_LIST_METHOD, request, MemberListResponse, timeout_s=_QUERY_TIMEOUT_S)
+        for endpoint in endpoints
+    )
+    return [response for response in await asyncio.gather(*calls) if response is not None]
+
+
+async def _install_now(install: Callable[[], bool]) -> bool:
+    """Install a snapshot immediately: the node loop does not run yet."""
+    return install()

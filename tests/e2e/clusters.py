@@ -37,10 +37,10 @@ __all__ = [
 WAIT_S = 60.0
 """Longer than anything takes on a busy machine; whoever waits goes on as soon as it has come true."""
 
-STEADY = ("--election-timeout-ms", "5000")
+STABLE_LEADER = ("--election-timeout-ms", "5000")
 """For stories in which nobody may take over because a busy machine held the leader up for a second."""
 
-WHOLE_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")
+FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")
 """For nodes whose logs are read from the first slot on afterwards."""
 
 _KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
@@ -48,7 +48,7 @@ _KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 T = TypeVar("T")
 
 
-def preloaded(source: Path, library: Path) -> Path:
+def compile_library(source: Path, library: Path) -> Path:
     """Compile a library for LD_PRELOAD. Mark tests that use it with ``needs("cc")``."""
     subprocess.run(["cc", "-Wall", "-Werror", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
     return library
@@ -60,11 +60,11 @@ def installed(name: str) -> str:
 
 
 @contextmanager
-def running(
+def run_cluster(
     data_dir: Path,
     *,
     nodes: int = 3,
-    flags: tuple[str, ...] = WHOLE_LOG,
+    flags: tuple[str, ...] = FULL_LOG,
     environment: Mapping[str, str] | None = None,
     server_command: tuple[str, ...] = _KV_SERVER,
 ) -> Iterator[LocalCluster]:
@@ -100,7 +100,7 @@ def clients_of(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
                 pass
 
 
-def answers_itself(endpoint: str) -> bool:
+def is_responding(endpoint: str) -> bool:
     """Return whether the node serves requests. After a crash it first verifies its state."""
     with grpc.insecure_channel(endpoint) as channel:
         try:
@@ -118,7 +118,7 @@ def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
             channel = channels.enter_context(grpc.insecure_channel(cluster.endpoint(node_id)))
             ask = channel.unary_unary("/etcdserverpb.Maintenance/Status", None, rpc.StatusResponse.FromString)
             asked[node_id] = ask.future(b"", timeout=2.0)
-        return {node_id: answer.result() for node_id, answer in asked.items() if answer.exception() is None}
+        return {node_id: response.result() for node_id, response in asked.items() if response.exception() is None}
 
 
 def status_of(cluster: LocalCluster, node_id: int) -> rpc.StatusResponse:
@@ -147,7 +147,7 @@ def followers_of(cluster: LocalCluster) -> list[int]:
     return [node_id for node_id in cluster.node_ids if node_id != leader]
 
 
-def eventually(act: Callable[[], T]) -> T:
+def retry(act: Callable[[], T]) -> T:
     """What ``act`` returns as soon as it raises no KvError: only for what may be done more than once."""
     deadline = time.monotonic() + WAIT_S
     while True:

@@ -7,32 +7,32 @@ import pytest
 from kvclient import Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import STEADY, clients_of, running
+from tests.e2e.clusters import STABLE_LEADER, clients_of, run_cluster
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """Three nodes of this test's own, all serving, to be hurt at will."""
-    with running(tmp_path / "cluster") as cluster:
+    with run_cluster(tmp_path / "cluster") as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def steady_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Three nodes, all serving, which all tests of a module share because none hurts them."""
-    with running(tmp_path_factory.mktemp("steady") / "cluster", flags=STEADY) as cluster:
+    with run_cluster(tmp_path_factory.mktemp("steady") / "cluster", flags=STABLE_LEADER) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def through(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
+def clients(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
     """A client for each node of ``cluster``."""
     with clients_of(cluster) as clients:
         yield clients
 
 
 @pytest.fixture(scope="module")
-def through_steady(steady_cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
+def shared_clients(shared_cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
     """A client for each node of ``steady_cluster``."""
-    with clients_of(steady_cluster) as clients:
+    with clients_of(shared_cluster) as clients:
         yield clients

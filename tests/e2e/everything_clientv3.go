@@ -19,7 +19,7 @@ import (
 	"go.etcd.io/etcd/clientv3/namespace"
 )
 
-const patience = 60 * time.Second
+const timeout = 60 * time.Second
 
 func must(err error) {
 	if err != nil {
@@ -27,13 +27,13 @@ func must(err error) {
 	}
 }
 
-func check(holds bool, what string, found ...interface{}) {
-	if !holds {
-		panic(fmt.Sprintf("%s: %v", what, found))
+func check(ok bool, label string, found ...interface{}) {
+	if !ok {
+		panic(fmt.Sprintf("%s: %v", label, found))
 	}
 }
 
-func keys(ctx context.Context, c *clientv3.Client) {
+func checkKeys(ctx context.Context, c *clientv3.Client) {
 	first, err := c.Put(ctx, "k1", "1")
 	must(err)
 	put, err := c.Put(ctx, "k1", "2", clientv3.WithPrevKV())
@@ -47,17 +47,17 @@ func keys(ctx context.Context, c *clientv3.Client) {
 	past, err := c.Get(ctx, "k1", clientv3.WithRev(first.Header.Revision))
 	must(err)
 	check(string(past.Kvs[0].Value) == "1", "the past", past)
-	done, err := c.Txn(ctx).If(
+	txn, err := c.Txn(ctx).If(
 		clientv3.Compare(clientv3.Value("k1"), "=", "2"), clientv3.Compare(clientv3.Version("k1"), "=", 2),
 	).Then(clientv3.OpPut("k1", "4"), clientv3.OpGet("k1")).Else(clientv3.OpDelete("k1")).Commit()
 	must(err)
-	check(done.Succeeded && string(done.Responses[1].GetResponseRange().Kvs[0].Value) == "4", "a transaction", done)
-	gone, err := c.Delete(ctx, "k", clientv3.WithPrefix())
+	check(txn.Succeeded && string(txn.Responses[1].GetResponseRange().Kvs[0].Value) == "4", "a transaction", txn)
+	deleted, err := c.Delete(ctx, "k", clientv3.WithPrefix())
 	must(err)
-	check(gone.Deleted == 2, "deleted", gone)
+	check(deleted.Deleted == 2, "deleted", deleted)
 }
 
-func watches(ctx context.Context, c *clientv3.Client) {
+func checkWatches(ctx context.Context, c *clientv3.Client) {
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
 	events := c.Watch(ctx, "w", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
@@ -79,7 +79,7 @@ func watches(ctx context.Context, c *clientv3.Client) {
 	must(err)
 }
 
-func leases(ctx context.Context, c *clientv3.Client) {
+func checkLeases(ctx context.Context, c *clientv3.Client) {
 	lease, err := c.Grant(ctx, 600)
 	must(err)
 	_, err = c.Put(ctx, "leased", "1", clientv3.WithLease(lease.ID))
@@ -89,9 +89,9 @@ func leases(ctx context.Context, c *clientv3.Client) {
 	alive, err := c.KeepAlive(ctx, lease.ID)
 	must(err)
 	check((<-alive).TTL == 600, "kept alive")
-	left, err := c.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
+	ttl, err := c.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
 	must(err)
-	check(len(left.Keys) == 1, "its keys", left)
+	check(len(ttl.Keys) == 1, "its keys", ttl)
 	_, err = c.Revoke(ctx, lease.ID)
 	must(err)
 	got, err := c.Get(ctx, "leased")
@@ -99,15 +99,15 @@ func leases(ctx context.Context, c *clientv3.Client) {
 	check(got.Count == 0, "gone with its lease", got)
 }
 
-func recipes(ctx context.Context, c *clientv3.Client) {
+func checkConcurrency(ctx context.Context, c *clientv3.Client) {
 	session, err := concurrency.NewSession(c)
 	must(err)
 	defer session.Close()
 	mutex := concurrency.NewMutex(session, "lock")
 	must(mutex.Lock(ctx))
-	held, err := c.Txn(ctx).If(mutex.IsOwner()).Commit()
+	owner, err := c.Txn(ctx).If(mutex.IsOwner()).Commit()
 	must(err)
-	check(held.Succeeded, "who holds the lock", held)
+	check(owner.Succeeded, "who holds the lock", owner)
 	must(mutex.Unlock(ctx))
 
 	election := concurrency.NewElection(session, "election")
@@ -127,7 +127,7 @@ func recipes(ctx context.Context, c *clientv3.Client) {
 	must(err)
 }
 
-func upkeep(ctx context.Context, c *clientv3.Client) {
+func checkMaintenance(ctx context.Context, c *clientv3.Client) {
 	members, err := c.MemberList(ctx)
 	must(err)
 	check(len(members.Members) == 3, "members", members)
@@ -140,29 +140,29 @@ func upkeep(ctx context.Context, c *clientv3.Client) {
 	alarms, err := c.AlarmList(ctx)
 	must(err)
 	check(len(alarms.Alarms) == 0, "alarms", alarms)
-	copied, err := c.Snapshot(ctx)
+	snapshot, err := c.Snapshot(ctx)
 	must(err)
-	size, err := io.Copy(io.Discard, copied)
+	size, err := io.Copy(io.Discard, snapshot)
 	must(err)
 	check(size%512 == 32, "a snapshot and its SHA-256", size)
 
 	_, err = c.Put(ctx, "mirrored", "1")
 	must(err)
-	pages, failed := mirror.NewSyncer(c, "mirrored", 0).SyncBase(ctx)
+	pages, errs := mirror.NewSyncer(c, "mirrored", 0).SyncBase(ctx)
 	found := int64(0)
 	for page := range pages {
 		found += int64(len(page.Kvs))
 	}
-	must(<-failed)
-	check(found == 1, "a copy of what there is", found)
+	must(<-errs)
+	check(found == 1, "a copy of label there is", found)
 }
 
 func main() {
 	c, err := clientv3.New(clientv3.Config{
 		Endpoints:            strings.Split(os.Args[1], ","),
-		DialTimeout:          patience,
+		DialTimeout:          timeout,
 		DialKeepAliveTime:    time.Second,
-		DialKeepAliveTimeout: patience,
+		DialKeepAliveTimeout: timeout,
 	})
 	must(err)
 	defer c.Close()
@@ -170,20 +170,20 @@ func main() {
 	c.Watcher = namespace.NewWatcher(c.Watcher, "go/")
 	c.Lease = namespace.NewLease(c.Lease, "go/")
 
-	over := make(chan struct{})
+	stdinClosed := make(chan struct{})
 	go func() {
 		_, _ = bufio.NewReader(os.Stdin).ReadString(0)
-		close(over)
+		close(stdinClosed)
 	}()
 	for round := 1; ; round++ {
-		for _, part := range []func(context.Context, *clientv3.Client){keys, watches, leases, recipes, upkeep} {
-			ctx, cancel := context.WithTimeout(context.Background(), patience)
-			part(ctx, c)
+		for _, step := range []func(context.Context, *clientv3.Client){checkKeys, checkWatches, checkLeases, checkConcurrency, checkMaintenance} {
+			ctx, cancel := context.WithTimeout(context.Background(), timeout)
+			step(ctx, c)
 			cancel()
 		}
 		fmt.Println(round)
 		select {
-		case <-over:
+		case <-stdinClosed:
 			return
 		default:
 		}

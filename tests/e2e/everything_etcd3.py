@@ -15,83 +15,83 @@ from queue import Queue
 import etcd3
 
 
-def keys(client: etcd3.Etcd3Client, at: str) -> None:
-    client.put(f"{at}a", "1")
-    assert client.put(f"{at}a", "2", prev_kv=True).prev_kv.value == b"1"
-    value, about = client.get(f"{at}a")
-    assert (value, about.key, about.version) == (b"2", f"{at}a".encode(), 2)
-    assert client.get(f"{at}absent") == (None, None)
-    assert client.put_if_not_exists(f"{at}b", "3")
-    assert not client.put_if_not_exists(f"{at}b", "4")
-    assert client.replace(f"{at}b", "3", "5")
-    assert not client.replace(f"{at}b", "3", "6")
-    descending = client.get_prefix(at, sort_order="descend", sort_target="key")
+def check_keys(client: etcd3.Etcd3Client, prefix: str) -> None:
+    client.put(f"{prefix}a", "1")
+    assert client.put(f"{prefix}a", "2", prev_kv=True).prev_kv.value == b"1"
+    value, metadata = client.get(f"{prefix}a")
+    assert (value, metadata.key, metadata.version) == (b"2", f"{prefix}a".encode(), 2)
+    assert client.get(f"{prefix}absent") == (None, None)
+    assert client.put_if_not_exists(f"{prefix}b", "3")
+    assert not client.put_if_not_exists(f"{prefix}b", "4")
+    assert client.replace(f"{prefix}b", "3", "5")
+    assert not client.replace(f"{prefix}b", "3", "6")
+    descending = client.get_prefix(prefix, sort_order="descend", sort_target="key")
     assert [value for value, _ in descending] == [b"5", b"2"]
-    assert [value for value, _ in client.get_range(f"{at}a", f"{at}b")] == [b"2"]
-    assert {f"{at}a".encode(), f"{at}b".encode()} <= {about.key for _, about in client.get_all()}
-    assert client.delete(f"{at}a")
-    assert not client.delete(f"{at}a")
-    assert client.delete_prefix(at).deleted == 1
+    assert [value for value, _ in client.get_range(f"{prefix}a", f"{prefix}b")] == [b"2"]
+    assert {f"{prefix}a".encode(), f"{prefix}b".encode()} <= {metadata.key for _, metadata in client.get_all()}
+    assert client.delete(f"{prefix}a")
+    assert not client.delete(f"{prefix}a")
+    assert client.delete_prefix(prefix).deleted == 1
 
 
-def transactions(client: etcd3.Etcd3Client, at: str) -> None:
+def check_transactions(client: etcd3.Etcd3Client, prefix: str) -> None:
     ops = client.transactions
-    client.put(f"{at}a", "1")
-    succeeded, (got, nested) = client.transaction(
-        compare=[ops.value(f"{at}a") == "1", ops.version(f"{at}a") > 0, ops.create(f"{at}absent") == "0"],
-        success=[ops.get(f"{at}a"), ops.txn(compare=[], success=[ops.put(f"{at}a", "2")], failure=[])],
-        failure=[ops.delete(f"{at}a")],
+    client.put(f"{prefix}a", "1")
+    succeeded, (entries, nested) = client.transaction(
+        compare=[ops.value(f"{prefix}a") == "1", ops.version(f"{prefix}a") > 0, ops.create(f"{prefix}absent") == "0"],
+        success=[ops.get(f"{prefix}a"), ops.txn(compare=[], success=[ops.put(f"{prefix}a", "2")], failure=[])],
+        failure=[ops.delete(f"{prefix}a")],
     )
     assert succeeded
-    assert got[0][0] == b"1"
+    assert entries[0][0] == b"1"
     assert nested.response_txn.succeeded
-    assert client.get(f"{at}a")[0] == b"2"
+    assert client.get(f"{prefix}a")[0] == b"2"
 
 
-def watches(client: etcd3.Etcd3Client, at: str) -> None:
-    revision = client.put(f"{at}a", "1").header.revision
-    events, cancel = client.watch_prefix(at, start_revision=revision, prev_kv=True)
-    client.put(f"{at}a", "2")
-    client.delete(f"{at}a")
-    seen = [next(events) for _ in range(3)]
-    assert [type(event).__name__ for event in seen] == ["PutEvent", "PutEvent", "DeleteEvent"]
-    assert [event.value for event in seen] == [b"1", b"2", b""]
-    assert seen[2].prev_value == b"2"
+def check_watches(client: etcd3.Etcd3Client, prefix: str) -> None:
+    revision = client.put(f"{prefix}a", "1").header.revision
+    events, cancel = client.watch_prefix(prefix, start_revision=revision, prev_kv=True)
+    client.put(f"{prefix}a", "2")
+    client.delete(f"{prefix}a")
+    received = [next(events) for _ in range(3)]
+    assert [type(event).__name__ for event in received] == ["PutEvent", "PutEvent", "DeleteEvent"]
+    assert [event.value for event in received] == [b"1", b"2", b""]
+    assert received[2].prev_value == b"2"
     cancel()
 
-    told: Queue[etcd3.watch.WatchResponse] = Queue()
-    watch_id = client.add_watch_callback(f"{at}b", told.put)
-    threading.Timer(0.0, client.put, (f"{at}c", "3")).start()
-    assert client.watch_once(f"{at}c", timeout=30, start_revision=revision).value == b"3"
-    client.put(f"{at}b", "4")
-    assert told.get(timeout=30).events[0].value == b"4"
+    responses: Queue[etcd3.watch.WatchResponse] = Queue()
+    watch_id = client.add_watch_callback(f"{prefix}b", responses.put)
+    threading.Timer(0.0, client.put, (f"{prefix}c", "3")).start()
+    assert client.watch_once(f"{prefix}c", timeout=30, start_revision=revision).value == b"3"
+    client.put(f"{prefix}b", "4")
+    assert responses.get(timeout=30).events[0].value == b"4"
     client.cancel_watch(watch_id)
 
 
-def leases(client: etcd3.Etcd3Client, at: str) -> None:
+def check_leases(client: etcd3.Etcd3Client, prefix: str) -> None:
     lease = client.lease(ttl=600)
-    client.put(f"{at}a", "1", lease=lease)
+    client.put(f"{prefix}a", "1", lease=lease)
     assert lease.granted_ttl == 600
     assert 0 < lease.remaining_ttl <= 600
-    assert list(lease.keys) == [f"{at}a".encode()]
-    (renewed,) = lease.refresh()
-    assert renewed.TTL == 600
+    assert list(lease.keys) == [f"{prefix}a".encode()]
+    (renewal,) = lease.refresh()
+    assert renewal.TTL == 600
     lease.revoke()
-    assert client.get(f"{at}a") == (None, None)
+    assert client.get(f"{prefix}a") == (None, None)
     assert lease.remaining_ttl == -1
 
 
-def locks(client: etcd3.Etcd3Client, at: str) -> None:
-    with client.lock(at, ttl=600) as lock:
+def check_locks(client: etcd3.Etcd3Client, prefix: str) -> None:
+    with client.lock(prefix, ttl=600) as lock:
         assert lock.is_acquired()
         lock.refresh()
-        other = client.lock(at, ttl=600)
+        other = client.lock(prefix, ttl=600)
         threading.Timer(0.0, lock.release).start()
         assert other.acquire(timeout=30)
         assert other.release()
 
 
-def cluster(client: etcd3.Etcd3Client, _at: str) -> None:
+def check_cluster(client: etcd3.Etcd3Client, _prefix: str) -> None:
     members = {member.id: member for member in client.members}
     assert sorted(members) == [1, 2, 3]
     status = client.status()
@@ -100,17 +100,17 @@ def cluster(client: etcd3.Etcd3Client, _at: str) -> None:
     assert members[1].name == "node1"
 
 
-def maintenance(client: etcd3.Etcd3Client, at: str) -> None:
-    client.put(at, "1")
+def check_maintenance(client: etcd3.Etcd3Client, prefix: str) -> None:
+    client.put(prefix, "1")
     client.defragment()
     assert client.hash() >= 0
-    copy = io.BytesIO()
-    client.snapshot(copy)
-    content = copy.getvalue()
+    snapshot = io.BytesIO()
+    client.snapshot(snapshot)
+    content = snapshot.getvalue()
     assert sha256(content[:-32]).digest() == content[-32:]
 
 
-def what_others_would_notice(client: etcd3.Etcd3Client) -> None:
+def check_compaction_and_alarms(client: etcd3.Etcd3Client) -> None:
     """History is gone then, and writes are refused meanwhile."""
     client.compact(client.put("etcd3/compacted", "1").header.revision, physical=True)
     assert list(client.list_alarms()) == []
@@ -120,22 +120,22 @@ def what_others_would_notice(client: etcd3.Etcd3Client) -> None:
     assert list(client.list_alarms()) == []
 
 
-PARTS: list[Callable[[etcd3.Etcd3Client, str], None]] = [
-    keys, transactions, watches, leases, locks, cluster, maintenance,
+CHECKS: list[Callable[[etcd3.Etcd3Client, str], None]] = [
+    check_keys, check_transactions, check_watches, check_leases, check_locks, check_cluster, check_maintenance,
 ]  # fmt: skip
 
 
 def main() -> None:
     host, _, port = sys.argv[1].rpartition(":")
-    ended = threading.Event()
-    threading.Thread(target=lambda: (sys.stdin.read(), ended.set()), daemon=True).start()
+    stdin_closed = threading.Event()
+    threading.Thread(target=lambda: (sys.stdin.read(), stdin_closed.set()), daemon=True).start()
     rounds = 0
     with etcd3.client(host=host, port=int(port), timeout=30) as client:
-        what_others_would_notice(client)  # once
-        while not ended.is_set():
+        check_compaction_and_alarms(client)  # once
+        while not stdin_closed.is_set():
             rounds += 1
-            for part in PARTS:
-                part(client, f"etcd3/{part.__name__}/{rounds}/")
+            for check in CHECKS:
+                check(client, f"etcd3/{check.__name__}/{rounds}/")
             print(rounds, flush=True)
 
 

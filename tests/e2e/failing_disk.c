@@ -14,70 +14,70 @@
 #include <sys/types.h>
 #include <unistd.h>
 
-static int fails_at(const char *operation, const char *path) {
+static int path_fails(const char *operation, const char *path) {
     const char *control = getenv("FAILING_DISK");
-    char wanted[256] = "";
+    char rule[256] = "";
     if (control == NULL) return 0;
     int file = syscall(SYS_openat, AT_FDCWD, control, O_RDONLY);
     if (file < 0) return 0;
-    ssize_t length = syscall(SYS_read, file, wanted, sizeof wanted - 1);
+    ssize_t length = syscall(SYS_read, file, rule, sizeof rule - 1);
     syscall(SYS_close, file);
     if (length <= 0) return 0;
-    size_t name = strlen(operation);
-    if (strncmp(wanted, operation, name) != 0 || wanted[name] != ' ') return 0;
-    return strstr(path, wanted + name + 1) != NULL;
+    size_t prefix = strlen(operation);
+    if (strncmp(rule, operation, prefix) != 0 || rule[prefix] != ' ') return 0;
+    return strstr(path, rule + prefix + 1) != NULL;
 }
 
-static int fails(const char *operation, int fd) {
+static int fd_fails(const char *operation, int fd) {
     char link[64], path[4096] = "";
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
-    return readlink(link, path, sizeof path - 1) > 0 && fails_at(operation, path);
+    return readlink(link, path, sizeof path - 1) > 0 && path_fails(operation, path);
 }
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
 int fsync(int fd) {
-    if (fails("sync", fd)) { errno = EIO; return -1; }
+    if (fd_fails("sync", fd)) { errno = EIO; return -1; }
     return REAL(fsync)(fd);
 }
 
 int fdatasync(int fd) {
-    if (fails("sync", fd)) { errno = EIO; return -1; }
+    if (fd_fails("sync", fd)) { errno = EIO; return -1; }
     return REAL(fdatasync)(fd);
 }
 
-static size_t shortened(int fd, size_t size) {
-    return size > 1 && fails("shorten", fd) ? size / 2 : size;
+static size_t write_size(int fd, size_t size) {
+    return size > 1 && fd_fails("shorten", fd) ? size / 2 : size;
 }
 
 ssize_t pwrite(int fd, const void *data, size_t size, off_t offset) {
-    if (fails("write", fd)) { errno = EIO; return -1; }
-    size = shortened(fd, size);
+    if (fd_fails("write", fd)) { errno = EIO; return -1; }
+    size = write_size(fd, size);
     return REAL(pwrite)(fd, data, size, offset);
 }
 
 ssize_t pwrite64(int fd, const void *data, size_t size, off64_t offset) {
-    if (fails("write", fd)) { errno = EIO; return -1; }
-    size = shortened(fd, size);
+    if (fd_fails("write", fd)) { errno = EIO; return -1; }
+    size = write_size(fd, size);
     return REAL(pwrite64)(fd, data, size, offset);
 }
 
 ssize_t write(int fd, const void *data, size_t size) {
-    if (fails("write", fd)) { errno = EIO; return -1; }
+    if (fd_fails("write", fd)) { errno = EIO; return -1; }
     return REAL(write)(fd, data, size);
 }
 
 int ftruncate(int fd, off_t size) {
-    if (fails("truncate", fd)) { errno = EIO; return -1; }
+    if (fd_fails("truncate", fd)) { errno = EIO; return -1; }
     return REAL(ftruncate)(fd, size);
 }
 
 int ftruncate64(int fd, off64_t size) {
-    if (fails("truncate", fd)) { errno = EIO; return -1; }
+    if (fd_fails("truncate", fd)) { errno = EIO; return -1; }
     return REAL(ftruncate64)(fd, size);
 }
 
 int rename(const char *old, const char *new) {
-    if (fails_at("rename", old) || fails_at("rename", new)) { errno = EIO; return -1; }
+    if (path_fails("rename", old) || path_fails("rename", new)) { errno = EIO; return -1; }
     return REAL(rename)(old, new);
 }

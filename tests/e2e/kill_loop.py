@@ -30,8 +30,8 @@ from kvstore.devcluster.state import send_signal, wait_until
 from kvstore.failpoints import ENV_VAR
 from kvstore.failpoints import POINTS as ALL_POINTS
 from kvstore.net.ports import free_base_port
-from tests.e2e.clusters import WAIT_S, WHOLE_LOG, leader_of
-from tests.e2e.load import Fate, WriteLoad
+from tests.e2e.clusters import WAIT_S, FULL_LOG, leader_of
+from tests.e2e.load import Outcome, WriteLoad
 from tests.e2e.verify import check_cluster
 
 __all__ = ["KillLoop", "Report"]
@@ -39,8 +39,8 @@ __all__ = ["KillLoop", "Report"]
 POINTS = tuple(point for point in ALL_POINTS if point.split(".")[0] in {"commit", "send", "apply"})
 """Those that every node passes all the time: the logs are kept whole here."""
 
-_POINT_S = 20.0
-_ANSWERS_AFTER_RESTART = 20
+_FAILPOINT_TIMEOUT_S = 20.0
+_WRITES_AFTER_RESTART = 20
 
 
 @dataclass(slots=True)
@@ -50,33 +50,33 @@ class Report:
     kills: int = 0
     leader_kills: int = 0
     whole_cluster_kills: int = 0
-    at_points: Counter[str] = field(default_factory=Counter)
-    points_not_reached: int = 0
+    failpoint_kills: Counter[str] = field(default_factory=Counter)
+    failpoints_missed: int = 0
     in_flight_min: int = sys.maxsize
     acknowledged: int = 0
     unknown: int = 0
-    not_done: int = 0
+    failed: int = 0
     read_back: int = 0
     slots: int = 0
     seconds: float = 0.0
-    checked_seconds: float = 0.0
+    check_seconds: float = 0.0
     errors: Counter[str] = field(default_factory=Counter)
 
     def lines(self) -> list[str]:
-        points = ", ".join(f"{name} {count}" for name, count in sorted(self.at_points.items()))
+        points = ", ".join(f"{name} {count}" for name, count in sorted(self.failpoint_kills.items()))
         kills = (
             f"{self.kills} kills in {self.seconds:.0f} s: {self.leader_kills} of the leader, "
-            f"{self.whole_cluster_kills} of the whole cluster, {self.at_points.total()} at points ({points}); "
-            f"{self.points_not_reached} points not reached"
+            f"{self.whole_cluster_kills} of the whole cluster, {self.failpoint_kills.total()} at points ({points}); "
+            f"{self.failpoints_missed} points not reached"
         )
         checked = (
             f"{self.read_back} answers read back at their revisions, {self.slots} slots equal on all nodes "
-            f"({self.checked_seconds:.0f} s)"
+            f"({self.check_seconds:.0f} s)"
         )
         return [
             kills,
             f"at least {self.in_flight_min} writes in flight at every kill",
-            f"{self.acknowledged} writes acknowledged, {self.unknown} unknown, {self.not_done} not done",
+            f"{self.acknowledged} writes acknowledged, {self.unknown} unknown, {self.failed} not done",
             checked,
             *(f"{count} × {text}" for text, count in self.errors.most_common()),
         ]
@@ -90,15 +90,15 @@ class KillLoop:
         self._rng = Random(seed)
         self._kills = kills
         self._cluster = LocalCluster(
-            directory / "cluster", nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=WHOLE_LOG
+            directory / "cluster", nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=FULL_LOG
         )
-        self._points = self._endless_points()
+        self._points = self._cycle_failpoints()
         self._load: WriteLoad
         self._armed: dict[int, str] = {}
-        self._log = directory / "kill-loop.log"
-        self._began = time.monotonic()
+        self._log_path = directory / "kill-loop.log"
+        self._started_at = time.monotonic()
         self.report = Report()
-        self._say(f"seed {seed}, {kills} kills, {nodes} nodes")
+        self._log(f"seed {seed}, {kills} kills, {nodes} nodes")
 
     def run(self) -> Report:
         """Raises AssertionError where anything that was promised does not hold."""
@@ -108,50 +108,50 @@ class KillLoop:
             cluster.wait_serving()
             endpoints = {node_id: cluster.endpoint(node_id) for node_id in cluster.node_ids}
             with WriteLoad(endpoints) as self._load:
-                self._await_answers(*cluster.node_ids)
+                self._wait_for_writes(*cluster.node_ids)
                 for _ in range(self._kills // 20):
-                    self._twenty()
+                    self._run_cycle()
             writes = self._load.writes
-            report.seconds = time.monotonic() - self._began
+            report.seconds = time.monotonic() - self._started_at
             report.errors = self._load.errors
-            fates = Counter(write.fate for write in writes)
-            report.acknowledged = fates[Fate.ACKNOWLEDGED]
-            report.unknown = fates[Fate.UNKNOWN]
-            report.not_done = fates[Fate.NOT_DONE]
+            outcomes = Counter(write.outcome for write in writes)
+            report.acknowledged = outcomes[Outcome.ACKNOWLEDGED]
+            report.unknown = outcomes[Outcome.UNKNOWN]
+            report.failed = outcomes[Outcome.FAILED]
             report.read_back, report.slots = check_cluster(cluster, writes)
-            report.checked_seconds = time.monotonic() - self._began - report.seconds
+            report.check_seconds = time.monotonic() - self._started_at - report.seconds
         finally:
             for line in report.lines():
-                self._say(line)
+                self._log(line)
             cluster.stop()
         return report
 
     # Patterns
 
-    def _twenty(self) -> None:
+    def _run_cycle(self) -> None:
         before = self.report.kills
-        patterns = [self._all] + [self._both] * 2 + [self._one] * 5
+        patterns = [self._kill_all] + [self._kill_two_leaders] * 2 + [self._kill_one] * 5
         self._rng.shuffle(patterns)
         for pattern in patterns:
             pattern()
         assert self.report.kills - before == 20, "one 'all', two 'both' and five 'one' are twenty kills"
 
-    def _one(self) -> None:
-        victim = self._leader() if self._rng.random() < 0.6 else self._rng.choice(self._cluster.node_ids)
+    def _kill_one(self) -> None:
+        victim = self._pick_leader() if self._rng.random() < 0.6 else self._rng.choice(self._cluster.node_ids)
         self._kill(victim)
-        self._start(victim, armed_for=self._rng.randint(1, 120))
-        self._await_points()
+        self._start(victim, crash_after=self._rng.randint(1, 120))
+        self._wait_for_failpoints()
 
-    def _both(self) -> None:
-        first = self._leader()
+    def _kill_two_leaders(self) -> None:
+        first = self._pick_leader()
         self._kill(first)
-        self._start(first, armed_for=self._rng.randint(150, 400))
-        second = self._leader(but=first)
+        self._start(first, crash_after=self._rng.randint(150, 400))
+        second = self._pick_leader(exclude=first)
         self._kill(second)
-        self._start(second, armed_for=self._rng.randint(1, 120))
-        self._await_points()
+        self._start(second, crash_after=self._rng.randint(1, 120))
+        self._wait_for_failpoints()
 
-    def _all(self) -> None:
+    def _kill_all(self) -> None:
         for node_id in self._cluster.node_ids:
             process = self._cluster.process(node_id)
             assert process is not None
@@ -159,98 +159,98 @@ class KillLoop:
         for node_id in self._cluster.node_ids:
             assert wait_until(lambda n=node_id: not self._cluster.is_alive(n), timeout_s=WAIT_S)  # type: ignore[misc]
         self.report.whole_cluster_kills += 1
-        self._count("the whole cluster", led=True)
+        self._record_kill("the whole cluster", was_leader=True)
         armed = self._rng.choice(self._cluster.node_ids)
         for node_id in self._cluster.node_ids:
-            self._start(node_id, armed_for=self._rng.randint(1, 120) if node_id == armed else None, wait=False)
-        self._await_points()
-        self._await_answers(*self._cluster.node_ids)
+            self._start(node_id, crash_after=self._rng.randint(1, 120) if node_id == armed else None, wait=False)
+        self._wait_for_failpoints()
+        self._wait_for_writes(*self._cluster.node_ids)
 
     # Parts
 
     def _kill(self, node_id: int) -> None:
-        if node_id in self._armed and self._reaped(node_id):
+        if node_id in self._armed and self._reap(node_id):
             return  # it was faster
         assert self._load.in_flight >= 64, f"only {self._load.in_flight} writes in flight"
         self._cluster.kill(node_id)
         if node_id in self._armed:
-            self.report.points_not_reached += 1
+            self.report.failpoints_missed += 1
             del self._armed[node_id]
-        self._count(f"node {node_id}", led=self._led(node_id))
+        self._record_kill(f"node {node_id}", was_leader=self._was_leader(node_id))
 
-    def _start(self, node_id: int, *, armed_for: int | None, wait: bool = True) -> None:
+    def _start(self, node_id: int, *, crash_after: int | None, wait: bool = True) -> None:
         environment = {}
-        if armed_for is not None:
+        if crash_after is not None:
             point = next(self._points)
-            environment[ENV_VAR] = f"{point}={armed_for}"
+            environment[ENV_VAR] = f"{point}={crash_after}"
             self._armed[node_id] = point
-        self._say(f"starts node {node_id} {environment or ''}")
+        self._log(f"starts node {node_id} {environment or ''}")
         self._cluster.restart(node_id, environment=environment)
         if wait:
-            self._await_answers(node_id)
+            self._wait_for_writes(node_id)
 
-    def _await_points(self) -> None:
+    def _wait_for_failpoints(self) -> None:
         """Until every armed node has died at its point and has come back."""
-        deadline = time.monotonic() + _POINT_S
+        deadline = time.monotonic() + _FAILPOINT_TIMEOUT_S
         while self._armed:
             for node_id in list(self._armed):
-                if self._reaped(node_id):
-                    self._start(node_id, armed_for=None, wait=False)
+                if self._reap(node_id):
+                    self._start(node_id, crash_after=None, wait=False)
                 elif time.monotonic() > deadline:
                     self._kill(node_id)
-                    self._start(node_id, armed_for=None, wait=False)
+                    self._start(node_id, crash_after=None, wait=False)
             wait_until(self._any_armed_died, timeout_s=0.2)
-        self._await_answers(*self._cluster.node_ids)
+        self._wait_for_writes(*self._cluster.node_ids)
 
     def _any_armed_died(self) -> bool:
         return any(not self._cluster.is_alive(node_id) for node_id in self._armed)
 
-    def _reaped(self, node_id: int) -> bool:
+    def _reap(self, node_id: int) -> bool:
         """Whether the armed node has died at its point; counts it."""
         if self._cluster.is_alive(node_id):
             return False
         code = self._cluster.exit_code(node_id)
         assert code == -signal.SIGKILL, f"node {node_id} ended with {code}:\n{self._cluster.log_tail(node_id)}"
         point = self._armed.pop(node_id)
-        self.report.at_points[point] += 1
-        self._count(f"node {node_id} at {point}", led=self._led(node_id))
+        self.report.failpoint_kills[point] += 1
+        self._record_kill(f"node {node_id} at {point}", was_leader=self._was_leader(node_id))
         return True
 
-    def _count(self, what: str, *, led: bool) -> None:
+    def _record_kill(self, target: str, *, was_leader: bool) -> None:
         report, load = self.report, self._load
         report.kills += 1
-        report.leader_kills += led
+        report.leader_kills += was_leader
         report.in_flight_min = min(report.in_flight_min, load.in_flight)
-        self._say(
-            f"kill {report.kills}: {what}{' (leads)' if led else ''}, {load.in_flight} writes in flight, "
+        self._log(
+            f"kill {report.kills}: {target}{' (leads)' if was_leader else ''}, {load.in_flight} writes in flight, "
             f"{load.acknowledged} acknowledged"
         )
 
-    def _await_answers(self, *node_ids: int) -> None:
+    def _wait_for_writes(self, *node_ids: int) -> None:
         """Until each of these nodes serves and its writers' writes are acknowledged, or it has died at its point."""
         for node_id in node_ids:
-            self._await(node_id, lambda n: self._cluster.health(n) is Health.SERVING, "does not serve")
-            self._load.return_to(node_id)
-        wanted = {node_id: self._load.acknowledged_at[node_id] + _ANSWERS_AFTER_RESTART for node_id in node_ids}
+            self._wait(node_id, lambda n: self._cluster.health(n) is Health.SERVING, "does not serve")
+            self._load.reconnect(node_id)
+        targets = {node_id: self._load.acknowledged_by_node[node_id] + _WRITES_AFTER_RESTART for node_id in node_ids}
         for node_id in node_ids:
-            self._await(node_id, lambda n: self._load.acknowledged_at[n] >= wanted[n], "acknowledges no writes")
+            self._wait(node_id, lambda n: self._load.acknowledged_by_node[n] >= targets[n], "acknowledges no writes")
 
-    def _await(self, node_id: int, condition: Callable[[int], bool], complaint: str) -> None:
-        assert wait_until(lambda: self._settled(node_id) or condition(node_id), timeout_s=WAIT_S), (
-            f"node {node_id} {complaint}:\n{self._cluster.log_tail(node_id)}"
+    def _wait(self, node_id: int, condition: Callable[[int], bool], problem: str) -> None:
+        assert wait_until(lambda: self._has_crashed(node_id) or condition(node_id), timeout_s=WAIT_S), (
+            f"node {node_id} {problem}:\n{self._cluster.log_tail(node_id)}"
         )
 
-    def _settled(self, node_id: int) -> bool:
+    def _has_crashed(self, node_id: int) -> bool:
         return node_id in self._armed and not self._cluster.is_alive(node_id)
 
-    def _leader(self, *, but: int | None = None) -> int:
+    def _pick_leader(self, *, exclude: int | None = None) -> int:
         """Who leads now; whoever it is, ``but`` is somebody else."""
         leader = leader_of(self._cluster)
-        if leader != but:
+        if leader != exclude:
             return leader
-        return self._rng.choice([node_id for node_id in self._cluster.node_ids if node_id != but])
+        return self._rng.choice([node_id for node_id in self._cluster.node_ids if node_id != exclude])
 
-    def _led(self, node_id: int) -> bool:
+    def _was_leader(self, node_id: int) -> bool:
         """Whether the node's last process led when it ended: by the last word in its log."""
         offset = self._cluster._state().nodes[node_id].log_offset
         with self._cluster.log_path(node_id).open("rb") as log:
@@ -258,13 +258,13 @@ class KillLoop:
             said = re.findall(rb"(leads in|follows node|knows no leader)", log.read())
         return bool(said) and said[-1] == b"leads in"
 
-    def _endless_points(self) -> Iterator[str]:
+    def _cycle_failpoints(self) -> Iterator[str]:
         while True:
             yield from self._rng.sample(POINTS, k=len(POINTS))
 
-    def _say(self, line: str) -> None:
-        with self._log.open("a", encoding="utf-8") as log:
-            log.write(f"{time.monotonic() - self._began:8.2f} s  {line}\n")
+    def _log(self, line: str) -> None:
+        with self._log_path.open("a", encoding="utf-8") as log:
+            log.write(f"{time.monotonic() - self._started_at:8.2f} s  {line}\n")
 
 
 def main() -> None:

@@ -23,10 +23,10 @@ from kvclient import AsyncClient, KvError, Put, UnknownOutcome
 __all__ = ["Fate", "Write", "WriteLoad"]
 
 
-class Fate(enum.Enum):
+class Outcome(enum.Enum):
     ACKNOWLEDGED = "acknowledged"
     UNKNOWN = "unknown"
-    NOT_DONE = "not done"
+    FAILED = "not done"
     """The client's word: it certainly was not, and never will be."""
 
 
@@ -36,10 +36,10 @@ class Write:
 
     value: bytes
     keys: tuple[bytes, ...]
-    fate: Fate
+    outcome: Outcome
     revision: int
-    invoked: float
-    returned: float
+    invoked_at: float
+    returned_at: float
 
 
 class WriteLoad:
@@ -60,7 +60,7 @@ class WriteLoad:
         self._fault: BaseException | None = None
         self.writes: list[Write] = []
         self.in_flight = 0
-        self.acknowledged_at: Counter[int] = Counter()
+        self.acknowledged_by_node: Counter[int] = Counter()
         """By the node that the writer belongs to; it may have failed over."""
         self.errors: Counter[str] = Counter()
 
@@ -79,9 +79,9 @@ class WriteLoad:
 
     @property
     def acknowledged(self) -> int:
-        return self.acknowledged_at.total()
+        return self.acknowledged_by_node.total()
 
-    def return_to(self, node_id: int) -> None:
+    def reconnect(self, node_id: int) -> None:
         """The node is back: its writers begin there again with their next writes."""
         self._returning.add(node_id)
 
@@ -113,21 +113,21 @@ class WriteLoad:
             await self._write(node_id, f"{name}.{number}".encode(), keys)
 
     async def _write(self, node_id: int, value: bytes, keys: tuple[bytes, ...]) -> None:
-        fate, revision = Fate.ACKNOWLEDGED, 0
-        invoked = time.monotonic()
+        outcome, revision = Outcome.ACKNOWLEDGED, 0
+        invoked_at = time.monotonic()
         self.in_flight += 1
         try:
             revision = await self._put(self._client_of(node_id), value, keys)
-            self.acknowledged_at[node_id] += 1
+            self.acknowledged_by_node[node_id] += 1
         except UnknownOutcome as error:
-            fate = Fate.UNKNOWN
+            outcome = Outcome.UNKNOWN
             self.errors[f"unknown: {error.message}"] += 1
         except KvError as error:
-            fate = Fate.NOT_DONE
+            outcome = Outcome.FAILED
             self.errors[f"not done: {error.message}"] += 1
         finally:
             self.in_flight -= 1
-        self.writes.append(Write(value, keys, fate, revision, invoked, time.monotonic()))
+        self.writes.append(Write(value, keys, outcome, revision, invoked_at, time.monotonic()))
 
     @staticmethod
     async def _put(client: AsyncClient, value: bytes, keys: tuple[bytes, ...]) -> int:

@@ -91,9 +91,9 @@ class MixedLoad:
                     if self._stopping.is_set():
                         break
                     number += 1
-                    await self._operation(client, name, self._choose(rng, f"{name}.{number}".encode(), seen), seen)
+                    await self._execute(client, name, self._choose_action(rng, f"{name}.{number}".encode(), seen), seen)
 
-    def _choose(self, rng: Random, value: bytes, seen: Mapping[bytes, bytes | None]) -> Action:
+    def _choose_action(self, rng: Random, value: bytes, seen: Mapping[bytes, bytes | None]) -> Action:
         key = rng.choice(self._keys)
         kind = rng.random()
         if kind < 0.4:
@@ -107,11 +107,11 @@ class MixedLoad:
             return CompareAndSwap(key, "version", 0, value)
         return CompareAndSwap(key, "value", expected, value)
 
-    async def _operation(self, client: AsyncClient, name: str, action: Action, seen: dict[bytes, bytes | None]) -> None:
-        ticket = self._recorder.record_invocation(name, action, at=time.monotonic())
+    async def _execute(self, client: AsyncClient, name: str, action: Action, seen: dict[bytes, bytes | None]) -> None:
+        operation_id = self._recorder.record_invocation(name, action, at=time.monotonic())
         outcome: linearizability.Outcome
         try:
-            outcome = await _ask(client, action)
+            outcome = await _send(client, action)
             self.answered += 1
             if isinstance(action, Range) and not action.range_end:
                 seen[action.key] = outcome.entries[0].value if outcome.entries else None
@@ -119,35 +119,35 @@ class MixedLoad:
             outcome = linearizability.Unknown(error.message)
         except KvError as error:
             outcome = linearizability.Failed(error.message)
-        self._recorder.record_return(ticket, outcome, at=time.monotonic())
+        self._recorder.record_return(operation_id, outcome, at=time.monotonic())
 
 
-async def _ask(client: AsyncClient, action: Action) -> Response:
+async def _send(client: AsyncClient, action: Action) -> Response:
     match action:
         case Put(key, value):
             return Response((await client.put(key, value)).revision)
         case Range(key, range_end):
-            found = await client.range(key, range_end or key + b"\0")
+            result = await client.range(key, range_end or key + b"\0")
             entries = tuple(
                 linearizability.KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
-                for kv in found
+                for kv in result
             )
-            return Response(found.revision, entries, count=found.count)
+            return Response(result.revision, entries, count=result.count)
         case Delete(key):
             deleted = await client.delete(key)
             return Response(deleted.revision, count=deleted.deleted)
         case CompareAndSwap(key, "value", bytes(expected), bytes(value)):
-            return _swapped(await client.txn().when(Compare.value(key) == expected).then(PutKey(key, value)).commit())
+            return _swap_response(await client.txn().when(Compare.value(key) == expected).then(PutKey(key, value)).commit())
         case CompareAndSwap(key, "version", 0, bytes(value)):
-            return _swapped(await client.txn().when(Compare.absent(key)).then(PutKey(key, value)).commit())
+            return _swap_response(await client.txn().when(Compare.absent(key)).then(PutKey(key, value)).commit())
     raise AssertionError(f"nobody asks for {action}")
 
 
-def _swapped(result: TxnResult) -> Response:
+def _swap_response(result: TxnResult) -> Response:
     return Response(result.revision, succeeded=result.succeeded)
 
 
-def logged(decided: list[Value]) -> list[LoggedSlot]:
+def to_logged_slots(decided: list[Value]) -> list[LoggedSlot]:
     """A node's decided slots as the checker reads them.
 
     A request that was sent again stands in the log more than once, and the first copy counts: the history does not know
@@ -158,14 +158,14 @@ def logged(decided: list[Value]) -> list[LoggedSlot]:
     for slot, value in enumerate(decided):
         if isinstance(value, Payload):
             batch = CommandBatch.FromString(value.data)
-            commands = tuple(_command(entry, seen) for one in batch.entries for entry in _singly(one))
+            commands = tuple(_to_command(entry, seen) for batched in batch.entries for entry in _unbatch(batched))
         else:
             commands = (Command(Opaque(encode_value(value))),)
         slots.append((slot, commands))
     return slots
 
 
-def _singly(entry: Entry) -> list[Entry]:
+def _unbatch(entry: Entry) -> list[Entry]:
     """The puts of a run as if each had come alone."""
     if not entry.HasField("put_batch"):
         return [entry]
@@ -176,7 +176,7 @@ def _singly(entry: Entry) -> list[Entry]:
     ]
 
 
-def _command(entry: Entry, seen: set[tuple[int, int]]) -> Command:
+def _to_command(entry: Entry, seen: set[tuple[int, int]]) -> Command:
     if entry.session and (entry.session, entry.sequence) in seen:
         return Command(Opaque(entry.SerializeToString(deterministic=True)))
     seen.add((entry.session, entry.sequence))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from kvclient import AsyncClient, Compacted
 
-from tests.e2e.clusters import WAIT_S, running
+from tests.e2e.clusters import WAIT_S, run_cluster
 
 pytestmark = pytest.mark.e2e
 
@@ -35,5 +35,5 @@ def test_old_revisions_go_and_the_newest_stays(tmp_path: Path, mode: str, retent
             assert newest.value == b"%d" % (writes - 1)
 
     flags = ("--auto-compaction-mode", mode, "--auto-compaction-retention", retention)
-    with running(tmp_path / "cluster", nodes=1, flags=flags) as cluster:
+    with run_cluster(tmp_path / "cluster", nodes=1, flags=flags) as cluster:
         asyncio.run(story(cluster.endpoints))

@@ -30,44 +30,44 @@ def kill_leaders(cluster: LocalCluster, progress) -> None:
 
 def test_a_watch_sees_every_change_once_and_in_order_while_leaders_are_killed(cluster):
     """What a watch saw live is what the store tells of its history afterwards."""
-    is_over = threading.Event()
-    seen: list[Event] = []
+    stop = threading.Event()
+    received: list[Event] = []
 
     def write() -> None:
         with Client(cluster.endpoints, timeout=WAIT_S) as client:
             number = 0
-            while not is_over.is_set():
+            while not stop.is_set():
                 client.put(f"n/{number % 7}", str(number))
                 number += 1
             client.put("n/end", "")
 
     def watch() -> None:
         with Client(cluster.endpoints, timeout=WAIT_S) as client, client.watch("n/", prefix=True) as events:
-            begun.set()
+            watch_started.set()
             for event in events:
-                seen.append(event)
+                received.append(event)
                 if event.key == b"n/end":
                     return
 
-    begun = threading.Event()
+    watch_started = threading.Event()
     with ThreadPoolExecutor(2) as pool:
-        watching = pool.submit(watch)
-        assert begun.wait(WAIT_S)
-        writing = pool.submit(write)
+        watcher = pool.submit(watch)
+        assert watch_started.wait(WAIT_S)
+        writer = pool.submit(write)
         try:
-            kill_leaders(cluster, progress=lambda: len(seen))
+            kill_leaders(cluster, progress=lambda: len(received))
         finally:
-            is_over.set()
-        writing.result(WAIT_S)
-        watching.result(WAIT_S)
+            stop.set()
+        writer.result(WAIT_S)
+        watcher.result(WAIT_S)
 
     with (
         Client(cluster.endpoints, timeout=WAIT_S) as client,
         client.watch("n/", prefix=True, start_revision=1) as events,
     ):
-        history = [next(events) for _ in seen]
-    assert seen == history
-    assert [event.value for event in seen[:-1]] == [b"%d" % number for number in range(len(seen) - 1)]
+        history = [next(events) for _ in received]
+    assert received == history
+    assert [event.value for event in received[:-1]] == [b"%d" % number for number in range(len(received) - 1)]
 
 
 def test_a_watch_leaves_a_node_that_fell_silent(cluster):
@@ -84,16 +84,16 @@ def test_a_watch_leaves_a_node_that_fell_silent(cluster):
 
 def test_a_lock_is_never_held_by_two_while_leaders_are_killed(cluster):
     """Whoever has just got it looks at all the others; and tokens grow."""
-    is_over = threading.Event()
+    stop = threading.Event()
     locks: dict[int, Lock] = {}
     tokens: list[int] = []
 
-    def work(number: int) -> None:
+    def contend(number: int) -> None:
         with Client(cluster.endpoints, timeout=WAIT_S) as client:
-            while not is_over.is_set():
+            while not stop.is_set():
                 try:
                     with client.lock("job", ttl=3) as lock:
-                        assert not [other for other, held in locks.copy().items() if other != number and held.is_held]
+                        assert not [other for other, other_lock in locks.copy().items() if other != number and other_lock.is_held]
                         locks[number] = lock
                         assert not tokens or lock.fencing_token > tokens[-1]
                         tokens.append(lock.fencing_token)
@@ -101,10 +101,10 @@ def test_a_lock_is_never_held_by_two_while_leaders_are_killed(cluster):
                     pass  # it says so: whoever comes next may be here already
 
     with ThreadPoolExecutor(4) as pool:
-        working = [pool.submit(work, number) for number in range(4)]
+        workers = [pool.submit(contend, number) for number in range(4)]
         try:
             kill_leaders(cluster, progress=lambda: len(tokens))
         finally:
-            is_over.set()
-        for one in working:
-            one.result(WAIT_S)
+            stop.set()
+        for worker in workers:
+            worker.result(WAIT_S)

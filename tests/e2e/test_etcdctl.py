@@ -31,9 +31,9 @@ def run(endpoints: str, *arguments: str, text: str | None = None) -> "subprocess
 
 
 @pytest.fixture(params=[1, 2, 3], ids="node {}".format)
-def etcdctl(request: pytest.FixtureRequest, steady_cluster: LocalCluster) -> Etcdctl:
+def etcdctl(request: pytest.FixtureRequest, shared_cluster: LocalCluster) -> Etcdctl:
     """Runs a command against one node and returns what it printed. Every test begins with an empty store."""
-    endpoint = steady_cluster.endpoint(request.param)
+    endpoint = shared_cluster.endpoint(request.param)
 
     def command(*arguments: str, text: str | None = None) -> str:
         done = run(endpoint, *arguments, text=text)
@@ -45,9 +45,9 @@ def etcdctl(request: pytest.FixtureRequest, steady_cluster: LocalCluster) -> Etc
 
 
 @pytest.fixture
-def refused(etcdctl: Etcdctl, request: pytest.FixtureRequest, steady_cluster: LocalCluster) -> Etcdctl:
+def error_of(etcdctl: Etcdctl, request: pytest.FixtureRequest, shared_cluster: LocalCluster) -> Etcdctl:
     """Runs a command that must fail and returns its last word."""
-    endpoint = steady_cluster.endpoint(request.node.callspec.params["etcdctl"])
+    endpoint = shared_cluster.endpoint(request.node.callspec.params["etcdctl"])
 
     def command(*arguments: str, text: str | None = None) -> str:
         done = run(endpoint, *arguments, text=text)
@@ -57,7 +57,7 @@ def refused(etcdctl: Etcdctl, request: pytest.FixtureRequest, steady_cluster: Lo
     return command
 
 
-def fields(text: str) -> dict[str, str]:
+def parse_fields(text: str) -> dict[str, str]:
     """What ``-w fields`` prints, one ``"Name" : value`` a line."""
     pairs = (line.split(" : ", maxsplit=1) for line in text.splitlines() if line)
     return {name.strip('"'): value for name, value in pairs}
@@ -126,7 +126,7 @@ def test_get_sorted(etcdctl: Etcdctl, target: str, ascending: str) -> None:
 
 def test_get_of_the_past(etcdctl: Etcdctl) -> None:
     etcdctl("put", "key", "old")
-    revision = fields(etcdctl("get", "key", "-w", "fields"))["ModRevision"]
+    revision = parse_fields(etcdctl("get", "key", "-w", "fields"))["ModRevision"]
     etcdctl("put", "key", "new")
     etcdctl("put", "key2", "later")
 
@@ -146,7 +146,7 @@ def test_get_in_other_formats(etcdctl: Etcdctl) -> None:
     assert as_json["count"] == 1
     assert set(as_json["header"]) == {"cluster_id", "member_id", "revision", "raft_term"}, "none of them is zero"
 
-    as_fields = fields(etcdctl("get", "key", "-w", "fields"))
+    as_fields = parse_fields(etcdctl("get", "key", "-w", "fields"))
     assert as_fields["Key"] == '"key"'
     assert as_fields["Value"] == '"value"'
     assert as_fields["ModRevision"] == str(kv["mod_revision"])
@@ -180,29 +180,29 @@ def test_txn(etcdctl: Etcdctl) -> None:
     assert etcdctl("txn", text=text) == "SUCCESS\n\nOK\n\nkey\nswapped\n"
     assert etcdctl("txn", text=text) == "FAILURE\n\nOK\n"
     assert etcdctl("get", "key") == "key\nfailed\n"
-    asked = etcdctl("txn", "-i", text='mod("key") > "0"\ncreate("absent") = "0"\n\ndel key\n\n\n')
-    assert asked.startswith("compares:\n")
-    assert asked.endswith("SUCCESS\n\n1\n")
+    output = etcdctl("txn", "-i", text='mod("key") > "0"\ncreate("absent") = "0"\n\ndel key\n\n\n')
+    assert output.startswith("compares:\n")
+    assert output.endswith("SUCCESS\n\n1\n")
     assert etcdctl("get", "key") == ""
 
 
-def test_refusals_are_etcds_word_for_word(etcdctl: Etcdctl, refused: Etcdctl) -> None:
+def test_refusals_are_etcds_word_for_word(etcdctl: Etcdctl, error_of: Etcdctl) -> None:
     """The client compares error texts byte for byte."""
-    assert refused("put", "", "value") == "Error: etcdserver: key is not provided"
-    assert refused("get", "") == "Error: etcdserver: key is not provided"
-    assert refused("put", "absent", "--ignore-value") == "Error: etcdserver: key not found"
-    assert refused("put", "--lease=123", "key", "value") == "Error: etcdserver: requested lease not found"
-    assert refused("get", "key", "--rev=99999999") == (
+    assert error_of("put", "", "value") == "Error: etcdserver: key is not provided"
+    assert error_of("get", "") == "Error: etcdserver: key is not provided"
+    assert error_of("put", "absent", "--ignore-value") == "Error: etcdserver: key not found"
+    assert error_of("put", "--lease=123", "key", "value") == "Error: etcdserver: requested lease not found"
+    assert error_of("get", "key", "--rev=99999999") == (
         "Error: etcdserver: mvcc: required revision is a future revision"
     )
-    assert refused("txn", text="\nput key 1\nput key 2\n\n\n") == (
+    assert error_of("txn", text="\nput key 1\nput key 2\n\n\n") == (
         "Error: etcdserver: duplicate key given in txn request"
     )
     assert etcdctl("get", "", "--prefix") == "", "nothing was done"
 
 
-def test_endpoint_status(etcdctl: Etcdctl, steady_cluster: LocalCluster) -> None:
-    leader = leader_of(steady_cluster)
+def test_endpoint_status(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:
+    leader = leader_of(shared_cluster)
 
     (own,) = json.loads(etcdctl("endpoint", "status", "-w", "json"))
     status = own["Status"]
@@ -211,29 +211,29 @@ def test_endpoint_status(etcdctl: Etcdctl, steady_cluster: LocalCluster) -> None
     assert status["dbSize"] >= status["dbSizeInUse"] > 0
     assert status["raftIndex"] >= status["raftAppliedIndex"] > 0
 
-    everybody = json.loads(etcdctl("endpoint", "status", "--cluster", "-w", "json"))
-    assert [one["Endpoint"] for one in everybody] == [f"http://{endpoint}" for endpoint in steady_cluster.endpoints]
-    assert [one["Status"]["header"]["member_id"] for one in everybody] == [1, 2, 3]
-    assert {one["Status"]["leader"] for one in everybody} == {leader}
+    nodes = json.loads(etcdctl("endpoint", "status", "--cluster", "-w", "json"))
+    assert [node["Endpoint"] for node in nodes] == [f"http://{endpoint}" for endpoint in shared_cluster.endpoints]
+    assert [node["Status"]["header"]["member_id"] for node in nodes] == [1, 2, 3]
+    assert {node["Status"]["leader"] for node in nodes} == {leader}
 
     table = etcdctl("endpoint", "status", "--cluster", "-w", "table")
     assert "IS LEADER" in table
     assert table.count(" true ") == 1
-    assert all(endpoint in table for endpoint in steady_cluster.endpoints)
+    assert all(endpoint in table for endpoint in shared_cluster.endpoints)
     simple = etcdctl("endpoint", "status", "--cluster").splitlines()
     assert [line.split(", ")[4] for line in simple] == [str(i == leader).lower() for i in (1, 2, 3)]
 
 
-def test_endpoint_health(etcdctl: Etcdctl, steady_cluster: LocalCluster) -> None:
-    everybody = json.loads(etcdctl("endpoint", "health", "--cluster", "-w", "json"))
+def test_endpoint_health(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:
+    nodes = json.loads(etcdctl("endpoint", "health", "--cluster", "-w", "json"))
 
-    assert {one["endpoint"] for one in everybody} == {f"http://{endpoint}" for endpoint in steady_cluster.endpoints}
-    assert all(one["health"] for one in everybody)
+    assert {node["endpoint"] for node in nodes} == {f"http://{endpoint}" for endpoint in shared_cluster.endpoints}
+    assert all(node["health"] for node in nodes)
     assert "HEALTH" in etcdctl("endpoint", "health", "-w", "table")
 
 
-def test_member_list(etcdctl: Etcdctl, steady_cluster: LocalCluster) -> None:
-    ports = [int(endpoint.rpartition(":")[2]) for endpoint in steady_cluster.endpoints]
+def test_member_list(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:
+    ports = [int(endpoint.rpartition(":")[2]) for endpoint in shared_cluster.endpoints]
 
     assert etcdctl("member", "list").splitlines() == [
         f"{i}, started, node{i}, http://127.0.0.1:{port + 1}, http://127.0.0.1:{port}, false"
@@ -244,9 +244,9 @@ def test_member_list(etcdctl: Etcdctl, steady_cluster: LocalCluster) -> None:
     assert [member["ID"] for member in members] == [1, 2, 3]
 
 
-def test_all_endpoints_at_once(steady_cluster: LocalCluster) -> None:
+def test_all_endpoints_at_once(shared_cluster: LocalCluster) -> None:
     """The client balances its requests over them and follows its own writes."""
-    endpoints = ",".join(steady_cluster.endpoints)
+    endpoints = ",".join(shared_cluster.endpoints)
     for number in range(5):
         assert run(endpoints, "put", "key", str(number)).stdout == "OK\n"
         assert run(endpoints, "get", "key", "--print-value-only").stdout == f"{number}\n"

@@ -13,7 +13,7 @@ from kvclient import Client, Get, Put, ResourceExhausted
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import STEADY, WAIT_S, leader_of, running
+from tests.e2e.clusters import STABLE_LEADER, WAIT_S, leader_of, run_cluster
 from tests.e2e.test_long_operations import call
 from tests.state.helpers import get, put, txn
 
@@ -23,13 +23,13 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 def check_rejected(endpoint: str, prefix: bytes, limit: str) -> None:
     """Send a put and 127 ranges as a unary call, as JSON and on a session stream."""
     request = txn(success=[put(b"marker"), *[get(prefix, prefix + b"\xff")] * 127])
-    with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError, match=limit) as rejected:
+    with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError, match=limit) as caught:
         call(channel, "KV/Txn", request)
-    assert rejected.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+    assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     with closing(HTTPConnection(endpoint, timeout=WAIT_S)) as http:
         http.request("POST", "/v3/kv/txn", MessageToJson(request))
         response = http.getresponse()
-        assert (response.status, json.load(response)["message"]) == (429, rejected.value.details())
+        assert (response.status, json.load(response)["message"]) == (429, caught.value.details())
     with Client(endpoint, timeout=WAIT_S) as client:
         for writes in ([Put("marker", "")], []):
             with pytest.raises(ResourceExhausted, match=f"{limit}.*paginated"):
@@ -46,7 +46,7 @@ def check_replicas_agree(cluster: LocalCluster) -> None:
 
 
 def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
-    with running(tmp_path / "cluster", flags=STEADY) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=STABLE_LEADER) as cluster:
         leader = leader_of(cluster)
         follower = leader % 3 + 1
         with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
@@ -61,9 +61,9 @@ def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
         process = cluster.process(leader)
         assert process is not None
         node = psutil.Process(process.pid)
-        for through, prefix, limit in ((leader, b"big/", "16 MiB"), (follower, b"small/", "100000 keys")):
+        for node_id, prefix, limit in ((leader, b"big/", "16 MiB"), (follower, b"small/", "100000 keys")):
             before_s = node.cpu_times().user
-            check_rejected(cluster.endpoint(through), prefix, limit)
+            check_rejected(cluster.endpoint(node_id), prefix, limit)
             assert (node.cpu_times().user - before_s) / 4 < 1.5
         assert node.memory_info().rss < 500 << 20
 

@@ -10,20 +10,20 @@ from kvclient import Client, KvError
 from kvstore.admin.check import check_log, check_state
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.state import wait_until
-from tests.e2e.clusters import WAIT_S, answers_itself, running
-from tests.e2e.test_damaged_log import HEALED
+from tests.e2e.clusters import WAIT_S, is_responding, run_cluster
+from tests.e2e.test_damaged_log import RECOVERY_COMPLETE
 from tests.e2e.test_snapshots import SHORT_LOG
 from tests.storage.helpers import flip, random_used_offset
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 KEYS = 40
-WRITTEN_A_ROUND = 10
-HEAL_S = 5 * WAIT_S
+WRITES_PER_FLIP = 10
+RECOVERY_TIMEOUT_S = 5 * WAIT_S
 """It may have to start several times."""
 
 
-class Story:
+class BitFlipScenario:
     """A cluster under a light load, of which one node after the other is hurt."""
 
     def __init__(self, cluster: LocalCluster, rng: Random) -> None:
@@ -45,42 +45,42 @@ class Story:
             client.put("gone", "soon")
             client.delete("gone")  # its answer has a row of its own
 
-    def hurt(self, node_id: int) -> str:
+    def victim(self, node_id: int) -> str:
         """Stops the node in order or by a crash, which leaves other files, and flips a bit. Returns the file's name."""
         (self._cluster.terminate if self._rng.random() < 0.5 else self._cluster.kill)(node_id)
-        used = []
+        candidates = []
         for file in sorted(self._cluster.node_dir(node_id).iterdir()):
             if ".damaged" in file.name:
                 file.unlink()  # of an earlier flip: nobody reads it
             elif file.read_bytes().rstrip(b"\0"):
-                used.append(file)
-        file = self._rng.choice(used)
+                candidates.append(file)
+        file = self._rng.choice(candidates)
         flip(file, random_used_offset(file, self._rng), bit=self._rng.randrange(8))
         self.flipped[file.name] += 1
         return file.name
 
-    def heal(self, node_id: int, name: str) -> None:
+    def recover(self, node_id: int, name: str) -> None:
         """Starts the node until it is whole, has what the others have, and votes. It never tells anything else."""
         log = self._cluster.log_path(node_id)
         said = log.read_text().count("damaged")
         self._cluster.restart(node_id)
-        assert wait_until(lambda: self._is_well(node_id), timeout_s=HEAL_S), f"a flip in {name} did not heal"
+        assert wait_until(lambda: self._has_recovered(node_id), timeout_s=RECOVERY_TIMEOUT_S), f"a flip in {name} did not heal"
         self.found[name] += log.read_text().count("damaged") > said
 
-    def _is_well(self, node_id: int) -> bool:
+    def _has_recovered(self, node_id: int) -> bool:
         if not self._cluster.is_alive(node_id):
             self._cluster.restart(node_id)
         if self._read(node_id) != self._expected:
             return False
         log = self._cluster.log_path(node_id).read_text()
         directory = self._cluster.node_dir(node_id)
-        return log.count("the log is begun anew") == log.count(HEALED) and all(
+        return log.count("the log is begun anew") == log.count(RECOVERY_COMPLETE) and all(
             finding.ok for finding in (check_log(directory), *check_state(directory))
         )
 
     def _read(self, node_id: int) -> dict[bytes, bytes]:
         """What the node answers from its own state; nothing while it does not."""
-        if not answers_itself(self._cluster.endpoint(node_id)):
+        if not is_responding(self._cluster.endpoint(node_id)):
             return {}
         try:
             with Client(self._cluster.endpoint(node_id), timeout=5) as client:
@@ -98,16 +98,16 @@ class Story:
 @pytest.mark.parametrize("flips", [3, pytest.param(500, marks=pytest.mark.long)])
 def test_a_bit_that_flips_in_any_file_is_found_or_harmless(tmp_path: Path, flips: int) -> None:
     """With short logs, so that what a node lacks may come from another one's state."""
-    with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
-        story = Story(cluster, Random(flips))
+    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
+        scenario = BitFlipScenario(cluster, Random(flips))
         for _ in range(5):
-            story.write(KEYS)
+            scenario.write(KEYS)
         for number in range(flips):
-            hurt = cluster.node_ids[number % len(cluster.node_ids)]
-            name = story.hurt(hurt)
-            story.write(WRITTEN_A_ROUND)
-            story.heal(hurt, name)
+            victim = cluster.node_ids[number % len(cluster.node_ids)]
+            name = scenario.victim(victim)
+            scenario.write(WRITES_PER_FLIP)
+            scenario.recover(victim, name)
             if (number + 1) % 50 == 0 or number + 1 == flips:
                 print(f"{number + 1} flips, found or harmless:")
-                for file, count in sorted(story.flipped.items()):
-                    print(f"  {file}: {count}, of which {story.found[file]} found")
+                for file, count in sorted(scenario.flipped.items()):
+                    print(f"  {file}: {count}, of which {scenario.found[file]} found")

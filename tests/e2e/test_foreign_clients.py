@@ -46,7 +46,7 @@ class Etcdctl:
         return done.stderr.splitlines()[-1] if fails else done.stdout
 
     @contextmanager
-    def going_on(self, *arguments: str) -> Iterator[Callable[[], str]]:
+    def stream(self, *arguments: str) -> Iterator[Callable[[], str]]:
         """A command that runs until it is told to stop; gives its next line."""
         with subprocess.Popen([*self._command, *arguments], stdout=subprocess.PIPE, text=True, env=ETCDCTL) as process:
             assert process.stdout is not None
@@ -57,51 +57,51 @@ class Etcdctl:
 
 
 def revision_of(fields: str) -> str:
-    found = re.search(r'"Revision" : (\d+)', fields)
-    assert found is not None, fields
-    return found[1]
+    match = re.search(r'"Revision" : (\d+)', fields)
+    assert match is not None, fields
+    return match[1]
 
 
-def keys(etcdctl: Etcdctl) -> None:
+def check_keys(etcdctl: Etcdctl) -> None:
     revision = revision_of(etcdctl("put", "a1", "1", "-w", "fields"))
     assert etcdctl("put", "a2", "2") == "OK\n"
     assert etcdctl("get", "a", "--prefix") == "a1\n1\na2\n2\n"
     assert etcdctl("txn", text='value("a1") = "1"\n\nput a1 3\n\n\n') == "SUCCESS\n\nOK\n"
-    with etcdctl.going_on("watch", "a", "--prefix", f"--rev={revision}") as line:
-        assert [line() for _ in range(3)] == ["PUT\n", "a1\n", "1\n"]
+    with etcdctl.stream("watch", "a", "--prefix", f"--rev={revision}") as read_line:
+        assert [read_line() for _ in range(3)] == ["PUT\n", "a1\n", "1\n"]
     assert etcdctl("del", "a", "--prefix") == "2\n"
 
 
-def leases(etcdctl: Etcdctl) -> None:
-    granted = etcdctl("lease", "grant", "600")
-    assert granted.endswith(" granted with TTL(600s)\n")
-    lease = granted.split()[1]
+def check_leases(etcdctl: Etcdctl) -> None:
+    output = etcdctl("lease", "grant", "600")
+    assert output.endswith(" granted with TTL(600s)\n")
+    lease = output.split()[1]
     etcdctl("put", "leased", "1", f"--lease={lease}")
     assert re.search(r"remaining\(\d+s\), attached keys\(\[leased\]\)", etcdctl("lease", "timetolive", lease, "--keys"))
     assert etcdctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(600)\n"
-    with etcdctl.going_on("lease", "keep-alive", lease) as line:
-        assert line() == f"lease {lease} keepalived with TTL(600)\n"
+    with etcdctl.stream("lease", "keep-alive", lease) as read_line:
+        assert read_line() == f"lease {lease} keepalived with TTL(600)\n"
     assert lease in etcdctl("lease", "list").splitlines()
     assert etcdctl("lease", "revoke", lease) == f"lease {lease} revoked\n"
     assert etcdctl("get", "leased") == ""
     assert etcdctl("lease", "revoke", lease, fails=True).endswith("(etcdserver: requested lease not found)")
 
 
-def locks_and_elections(etcdctl: Etcdctl) -> None:
-    with etcdctl.going_on("lock", "l") as line:
-        held = line()
-        assert held.startswith("l/")
-        assert etcdctl("get", "l/", "--prefix", "--keys-only").split() == [held.strip()]
+def check_locks_and_elections(etcdctl: Etcdctl) -> None:
+    with etcdctl.stream("lock", "l") as read_line:
+        owner_key = read_line()
+        assert owner_key.startswith("l/")
+        assert etcdctl("get", "l/", "--prefix", "--keys-only").split() == [owner_key.strip()]
     assert etcdctl("lock", "l", "echo", "mine") == "mine\n"
-    with etcdctl.going_on("elect", "e", "me") as line:
-        assert line().startswith("e/")
-        assert line() == "me\n"
-        with etcdctl.going_on("elect", "--listen", "e") as observed:
-            assert observed().startswith("e/")
-            assert observed() == "me\n"
+    with etcdctl.stream("elect", "e", "me") as read_line:
+        assert read_line().startswith("e/")
+        assert read_line() == "me\n"
+        with etcdctl.stream("elect", "--listen", "e") as read_observed:
+            assert read_observed().startswith("e/")
+            assert read_observed() == "me\n"
 
 
-def upkeep(etcdctl: Etcdctl) -> None:
+def check_maintenance(etcdctl: Etcdctl) -> None:
     revision = revision_of(etcdctl("put", "k", "v", "-w", "fields"))
     assert etcdctl("compaction", revision, "--physical") == f"compacted revision {revision}\n"
     assert etcdctl("compaction", revision, fails=True).endswith("required revision has been compacted")
@@ -115,26 +115,26 @@ def upkeep(etcdctl: Etcdctl) -> None:
         assert "members cannot be changed yet" in etcdctl("member", *change, fails=True)
 
 
-EVERY_COMMAND = [keys, leases, locks_and_elections, upkeep]
+EVERY_COMMAND = [check_keys, check_leases, check_locks_and_elections, check_maintenance]
 
 
 @pytest.mark.needs("etcdctl")
-def test_etcdctl(steady_cluster: LocalCluster, tmp_path: Path) -> None:
-    etcdctl = Etcdctl(*steady_cluster.endpoints)
-    for part in EVERY_COMMAND:
-        part(etcdctl)
+def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
+    etcdctl = Etcdctl(*shared_cluster.endpoints)
+    for check in EVERY_COMMAND:
+        check(etcdctl)
 
     snapshot = tmp_path / "snapshot.db"
-    assert Etcdctl(steady_cluster.endpoint(1))("snapshot", "save", str(snapshot)) == f"Snapshot saved at {snapshot}\n"
-    with etcdctl.going_on("make-mirror", "--prefix=k", "--dest-prefix=mirrored/", steady_cluster.endpoint(2)):
+    assert Etcdctl(shared_cluster.endpoint(1))("snapshot", "save", str(snapshot)) == f"Snapshot saved at {snapshot}\n"
+    with etcdctl.stream("make-mirror", "--prefix=k", "--dest-prefix=mirrored/", shared_cluster.endpoint(2)):
         wait_until(lambda: etcdctl("get", "mirrored/") == "mirrored/\nv\n", timeout_s=WAIT_S)
-    successor = leader_of(steady_cluster) % 3 + 1
+    successor = leader_of(shared_cluster) % 3 + 1
     assert etcdctl("move-leader", str(successor)).endswith(f"to {successor}\n")
-    assert leader_of(steady_cluster) == successor
+    assert leader_of(shared_cluster) == successor
 
 
 @contextmanager
-def going_round(*program: str, **environment: str) -> Iterator[Callable[[], None]]:
+def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]]:
     """Runs until the block ends; the function returns after the next whole round."""
     with subprocess.Popen(
         program,
@@ -152,8 +152,8 @@ def going_round(*program: str, **environment: str) -> Iterator[Callable[[], None
             assert readline().strip().isdigit(), process.communicate()[1]
 
         yield next_round
-        _, complaints = process.communicate()
-        assert process.returncode == 0, complaints
+        _, stderr = process.communicate()
+        assert process.returncode == 0, stderr
 
 
 def test_they_go_on_while_the_leader_is_killed(cluster: LocalCluster) -> None:
@@ -161,7 +161,7 @@ def test_they_go_on_while_the_leader_is_killed(cluster: LocalCluster) -> None:
     leader = leader_of(cluster)
     others = [cluster.endpoint(i) for i in cluster.node_ids if i != leader]
     etcd3 = Path(__file__).with_name("everything_etcd3.py")
-    with going_round(
+    with run_rounds(
         sys.executable, str(etcd3), others[0], PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python"
     ) as next_round:
         next_round()
@@ -169,12 +169,12 @@ def test_they_go_on_while_the_leader_is_killed(cluster: LocalCluster) -> None:
             cluster.kill(leader)
         else:
             etcdctl = Etcdctl(*others)
-            with etcdctl.going_on("elect", "job", "me") as elected, etcdctl.going_on("lock", "tool") as locked:
-                held = {elected().strip(), locked().strip()}
+            with etcdctl.stream("elect", "job", "me") as elected, etcdctl.stream("lock", "tool") as locked:
+                owner_key = {elected().strip(), locked().strip()}
                 cluster.kill(leader)
-                for part in (keys, leases, locks_and_elections):
-                    part(etcdctl)
-                assert held <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
+                for check in (check_keys, check_leases, check_locks_and_elections):
+                    check(etcdctl)
+                assert owner_key <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
         next_round()
         next_round()
 
@@ -189,9 +189,9 @@ def test_a_go_program_goes_on_while_the_leader_is_killed(cluster: LocalCluster, 
     leader = leader_of(cluster)
     others = [cluster.endpoint(i) for i in cluster.node_ids if i != leader]
     source, program = Path(__file__).with_name("everything_clientv3.go"), str(tmp_path / "everything")
-    as_debian_has_it = {"GO111MODULE": "off", "GOPATH": str(GO_CLIENT.parents[3])}
-    subprocess.run(["go", "build", "-o", program, str(source)], env={**os.environ, **as_debian_has_it}, check=True)
-    with going_round(program, ",".join(others)) as next_round:
+    go_environment = {"GO111MODULE": "off", "GOPATH": str(GO_CLIENT.parents[3])}
+    subprocess.run(["go", "build", "-o", program, str(source)], env={**os.environ, **go_environment}, check=True)
+    with run_rounds(program, ",".join(others)) as next_round:
         next_round()
         cluster.kill(leader)
         next_round()

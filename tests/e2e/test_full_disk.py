@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client, KvError
 
-from tests.e2e.clusters import WAIT_S, running
+from tests.e2e.clusters import WAIT_S, run_cluster
 from tests.waiting import until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("mount")]
@@ -20,10 +20,10 @@ DISK_MIB = 48
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     disk = tmp_path / "disk"
     disk.mkdir()
-    mounted = subprocess.run(
+    result = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", disk], capture_output=True, check=False
     )
-    if mounted.returncode != 0:
+    if result.returncode != 0:
         pytest.skip("only root may mount a disk of this size")
     yield disk
     subprocess.run(["umount", disk], check=True)
@@ -43,7 +43,7 @@ def fill(file: Path) -> None:
         os.close(fd)
 
 
-def refuses(client: Client) -> bool:
+def rejects_put(client: Client) -> bool:
     """Whether a put that grows the state is refused for want of room; otherwise it was done."""
     try:
         client.put("key", "grows")
@@ -57,7 +57,7 @@ def refuses(client: Client) -> bool:
 def test_a_full_disk_refuses_what_grows_until_there_is_room(small_disk: Path) -> None:
     flags = ("--disk-free-min-mib", "8", "--log-retention-mib", "4")
     with (
-        running(small_disk / "cluster", nodes=1, flags=flags) as cluster,
+        run_cluster(small_disk / "cluster", nodes=1, flags=flags) as cluster,
         Client(cluster.endpoint(1), timeout=WAIT_S) as client,
     ):
         process = cluster.process(1)
@@ -66,18 +66,18 @@ def test_a_full_disk_refuses_what_grows_until_there_is_room(small_disk: Path) ->
             client.put("kept", str(number))
             client.put("deleted", str(number))
             fill(small_disk / "ballast")
-            until_blocking(lambda: refuses(client))
+            until_blocking(lambda: rejects_put(client))
             found = client.get("kept")
             assert found is not None
             assert found.value == str(number).encode()
             assert client.delete("deleted")
             (small_disk / "ballast").unlink()
-            until_blocking(lambda: not refuses(client))
+            until_blocking(lambda: not rejects_put(client))
         assert cluster.process(1) == process, "it never had to start again"
 
 
 def test_a_node_waits_for_room_before_it_starts(small_disk: Path) -> None:
-    with running(small_disk / "cluster", nodes=1) as cluster:
+    with run_cluster(small_disk / "cluster", nodes=1) as cluster:
         with Client(cluster.endpoint(1), timeout=WAIT_S) as client:
             client.put("key", "value")
         cluster.kill(1)

@@ -15,7 +15,7 @@ pytestmark = [
     pytest.mark.needs("etcd"),
 ]
 
-OF_THE_SERVER = {"cluster_id", "member_id", "raft_term", "hash"}
+SERVER_SPECIFIC_FIELDS = {"cluster_id", "member_id", "raft_term", "hash"}
 
 
 def b64(text: str) -> str:
@@ -75,21 +75,21 @@ def endpoints() -> Iterator[tuple[str, str]]:
 def test_every_answer_is_the_same(endpoints: tuple[str, str]) -> None:
     """In one order, since each sees what those before it wrote."""
     for path, body in REQUESTS:
-        theirs, ours = (_ask(endpoint, path, body) for endpoint in endpoints)
+        theirs, ours = (_post(endpoint, path, body) for endpoint in endpoints)
         assert ours == theirs, f"{path} {body}"
 
 
-def _ask(endpoint: str, path: str, body: object) -> tuple[int, object]:
+def _post(endpoint: str, path: str, body: object) -> tuple[int, object]:
     connection = http.client.HTTPConnection(endpoint, timeout=60)
     connection.request("POST", f"/v3/{path}", json.dumps(body))
     response = connection.getresponse()
-    answer = json.loads(response.read())
+    document = json.loads(response.read())
     connection.close()
-    return response.status, _without(answer)
+    return response.status, _normalize(document)
 
 
-def _without(answer: object) -> object:
+def _normalize(document: object) -> object:
     """What each server has of its own, left out."""
-    if isinstance(answer, dict):
-        return {name: _without(value) for name, value in answer.items() if name not in OF_THE_SERVER}
-    return [_without(one) for one in answer] if isinstance(answer, list) else answer
+    if isinstance(document, dict):
+        return {name: _normalize(value) for name, value in document.items() if name not in SERVER_SPECIFIC_FIELDS}
+    return [_normalize(item) for item in document] if isinstance(document, list) else document

@@ -11,18 +11,18 @@ from kvclient import Client
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from tests.e2e.clusters import STEADY, WAIT_S, leader_of, running
+from tests.e2e.clusters import STABLE_LEADER, WAIT_S, leader_of, run_cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-def server_after(prelude: str) -> tuple[str, ...]:
+def server_with_prelude(prelude: str) -> tuple[str, ...]:
     return (sys.executable, "-c", f"{prelude}\nfrom kvstore.cli.server import main\nmain()")
 
 
 def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Path) -> None:
-    command = server_after("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))")
-    with running(tmp_path, server_command=command) as cluster, ExitStack() as sockets:
+    command = server_with_prelude("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))")
+    with run_cluster(tmp_path, server_command=command) as cluster, ExitStack() as sockets:
         leader = leader_of(cluster)
         for endpoint in cluster.endpoints:
             host, client_port = endpoint.split(":")
@@ -45,11 +45,11 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
 
 def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
     resumed = tmp_path / "resumed"
-    command = server_after(
+    command = server_with_prelude(
         "import os, time; real = time.clock_gettime\n"
         f"time.clock_gettime = lambda c: real(c) + 3600 * (c == time.CLOCK_BOOTTIME and os.path.exists('{resumed}'))"
     )
-    with running(tmp_path / "data", flags=(*STEADY, "--read-mode=lease"), server_command=command) as cluster:
+    with run_cluster(tmp_path / "data", flags=(*STABLE_LEADER, "--read-mode=lease"), server_command=command) as cluster:
         leader = leader_of(cluster)
         with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
             read = channel.unary_unary("/etcdserverpb.KV/Range", RangeRequest.SerializeToString)

@@ -19,26 +19,26 @@ pytestmark = [
 
 
 def test_what_launches_an_etcd_launches_this(tmp_path: Path) -> None:
-    launched = tmp_path / "etcd"
-    launched.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.cli.etcd "$@"\n', encoding="utf-8")
-    launched.chmod(0o755)
+    wrapper = tmp_path / "etcd"
+    wrapper.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.cli.etcd "$@"\n', encoding="utf-8")
+    wrapper.chmod(0o755)
     base = free_base_port()
-    names = {name: base + PORTS_PER_NODE * number for number, name in enumerate("abc")}
-    cluster = ",".join(f"{name}=http://{HOST}:{port + 1}" for name, port in names.items())
-    endpoints = ",".join(f"{HOST}:{port}" for port in names.values())
-    with ExitStack() as undo:
-        for name, port in names.items():
+    ports = {name: base + PORTS_PER_NODE * number for number, name in enumerate("abc")}
+    cluster = ",".join(f"{name}=http://{HOST}:{port + 1}" for name, port in ports.items())
+    endpoints = ",".join(f"{HOST}:{port}" for port in ports.values())
+    with ExitStack() as stack:
+        for name, port in ports.items():
             client, peer = f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}"
             command = [
-                *(str(launched), "--name", name, "--data-dir", str(tmp_path / f"{name}.etcd")),
+                *(str(wrapper), "--name", name, "--data-dir", str(tmp_path / f"{name}.etcd")),
                 *("--listen-client-urls", client, "--advertise-client-urls", client),
                 *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
                 *("--initial-cluster", cluster, "--initial-cluster-token", "t", "--initial-cluster-state", "new"),
             ]
-            log = undo.enter_context((tmp_path / f"{name}.log").open("wb"))
+            log = stack.enter_context((tmp_path / f"{name}.log").open("wb"))
             process = subprocess.Popen(command, stderr=log)
-            undo.callback(process.wait)
-            undo.callback(process.terminate)
+            stack.callback(process.wait)
+            stack.callback(process.terminate)
         until_blocking(lambda: run(endpoints, "put", "key", "value").returncode == 0)
 
         assert run(endpoints, "get", "key", "--print-value-only").stdout == "value\n"

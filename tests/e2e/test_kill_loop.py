@@ -13,9 +13,9 @@ def check_coverage(report: Report, *, kills: int) -> None:
     """That the loop did what its name says; what it found is asserted within."""
     assert report.kills == kills
     assert report.leader_kills * 3 >= kills
-    assert report.at_points.total() + report.points_not_reached == kills // 2
-    assert report.points_not_reached <= kills // 20
-    assert set(report.at_points) == set(POINTS)
+    assert report.failpoint_kills.total() + report.failpoints_missed == kills // 2
+    assert report.failpoints_missed <= kills // 20
+    assert set(report.failpoint_kills) == set(POINTS)
     assert report.whole_cluster_kills == kills // 20
     assert report.in_flight_min >= 64
     assert report.acknowledged > 100 * kills, "a load that is hardly there proves little"

@@ -18,7 +18,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.state.validation import interval
 from tests.client.etcd import etcd
-from tests.e2e.clusters import running
+from tests.e2e.clusters import run_cluster
 from tests.state.helpers import op
 
 pytestmark = [
@@ -26,9 +26,9 @@ pytestmark = [
     pytest.mark.needs("etcd"),
 ]
 
-ROUND = 500
-ODD_KEYS = [b"a", b"a\0", b"aa", b"ab", b"\0", b"\xff", b"\xff\xff"]
-KEYS = [*ODD_KEYS * 2, *(b"k%02d" % number for number in range(50))]
+BATCH_SIZE = 500
+EDGE_CASE_KEYS = [b"a", b"a\0", b"aa", b"ab", b"\0", b"\xff", b"\xff\xff"]
+KEYS = [*EDGE_CASE_KEYS * 2, *(b"k%02d" % number for number in range(50))]
 ENDS = [b"\0", *KEYS]
 VALUES = [b"", b"1", b"2", b"10", b"\xff\0"]
 LEASES = [1, 2, 3, -4, 2**62]
@@ -47,7 +47,7 @@ METHODS = {
 }
 
 
-class Requests:
+class RequestGenerator:
     """Chosen to collide. ``revision`` is that of the servers, some requests ago."""
 
     def __init__(self, rng: Random, *, revision: int) -> None:
@@ -62,38 +62,38 @@ class Requests:
 
     def range(self) -> rpc.RangeRequest:
         rng = self._rng
-        request = rpc.RangeRequest(key=self._key(), range_end=self._range_end(), serializable=self._rarely(2))
-        if self._rarely(12):
+        request = rpc.RangeRequest(key=self._key(), range_end=self._range_end(), serializable=self._one_in(2))
+        if self._one_in(12):
             request.revision = self._any_revision()
-        if self._rarely(2):
+        if self._one_in(2):
             request.limit = rng.choice([1, 2, 3, -1])
-        if self._rarely(2):
+        if self._one_in(2):
             request.sort_order = rng.choice([request.NONE, request.ASCEND, request.DESCEND])
             request.sort_target = rng.randrange(5) if request.sort_order or not request.limit else request.KEY
-        if self._rarely(4):
+        if self._one_in(4):
             bound = rng.choice(["min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"])
             setattr(request, bound, self._any_revision())
-        request.keys_only, request.count_only = self._rarely(8), self._rarely(8)
+        request.keys_only, request.count_only = self._one_in(8), self._one_in(8)
         return request
 
     def put(self) -> rpc.PutRequest:
-        request = rpc.PutRequest(key=self._key(), value=self._rng.choice(VALUES), prev_kv=self._rarely(3))
-        if self._rarely(15):
+        request = rpc.PutRequest(key=self._key(), value=self._rng.choice(VALUES), prev_kv=self._one_in(3))
+        if self._one_in(15):
             request.lease = self._rng.choice(LEASES)
-        if self._rarely(50):
+        if self._one_in(50):
             request.ignore_value = True
             request.value = b"" if self._rng.random() < 0.8 else b"x"
-        if self._rarely(50):
+        if self._one_in(50):
             request.ignore_lease = True
             request.lease = 0 if self._rng.random() < 0.8 else 1
         return request
 
     def delete(self) -> rpc.DeleteRangeRequest:
-        return rpc.DeleteRangeRequest(key=self._key(), range_end=self._range_end(), prev_kv=self._rarely(3))
+        return rpc.DeleteRangeRequest(key=self._key(), range_end=self._range_end(), prev_kv=self._one_in(3))
 
     def txn(self) -> rpc.TxnRequest:
         """Large where puts and deletes do not meet: etcd would refuse nearly all of the others."""
-        if self._rarely(3):
+        if self._one_in(3):
             return self._txn([self.range, self.put, self.delete], operations_max=3, depth=2)
         return self._txn([self.range, self._rng.choice([self.put, self.delete])], operations_max=12, depth=1)
 
@@ -108,7 +108,7 @@ class Requests:
         return rpc.TxnRequest(compare=compares, success=branch(), failure=branch())
 
     def compact(self) -> rpc.CompactionRequest:
-        return rpc.CompactionRequest(revision=self._any_revision() or 1, physical=self._rarely(3))
+        return rpc.CompactionRequest(revision=self._any_revision() or 1, physical=self._one_in(3))
 
     def lease(self) -> Message:
         rng = self._rng
@@ -142,43 +142,43 @@ class Requests:
         return compare
 
     def _key(self) -> bytes:
-        return b"" if self._rarely(2000) else self._rng.choice(KEYS)
+        return b"" if self._one_in(2000) else self._rng.choice(KEYS)
 
     def _range_end(self) -> bytes:
-        return self._rng.choice(ENDS) if self._rarely(3) else b""
+        return self._rng.choice(ENDS) if self._one_in(3) else b""
 
     def _any_revision(self) -> int:
-        near = self._revision + self._rng.randint(-2 * ROUND, ROUND)
+        near = self._revision + self._rng.randint(-2 * BATCH_SIZE, BATCH_SIZE)
         return self._rng.choice([0, 1, -1, near, near, near, near])
 
-    def _rarely(self, one_in: int) -> bool:
-        return self._rng.randrange(one_in) == 0
+    def _one_in(self, n: int) -> bool:
+        return self._rng.randrange(n) == 0
 
 
-def differs_on_purpose(request: Message) -> bool:
+def is_known_difference(request: Message) -> bool:
     """Of puts that the same transaction deletes, etcd overlooks some: those that a nested transaction makes before the
     delete, and those that a delete without an upper end covers."""
     if not isinstance(request, rpc.TxnRequest):
         return False
     return any(
-        written.request_put.key in interval(other.request_delete_range.key, other.request_delete_range.range_end)
+        put.request_put.key in interval(other.request_delete_range.key, other.request_delete_range.range_end)
         and (nested or other.request_delete_range.range_end == b"\0")
         for branch in (request.success, request.failure)
-        for written, nested in _flat(branch)
-        for other, _ in _flat(branch)
-        if written.HasField("request_put") and other.HasField("request_delete_range")
+        for put, nested in _flatten(branch)
+        for other, _ in _flatten(branch)
+        if put.HasField("request_put") and other.HasField("request_delete_range")
     )
 
 
-def _flat(branch: Iterable[rpc.RequestOp], *, nested: bool = False) -> Iterator[tuple[rpc.RequestOp, bool]]:
+def _flatten(branch: Iterable[rpc.RequestOp], *, nested: bool = False) -> Iterator[tuple[rpc.RequestOp, bool]]:
     """All operations at any depth, and whether they lie in a nested transaction."""
-    for one in branch:
-        yield one, nested
-        if one.HasField("request_txn"):
-            yield from _flat([*one.request_txn.success, *one.request_txn.failure], nested=True)
+    for operation in branch:
+        yield operation, nested
+        if operation.HasField("request_txn"):
+            yield from _flatten([*operation.request_txn.success, *operation.request_txn.failure], nested=True)
 
 
-class GaveUp(Exception):
+class ServerTimeout(Exception):
     """A server did not get to a request in seconds, so nobody knows whether it has done it."""
 
 
@@ -194,8 +194,8 @@ class Server:
             for kind, (path, response) in METHODS.items()
         }
 
-    def ask(self, requests: list[Message]) -> list[Message | tuple[str, str]]:
-        return [self._ask(request) for request in requests]
+    def send_all(self, requests: list[Message]) -> list[Message | tuple[str, str]]:
+        return [self._send(request) for request in requests]
 
     def revision(self) -> int:
         return self._calls[rpc.RangeRequest](rpc.RangeRequest(key=b"a")).header.revision
@@ -203,30 +203,30 @@ class Server:
     def close(self) -> None:
         self._channel.close()
 
-    def _ask(self, request: Message) -> Message | tuple[str, str]:
+    def _send(self, request: Message) -> Message | tuple[str, str]:
         try:
             response = self._calls[type(request)](request)
         except grpc.RpcError as error:
             if "request timed out" in error.details():
-                raise GaveUp(error.details()) from error
+                raise ServerTimeout(error.details()) from error
             return error.code().name, error.details()
-        for of_the_node in ("cluster_id", "member_id", "raft_term"):
-            response.header.ClearField(of_the_node)
-        _settle(request, response)
+        for field in ("cluster_id", "member_id", "raft_term"):
+            response.header.ClearField(field)
+        _normalize(request, response)
         return response
 
 
-def _settle(request: Message, response: Message) -> None:
+def _normalize(request: Message, response: Message) -> None:
     """Takes out what etcd leaves open: the order of equals, and how much of a second has passed."""
     match response:
         case rpc.RangeResponse():
-            _settle_order(request, response)
+            _normalize_order(request, response)
         case rpc.TxnResponse():
             branch = request.success if response.succeeded else request.failure
-            for operation, answer in zip(branch, response.responses, strict=True):
-                _settle(
+            for operation, result in zip(branch, response.responses, strict=True):
+                _normalize(
                     getattr(operation, str(operation.WhichOneof("request"))),
-                    getattr(answer, str(answer.WhichOneof("response"))),
+                    getattr(result, str(result.WhichOneof("response"))),
                 )
         case rpc.LeaseTimeToLiveResponse():
             response.TTL = min(response.TTL, 1)
@@ -235,7 +235,7 @@ def _settle(request: Message, response: Message) -> None:
             response.leases.sort(key=attrgetter("ID"))
 
 
-def _settle_order(request: rpc.RangeRequest, response: rpc.RangeResponse) -> None:
+def _normalize_order(request: rpc.RangeRequest, response: rpc.RangeResponse) -> None:
     if request.sort_target == request.KEY:
         return
     field = SORTED_BY[request.sort_target]
@@ -244,15 +244,15 @@ def _settle_order(request: rpc.RangeRequest, response: rpc.RangeResponse) -> Non
         assert order == sorted(order, reverse=request.sort_order == request.DESCEND), "sorted as it was asked for"
     if response.more:  # which of several equals came first is open, so which were left out is, too
         for kv in response.kvs:
-            kept = getattr(kv, field)
+            sort_value = getattr(kv, field)
             kv.Clear()
-            setattr(kv, field, kept)
+            setattr(kv, field, sort_value)
     response.kvs.sort(key=attrgetter("key"))
 
 
 @contextmanager
-def both(directory: Path) -> Iterator[list[Server]]:
-    with etcd() as theirs, running(directory, nodes=1) as ours:
+def run_servers(directory: Path) -> Iterator[list[Server]]:
+    with etcd() as theirs, run_cluster(directory, nodes=1) as ours:
         servers = [Server(theirs.endpoint), Server(ours.endpoint(1))]
         try:
             yield servers
@@ -269,7 +269,7 @@ def compare(directory: Path, *, requests: int, seed: int) -> None:
     for attempt in range(3):
         try:
             return _compare(directory / str(attempt), requests=requests, seed=seed)
-        except GaveUp as stalled:
+        except ServerTimeout as stalled:
             print(f"begun anew: {stalled}")
     raise AssertionError("a server gave a request up, each time anew")
 
@@ -277,20 +277,20 @@ def compare(directory: Path, *, requests: int, seed: int) -> None:
 def _compare(directory: Path, *, requests: int, seed: int) -> None:
     rng = Random(seed)
     compared = 0
-    with both(directory) as (theirs, ours), ThreadPoolExecutor(2) as pool:
+    with run_servers(directory) as (theirs, ours), ThreadPoolExecutor(2) as pool:
         while compared < requests:
-            source = Requests(rng, revision=theirs.revision())
-            asked = [request for request in (source.any() for _ in range(ROUND)) if not differs_on_purpose(request)]
-            expected, answered = pool.map(lambda server, asked=asked: server.ask(asked), (theirs, ours))
-            for place, answer in enumerate(expected):
-                assert answered[place] == answer, f"after {asked[max(0, place - 2) : place]}: {asked[place]}"
-                compared += _size(answer)
+            source = RequestGenerator(rng, revision=theirs.revision())
+            asked = [request for request in (source.any() for _ in range(BATCH_SIZE)) if not is_known_difference(request)]
+            expected, answered = pool.map(lambda server, asked=asked: server.send_all(asked), (theirs, ours))
+            for place, result in enumerate(expected):
+                assert answered[place] == result, f"after {asked[max(0, place - 2) : place]}: {asked[place]}"
+                compared += _count_operations(result)
 
 
-def _size(answer: Message | tuple[str, str]) -> int:
-    if not isinstance(answer, rpc.TxnResponse):
+def _count_operations(result: Message | tuple[str, str]) -> int:
+    if not isinstance(result, rpc.TxnResponse):
         return 1
-    return 1 + sum(_size(getattr(one, str(one.WhichOneof("response")))) for one in answer.responses)
+    return 1 + sum(_count_operations(getattr(operation, str(operation.WhichOneof("response")))) for operation in result.responses)
 
 
 @pytest.mark.timeout(900)

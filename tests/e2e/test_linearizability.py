@@ -8,7 +8,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.state import wait_until
 from kvstore.sim.linearizability import check, write_history
 from tests.e2e.clusters import WAIT_S, followers_of, leader_of
-from tests.e2e.mixed_load import MixedLoad, logged
+from tests.e2e.mixed_load import MixedLoad, to_logged_slots
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks
 
 pytestmark = pytest.mark.e2e
@@ -42,7 +42,7 @@ def test_histories_recorded_under_kills_and_pauses_are_linearizable(cluster: Loc
     disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
 
-    verdict = check(history, {disk.node_id: logged(disk.decided) for disk in disks})
+    verdict = check(history, {disk.node_id: to_logged_slots(disk.decided) for disk in disks})
 
     assert verdict.ok, f"{tmp_path}/history.jsonl:\n{verdict}"
     assert len(history.operations) > 1000

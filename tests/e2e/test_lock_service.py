@@ -21,7 +21,7 @@ KILLS = 2
 TTL_S = 3
 """So long others wait for a holder whose node was killed; and some of them lose their own lease over it."""
 
-_EXPECTED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
+_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 
 
 class Contender:
@@ -31,7 +31,7 @@ class Contender:
     """
 
     def __init__(self, endpoints: Sequence[str], first: int) -> None:
-        self.raised = self.in_doubt = 0
+        self.increments = self.unknown = 0
         self._endpoints = cycle([*endpoints[first:], *endpoints[:first]])
 
     async def contend(self) -> None:
@@ -40,30 +40,30 @@ class Contender:
             async with grpc.aio.insecure_channel(next(self._endpoints)) as channel:
                 try:
                     while True:
-                        await self._raise_by_one(channel)
+                        await self._increment(channel)
                 except grpc.aio.AioRpcError as error:
-                    if error.code() not in _EXPECTED:
+                    if error.code() not in _RETRYABLE_CODES:
                         raise
 
-    async def _raise_by_one(self, channel: grpc.aio.Channel) -> None:
-        lease = await _ask(
+    async def _increment(self, channel: grpc.aio.Channel) -> None:
+        lease = await _call(
             channel, "etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=TTL_S), rpc.LeaseGrantResponse
         )
-        held = await _ask(channel, "v3lockpb.Lock/Lock", lock.LockRequest(name=b"l", lease=lease.ID), lock.LockResponse)
-        found = await _ask(channel, "etcdserverpb.KV/Range", rpc.RangeRequest(key=b"count"), rpc.RangeResponse)
-        count = int(found.kvs[0].value) + 1 if found.kvs else 1
+        owner = await _call(channel, "v3lockpb.Lock/Lock", lock.LockRequest(name=b"l", lease=lease.ID), lock.LockResponse)
+        counter = await _call(channel, "etcdserverpb.KV/Range", rpc.RangeRequest(key=b"count"), rpc.RangeResponse)
+        count = int(counter.kvs[0].value) + 1 if counter.kvs else 1
         put = rpc.TxnRequest(
-            compare=[rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=held.key)],
+            compare=[rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=owner.key)],
             success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"count", value=b"%d" % count))],
         )
-        self.in_doubt += 1
-        done = await _ask(channel, "etcdserverpb.KV/Txn", put, rpc.TxnResponse)
-        self.in_doubt -= 1
-        self.raised += done.succeeded  # else the lease has ended meanwhile
-        await _ask(channel, "v3lockpb.Lock/Unlock", lock.UnlockRequest(key=held.key), lock.UnlockResponse)
+        self.unknown += 1
+        result = await _call(channel, "etcdserverpb.KV/Txn", put, rpc.TxnResponse)
+        self.unknown -= 1
+        self.increments += result.succeeded  # else the lease has ended meanwhile
+        await _call(channel, "v3lockpb.Lock/Unlock", lock.UnlockRequest(key=owner.key), lock.UnlockResponse)
 
 
-async def _ask(channel, path, request, response_class):
+async def _call(channel, path, request, response_class):
     call = channel.unary_unary(f"/{path}", lambda message: message.SerializeToString(), response_class.FromString)
     return await call(request, timeout=WAIT_S)
 
@@ -74,27 +74,27 @@ def test_a_lock_has_one_holder_whoever_leads(cluster: LocalCluster) -> None:
         contenders = [Contender(cluster.endpoints, number % 3) for number in range(CONTENDERS)]
         contending = [asyncio.create_task(contender.contend()) for contender in contenders]
 
-        def raised() -> int:
+        def increments() -> int:
             for task in contending:
                 assert not task.done(), task.result()
-            return sum(contender.raised for contender in contenders)
+            return sum(contender.increments for contender in contenders)
 
         for _ in range(KILLS):
-            before = raised()
-            await until(lambda before=before: raised() > before + CONTENDERS)
+            before = increments()
+            await until(lambda before=before: increments() > before + CONTENDERS)
             leader = await asyncio.to_thread(leader_of, cluster)
             cluster.kill(leader)
-            before = raised()
-            await until(lambda before=before: raised() > before + CONTENDERS)
+            before = increments()
+            await until(lambda before=before: increments() > before + CONTENDERS)
             await asyncio.to_thread(cluster.restart, leader)
             await asyncio.to_thread(cluster.wait_serving, timeout_s=WAIT_S)
-        told = raised()
+        told = increments()
         for task in contending:
             task.cancel()
         await asyncio.gather(*contending, return_exceptions=True)
-        in_doubt = sum(contender.in_doubt for contender in contenders)
+        unknown = sum(contender.unknown for contender in contenders)
         async with grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
-            found = await _ask(channel, "etcdserverpb.KV/Range", rpc.RangeRequest(key=b"count"), rpc.RangeResponse)
-        assert told <= int(found.kvs[0].value) <= told + in_doubt
+            counter = await _call(channel, "etcdserverpb.KV/Range", rpc.RangeRequest(key=b"count"), rpc.RangeResponse)
+        assert told <= int(counter.kvs[0].value) <= told + unknown
 
     asyncio.run(story())

@@ -80,13 +80,13 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
             )
         else:
             assert len(call(leader, "KV/Range", get(*ALL, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
-        live = watch(leader) if lease else None
-        deleting = stack.enter_context(ThreadPoolExecutor(1)).submit(call, follower, method, command)
+        live_watch = watch(leader) if lease else None
+        deletion = stack.enter_context(ThreadPoolExecutor(1)).submit(call, follower, method, command)
         count.serializable = True
-        while not wait([deleting], timeout=1).done:
+        while not wait([deletion], timeout=1).done:
             assert call(leader, "KV/Range", count).count in (0, KEYS)
-        revision = deleting.result().header.revision
-        assert len(next(live or watch(leader, start_revision=revision)).events) == KEYS
+        revision = deletion.result().header.revision
+        assert len(next(live_watch or watch(leader, start_revision=revision)).events) == KEYS
 
         call(leader, "KV/Compact", compact(revision))
         count.serializable = False

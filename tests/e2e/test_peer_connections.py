@@ -41,10 +41,10 @@ class ProxiedCluster:
             for a, b in ((leader, follower), (follower, leader))
             for channel in (pb.CHANNEL_PROTOCOL, pb.CHANNEL_BULK)
         ]
-        await until(lambda: all(self._current(*link) for link in links))
-        await self._serve()
+        await until(lambda: all(self._live_connections(*link) for link in links))
+        await self._probe_all_nodes()
         for sender, to, channel in (links[index] for index in indexes):
-            for connection in self._current(sender, to, channel):
+            for connection in self._live_connections(sender, to, channel):
                 self._failed.append(connection)
                 if fault == "stall_handshake":
                     self._proxies[to].black_hole_next += 1
@@ -54,22 +54,22 @@ class ProxiedCluster:
         await until(lambda: not any(proxy.black_hole_next for proxy in self._proxies.values()))
 
         # Counting ticks discounts the time for which a loaded machine does not schedule processes.
-        serving, started_at, waited_s = asyncio.create_task(self._serve()), time.monotonic(), 0.0
-        while not serving.done():
+        probe, started_at, waited_s = asyncio.create_task(self._probe_all_nodes()), time.monotonic(), 0.0
+        while not probe.done():
             assert waited_s < _RECOVERY_S, f"no service after {fault} of connections {indexes}"
             tick_at = time.monotonic()
-            await asyncio.wait([serving], timeout=_TICK_S)
+            await asyncio.wait([probe], timeout=_TICK_S)
             waited_s += min(time.monotonic() - tick_at, _TICK_S)
-        serving.result()
+        probe.result()
         print(f"{fault} {indexes}: served after {time.monotonic() - started_at:.2f} s")
-        await until(lambda: all(self._current(*link) for link in links))
-        await self._serve()
+        await until(lambda: all(self._live_connections(*link) for link in links))
+        await self._probe_all_nodes()
 
-    def _current(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
+    def _live_connections(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
         healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
         return [c for c in healthy if (c.handshake.node_id, c.handshake.channel) == (sender, channel)]
 
-    async def _serve(self) -> None:
+    async def _probe_all_nodes(self) -> None:
         await asyncio.gather(*map(self._put_and_get, self._cluster.node_ids))
 
     async def _put_and_get(self, node: int) -> None:

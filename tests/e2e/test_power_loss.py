@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, preloaded, running
-from tests.e2e.load import Fate, WriteLoad
+from tests.e2e.clusters import WAIT_S, compile_library, run_cluster
+from tests.e2e.load import Outcome, WriteLoad
 from tests.e2e.verify import check_cluster
 from tests.waiting import until_blocking
 
@@ -23,32 +23,32 @@ BLOCK_BYTES = 4096
 
 @pytest.fixture(scope="module")
 def forgetful_disk(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return preloaded(Path(__file__).with_name("forgetful_disk.c"), tmp_path_factory.mktemp("forgetful") / "disk.so")
+    return compile_library(Path(__file__).with_name("forgetful_disk.c"), tmp_path_factory.mktemp("forgetful") / "disk.so")
 
 
-def forget(directory: Path, synced: Path, rng: Random) -> int:
+def drop_unsynced_blocks(directory: Path, synced: Path, rng: Random) -> int:
     """Makes of a dead node's files what the disk held. Returns how many blocks were lost."""
     lost = 0
     for path in directory.iterdir():
         if path.name.endswith("-shm"):
             path.unlink()  # shared memory, which SQLite makes anew
             continue
-        account = synced / path.name
-        durable = account.read_bytes() if account.exists() else b""
+        shadow = synced / path.name
+        durable = shadow.read_bytes() if shadow.exists() else b""
         written = path.read_bytes()
-        survives = rng.choice((0.0, 0.5, 0.9))
+        survival_rate = rng.choice((0.0, 0.5, 0.9))
         blocks = []
-        for at in range(0, max(len(durable), len(written)), BLOCK_BYTES):
-            one, other = durable[at : at + BLOCK_BYTES], written[at : at + BLOCK_BYTES]
-            if one != other and rng.random() >= survives:
+        for offset in range(0, max(len(durable), len(written)), BLOCK_BYTES):
+            synced_block, block = durable[offset : offset + BLOCK_BYTES], written[offset : offset + BLOCK_BYTES]
+            if synced_block != block and rng.random() >= survival_rate:
                 lost += 1
-                other = one
-            blocks.append(other)
+                block = synced_block
+            blocks.append(block)
         while blocks and not blocks[-1]:
             blocks.pop()
         content = b"".join(block.ljust(BLOCK_BYTES, b"\0") for block in blocks[:-1]) + (blocks[-1] if blocks else b"")
         path.write_bytes(content)
-        account.write_bytes(content)
+        shadow.write_bytes(content)
     return lost
 
 
@@ -66,13 +66,13 @@ class Power:
         for node_id in node_ids:
             self._cluster.kill(node_id)
         for node_id in node_ids:
-            self.blocks_lost += forget(self._cluster.node_dir(node_id), self._synced / str(node_id), self._rng)
+            self.blocks_lost += drop_unsynced_blocks(self._cluster.node_dir(node_id), self._synced / str(node_id), self._rng)
             self._cluster.restart(node_id)
         for node_id in node_ids:
             self._cluster.wait_serving(node_id, timeout_s=WAIT_S)
-            self._load.return_to(node_id)
-        wanted = {node_id: self._load.acknowledged_at[node_id] + 20 for node_id in node_ids}
-        until_blocking(lambda: all(self._load.acknowledged_at[i] >= count for i, count in wanted.items()))
+            self._load.reconnect(node_id)
+        wanted = {node_id: self._load.acknowledged_by_node[node_id] + 20 for node_id in node_ids}
+        until_blocking(lambda: all(self._load.acknowledged_by_node[i] >= count for i, count in wanted.items()))
 
 
 def lose_power(tmp_path: Path, library: Path, *, cuts: int, seed: int) -> None:
@@ -82,20 +82,20 @@ def lose_power(tmp_path: Path, library: Path, *, cuts: int, seed: int) -> None:
         (synced / str(node_id)).mkdir(parents=True)
     environment = {
         "LD_PRELOAD": str(library),
-        "FORGETFUL_DISK": str(tmp_path / "cluster"),
-        "SYNCED_DISK": str(synced),
+        "POWER_LOSS_DATA_DIR": str(tmp_path / "cluster"),
+        "POWER_LOSS_SHADOW_DIR": str(synced),
     }
-    with running(tmp_path / "cluster", environment=environment) as cluster:
+    with run_cluster(tmp_path / "cluster", environment=environment) as cluster:
         with WriteLoad({i: cluster.endpoint(i) for i in cluster.node_ids}, writers_per_node=3) as load:
             power = Power(cluster, synced, load, rng)
             until_blocking(lambda: load.acknowledged > 100)
             for number in range(cuts):
                 power.cut(*(cluster.node_ids if number % 4 == 3 else (rng.choice(cluster.node_ids),)))
-        fates = Counter(write.fate for write in load.writes)
+        outcomes = Counter(write.outcome for write in load.writes)
         read_back, slots = check_cluster(cluster, load.writes)
     print(
         f"{cuts} power cuts took {power.blocks_lost} blocks of {BLOCK_BYTES} bytes; "
-        f"{fates[Fate.ACKNOWLEDGED]} writes acknowledged, {fates[Fate.UNKNOWN]} unknown; "
+        f"{outcomes[Outcome.ACKNOWLEDGED]} writes acknowledged, {outcomes[Outcome.UNKNOWN]} unknown; "
         f"{read_back} answers read back, {slots} slots equal on all nodes"
     )
     assert power.blocks_lost >= cuts, "a disk that forgets nothing proves nothing"

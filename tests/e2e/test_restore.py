@@ -16,7 +16,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.admin.restore import restore
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, installed, running
+from tests.e2e.clusters import WAIT_S, installed, run_cluster
 from tests.waiting import start_task, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -25,8 +25,8 @@ TTL_S = 3600
 
 
 @pytest.fixture
-def single(tmp_path: Path) -> Iterator[LocalCluster]:
-    with running(tmp_path / "cluster", nodes=1) as cluster:
+def single_node(tmp_path: Path) -> Iterator[LocalCluster]:
+    with run_cluster(tmp_path / "cluster", nodes=1) as cluster:
         yield cluster
 
 
@@ -52,8 +52,8 @@ def restore_all(cluster: LocalCluster, backup: Path) -> None:
     cluster.wait_serving(timeout_s=WAIT_S)
 
 
-def test_client_cannot_close_the_session_of_a_node(single: LocalCluster) -> None:
-    with connect(single, pipelined=False) as client, grpc.insecure_channel(single.endpoint(1)) as channel:
+def test_client_cannot_close_the_session_of_a_node(single_node: LocalCluster) -> None:
+    with connect(single_node, pipelined=False) as client, grpc.insecure_channel(single_node.endpoint(1)) as channel:
         client.put("key", "before")
         request = ClientBatch(open=Open(session=1)).SerializeToString()
         with pytest.raises(grpc.RpcError, match="cannot resume session 1"):
@@ -61,14 +61,14 @@ def test_client_cannot_close_the_session_of_a_node(single: LocalCluster) -> None
         client.put("key", "after")
 
 
-def test_write_is_not_acknowledged_from_the_session_of_another_client(single: LocalCluster) -> None:
-    backup = back_up(single)
+def test_write_is_not_acknowledged_from_the_session_of_another_client(single_node: LocalCluster) -> None:
+    backup = back_up(single_node)
     with ExitStack() as stack:
-        old = [stack.enter_context(connect(single, pipelined=mode)) for mode in (True, True, True, False)]
+        old = [stack.enter_context(connect(single_node, pipelined=mode)) for mode in (True, True, True, False)]
         for client in old:
             client.put("old", "lost")
-        restore_all(single, backup)
-        with connect(single) as new:  # reuses the id of an old session
+        restore_all(single_node, backup)
+        with connect(single_node) as new:  # reuses the id of an old session
             new.put("new", "1")
             new.put("new", "2")
             for number, client in enumerate(old):
@@ -79,18 +79,18 @@ def test_write_is_not_acknowledged_from_the_session_of_another_client(single: Lo
                 assert new.get(f"key{number}").version == 1
 
 
-def test_write_is_stored_after_a_file_level_rollback(single: LocalCluster, tmp_path: Path) -> None:
+def test_write_is_stored_after_a_file_level_rollback(single_node: LocalCluster, tmp_path: Path) -> None:
     """The cluster id stays the same, so only the token distinguishes two sessions with one id."""
-    back_up(single)
-    single.terminate(1)
-    shutil.copytree(single.node_dir(1), tmp_path / "copy")
-    single.restart(1)
-    with connect(single) as old, connect(single) as new:
+    back_up(single_node)
+    single_node.terminate(1)
+    shutil.copytree(single_node.node_dir(1), tmp_path / "copy")
+    single_node.restart(1)
+    with connect(single_node) as old, connect(single_node) as new:
         old.put("old", "lost")
-        single.kill(1)
-        shutil.rmtree(single.node_dir(1))
-        (tmp_path / "copy").rename(single.node_dir(1))
-        single.restart(1)
+        single_node.kill(1)
+        shutil.rmtree(single_node.node_dir(1))
+        (tmp_path / "copy").rename(single_node.node_dir(1))
+        single_node.restart(1)
         new.put("new", "1")
         new.put("new", "2")
         old.put("old", "stored")
@@ -119,35 +119,35 @@ def test_watches_fail_and_fencing_tokens_rise_over_two_restores(cluster: LocalCl
             assert client.get("key").mod_revision == revision
 
 
-def test_leases_locks_elections_and_commands_end(single: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leases_locks_elections_and_commands_end(single_node: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has a client of its own and so detects the change by itself, although its lease is in the backup."""
     monkeypatch.setattr(lease, "PARTS", TTL_S * 4)  # renew four times per second
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
-        clients = [stack.enter_context(connect(single)) for _ in range(5)]
+        clients = [stack.enter_context(connect(single_node)) for _ in range(5)]
         leadership = clients[0].election("election", TTL_S).campaign("me")
-        held = [leadership, clients[1].lease(TTL_S), clients[2].lock("lock", TTL_S)]
-        for holding in held:
-            holding.acquire()
+        holders = [leadership, clients[1].lease(TTL_S), clients[2].lock("lock", TTL_S)]
+        for holder in holders:
+            holder.acquire()
         leaders = clients[3].election("election").observe()
         assert next(leaders).value == b"me"
-        observing = pool.submit(next, leaders)
+        observer = pool.submit(next, leaders)
         manual = clients[4].leases.grant(TTL_S).lease_id
-        command = [installed("kv-client"), "--endpoints", single.endpoint(1), "--timeout", str(WAIT_S)]
+        command = [installed("kv-client"), "--endpoints", single_node.endpoint(1), "--timeout", str(WAIT_S)]
         command += ["lock", "lock", "--ttl", str(TTL_S)]
         waiter = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         stack.callback(waiter.kill)
         until_blocking(lambda: clients[4].get_prefix("lock/").count == 2)
 
-        restore_all(single, back_up(single))
+        restore_all(single_node, back_up(single_node))
 
-        for holding in held:
-            assert holding.wait_until_lost(timeout=WAIT_S)
+        for holder in holders:
+            assert holder.wait_until_lost(timeout=WAIT_S)
             with pytest.raises(ClusterChangedLeaseLost):
-                holding.__exit__(None, None, None)
+                holder.__exit__(None, None, None)
         with pytest.raises(ClusterChangedLeaseLost):
             leadership.proclaim("still me")
         with pytest.raises(ClusterChanged):
-            observing.result(WAIT_S)
+            observer.result(WAIT_S)
         with pytest.raises(ClusterChanged):
             clients[4].leases.keep_alive(manual)
         assert "cluster id changed" in waiter.communicate(timeout=WAIT_S)[1]
@@ -156,8 +156,8 @@ def test_leases_locks_elections_and_commands_end(single: LocalCluster, monkeypat
             client.put("key", "value", ttl=TTL_S)
 
 
-def test_async_write_in_flight_and_lock_fail_while_a_read_continues(single: LocalCluster) -> None:
-    backup = back_up(single)
+def test_async_write_in_flight_and_lock_fail_while_a_read_continues(single_node: LocalCluster) -> None:
+    backup = back_up(single_node)
 
     async def scenario() -> None:
         locked = asyncio.Event()
@@ -167,31 +167,31 @@ def test_async_write_in_flight_and_lock_fail_while_a_read_continues(single: Loca
                 locked.set()
                 await asyncio.sleep(WAIT_S)
 
-        async with AsyncClient(single.endpoints, timeout=WAIT_S) as client:
-            holding = asyncio.create_task(hold())
+        async with AsyncClient(single_node.endpoints, timeout=WAIT_S) as client:
+            holder = asyncio.create_task(hold())
             await locked.wait()
             await client.put("key", "lost")
-            single.pause(1)
-            writing = await start_task(client.put("key", "in flight"))
-            reading = await start_task(client.get("key"))
-            await asyncio.to_thread(restore_all, single, backup)
+            single_node.pause(1)
+            write = await start_task(client.put("key", "in flight"))
+            read = await start_task(client.get("key"))
+            await asyncio.to_thread(restore_all, single_node, backup)
             with pytest.raises(ClusterChanged) as caught:
-                await writing
+                await write
             assert isinstance(caught.value, UnknownOutcome)
             with pytest.raises(ClusterChangedLeaseLost):
-                await holding
-            assert await reading is None
+                await holder
+            assert await read is None
             await client.put("key", "stored")
 
     asyncio.run(scenario())
 
 
-def test_backup_copied_by_hand_does_not_start_a_cluster(single: LocalCluster) -> None:
-    backup = back_up(single)
-    single.kill(1)
-    for file in single.node_dir(1).iterdir():
+def test_backup_copied_by_hand_does_not_start_a_cluster(single_node: LocalCluster) -> None:
+    backup = back_up(single_node)
+    single_node.kill(1)
+    for file in single_node.node_dir(1).iterdir():
         file.unlink()
-    backup.rename(single.node_dir(1) / "state.db")
-    single.restart(1)
-    until_blocking(lambda: not single.is_alive(1))
-    assert "kv-admin restore" in single.log_tail(1)
+    backup.rename(single_node.node_dir(1) / "state.db")
+    single_node.restart(1)
+    until_blocking(lambda: not single_node.is_alive(1))
+    assert "kv-admin restore" in single_node.log_tail(1)

@@ -9,7 +9,7 @@ import pytest
 from kvclient import Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, answers_itself, followers_of, leader_of, running, statuses
+from tests.e2e.clusters import WAIT_S, is_responding, followers_of, leader_of, run_cluster, statuses
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_order, check_read_back
 from tests.waiting import until_blocking
@@ -26,7 +26,7 @@ def write(cluster: LocalCluster, *, keys: int, round_: int) -> None:
             client.put(f"key/{key}", f"{round_}")
 
 
-def snapshots_taken(cluster: LocalCluster, node_id: int) -> int:
+def count_installed_snapshots(cluster: LocalCluster, node_id: int) -> int:
     """How often the node went on from another one's state."""
     return cluster.log_path(node_id).read_text().count("goes on from slot")
 
@@ -37,7 +37,7 @@ def applied(cluster: LocalCluster) -> set[int]:
     return {status.raftAppliedIndex for status in found.values()} if len(found) == len(cluster.node_ids) else set()
 
 
-def forget_what_waits(cluster: LocalCluster, *, but: Collection[int]) -> None:
+def drop_queued_messages(cluster: LocalCluster, *, but: Collection[int]) -> None:
     """The others restart: what was queued for those that are away goes with their processes."""
     for node_id in cluster.node_ids:
         if node_id not in but:
@@ -46,21 +46,21 @@ def forget_what_waits(cluster: LocalCluster, *, but: Collection[int]) -> None:
     write(cluster, keys=1, round_=0)
 
 
-def leave_behind(cluster: LocalCluster) -> int:
+def make_follower_lag(cluster: LocalCluster) -> int:
     """Kills a follower, and writes until the logs of the others reach back to it no more. The last round is 6."""
     write(cluster, keys=50, round_=0)
-    away = followers_of(cluster)[0]
-    cluster.kill(away)
+    lagging = followers_of(cluster)[0]
+    cluster.kill(lagging)
     for round_ in range(1, 6):
         write(cluster, keys=50, round_=round_)
-    forget_what_waits(cluster, but=[away])
+    drop_queued_messages(cluster, but=[lagging])
     write(cluster, keys=50, round_=6)
-    return away
+    return lagging
 
 
-def check_alike(cluster: LocalCluster, *, keys: int, round_: int) -> None:
+def check_converged(cluster: LocalCluster, *, keys: int, round_: int) -> None:
     until_blocking(lambda: len(applied(cluster)) == 1)
-    until_blocking(lambda: all(map(answers_itself, cluster.endpoints)))
+    until_blocking(lambda: all(map(is_responding, cluster.endpoints)))
     for node_id in cluster.node_ids:
         with Client(cluster.endpoint(node_id), timeout=WAIT_S) as client:
             found = client.get_prefix("key/", serializable=True)
@@ -69,17 +69,17 @@ def check_alike(cluster: LocalCluster, *, keys: int, round_: int) -> None:
 
 def test_a_node_that_was_away_for_too_long_gets_a_snapshot(tmp_path: Path) -> None:
     """And then takes part as before: with another one gone, it is needed for every quorum."""
-    with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         write(cluster, keys=50, round_=0)
-        away = followers_of(cluster)[0]
-        cluster.kill(away)
+        lagging = followers_of(cluster)[0]
+        cluster.kill(lagging)
         for round_ in range(1, 10):
             write(cluster, keys=50, round_=round_)
-        forget_what_waits(cluster, but=[away])
+        drop_queued_messages(cluster, but=[lagging])
         write(cluster, keys=50, round_=10)
-        cluster.restart(away)
-        check_alike(cluster, keys=50, round_=10)
-        assert snapshots_taken(cluster, away) == 1
+        cluster.restart(lagging)
+        check_converged(cluster, keys=50, round_=10)
+        assert count_installed_snapshots(cluster, lagging) == 1
 
         cluster.kill(leader_of(cluster))
         write(cluster, keys=50, round_=11)
@@ -87,48 +87,48 @@ def test_a_node_that_was_away_for_too_long_gets_a_snapshot(tmp_path: Path) -> No
 
 @pytest.mark.long
 def test_two_nodes_that_were_away_get_snapshots_at_once(tmp_path: Path) -> None:
-    with running(tmp_path / "cluster", nodes=5, flags=SHORT_LOG) as cluster:
+    with run_cluster(tmp_path / "cluster", nodes=5, flags=SHORT_LOG) as cluster:
         write(cluster, keys=50, round_=0)
         leader = leader_of(cluster)
-        away = [node_id for node_id in cluster.node_ids if node_id != leader][:2]
-        for node_id in away:
+        lagging = [node_id for node_id in cluster.node_ids if node_id != leader][:2]
+        for node_id in lagging:
             cluster.kill(node_id)
         for round_ in range(1, 6):
             write(cluster, keys=50, round_=round_)
-        forget_what_waits(cluster, but=away)
+        drop_queued_messages(cluster, but=lagging)
         write(cluster, keys=50, round_=6)
-        for node_id in away:
+        for node_id in lagging:
             cluster.restart(node_id)
-        check_alike(cluster, keys=50, round_=6)
-        assert [snapshots_taken(cluster, node_id) for node_id in away] == [1, 1]
+        check_converged(cluster, keys=50, round_=6)
+        assert [count_installed_snapshots(cluster, node_id) for node_id in lagging] == [1, 1]
 
 
 @pytest.mark.long
 def test_a_snapshot_whose_source_dies_comes_from_another_node(tmp_path: Path) -> None:
     """It is large enough to take seconds."""
-    with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         write(cluster, keys=50, round_=0)
-        away = followers_of(cluster)[0]
-        cluster.kill(away)
+        lagging = followers_of(cluster)[0]
+        cluster.kill(lagging)
         with Client(",".join(cluster.endpoints), timeout=WAIT_S) as client:
             for number in range(300):
                 client.put(f"large/{number}", bytes(1_000_000))
-        forget_what_waits(cluster, but=[away])
+        drop_queued_messages(cluster, but=[lagging])
         write(cluster, keys=50, round_=1)
-        cluster.restart(away)
-        until_blocking(lambda: "fetches the state of node" in cluster.log_path(away).read_text())
-        source = int(cluster.log_path(away).read_text().rpartition("fetches the state of node ")[2].split()[0])
+        cluster.restart(lagging)
+        until_blocking(lambda: "fetches the state of node" in cluster.log_path(lagging).read_text())
+        source = int(cluster.log_path(lagging).read_text().rpartition("fetches the state of node ")[2].split()[0])
         cluster.kill(source)
         cluster.restart(source)
-        check_alike(cluster, keys=50, round_=1)
-        assert snapshots_taken(cluster, away) == 1
+        check_converged(cluster, keys=50, round_=1)
+        assert count_installed_snapshots(cluster, lagging) == 1
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 def test_nodes_come_back_fifty_times_with_a_snapshot_while_others_write(tmp_path: Path) -> None:
     rng = Random(50)
-    with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         with WriteLoad({i: cluster.endpoint(i) for i in cluster.node_ids}, writers_per_node=1) as load:
 
             def await_slots() -> None:
@@ -137,15 +137,15 @@ def test_nodes_come_back_fifty_times_with_a_snapshot_while_others_write(tmp_path
                 until_blocking(lambda: load.acknowledged >= wanted)
 
             for _ in range(50):
-                away = rng.choice(cluster.node_ids)
-                before = snapshots_taken(cluster, away)
-                cluster.kill(away)
+                lagging = rng.choice(cluster.node_ids)
+                before = count_installed_snapshots(cluster, lagging)
+                cluster.kill(lagging)
                 await_slots()
-                forget_what_waits(cluster, but=[away])
+                drop_queued_messages(cluster, but=[lagging])
                 await_slots()
-                cluster.restart(away)
-                until_blocking(lambda: snapshots_taken(cluster, away) > before)  # noqa: B023
-                load.return_to(away)
+                cluster.restart(lagging)
+                until_blocking(lambda: count_installed_snapshots(cluster, lagging) > before)  # noqa: B023
+                load.reconnect(lagging)
         check_order(load.writes)
         until_blocking(lambda: len(applied(cluster)) == 1)
         for endpoint in cluster.endpoints:
@@ -155,18 +155,18 @@ def test_nodes_come_back_fifty_times_with_a_snapshot_while_others_write(tmp_path
 @pytest.mark.long
 @pytest.mark.parametrize("point", ["snapshot.fetched", "install.before", "install.after"])
 def test_a_crash_while_a_snapshot_takes_effect_leaves_the_old_state_or_the_new_one(tmp_path: Path, point: str) -> None:
-    with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
-        away = leave_behind(cluster)
-        cluster.restart(away, environment={"KV_FAILPOINTS": f"{point}=1"})
-        until_blocking(lambda: not cluster.is_alive(away))
-        cluster.restart(away)
-        check_alike(cluster, keys=50, round_=6)
+    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
+        lagging = make_follower_lag(cluster)
+        cluster.restart(lagging, environment={"KV_FAILPOINTS": f"{point}=1"})
+        until_blocking(lambda: not cluster.is_alive(lagging))
+        cluster.restart(lagging)
+        check_converged(cluster, keys=50, round_=6)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("point", ["truncate.before", "truncate.after"])
 def test_a_crash_while_the_log_is_cut_loses_nothing(tmp_path: Path, point: str) -> None:
-    with running(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
         node_id = followers_of(cluster)[0]
         cluster.kill(node_id)
         cluster.restart(node_id, environment={"KV_FAILPOINTS": f"{point}=2"})
@@ -181,4 +181,4 @@ def test_a_crash_while_the_log_is_cut_loses_nothing(tmp_path: Path, point: str) 
         cluster.restart(node_id)
         last = next(rounds)
         write(cluster, keys=50, round_=last)
-        check_alike(cluster, keys=50, round_=last)
+        check_converged(cluster, keys=50, round_=last)

@@ -9,19 +9,19 @@ from kvclient import AsyncClient, Put
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import WAIT_S, leader_of
-from tests.e2e.watching import Follower
+from tests.e2e.watching import ResumingWatcher
 from tests.waiting import until
 
 pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.needs("etcdctl")
-def test_etcdctl_watches_at_one_node_what_is_written_at_another(steady_cluster: LocalCluster) -> None:
+def test_etcdctl_watches_at_one_node_what_is_written_at_another(shared_cluster: LocalCluster) -> None:
     """From the first revision on, so it does not matter which comes first."""
     environment = {**os.environ, "ETCDCTL_API": "3"}
 
     def etcdctl(node_id: int, *arguments: str) -> list[str]:
-        return ["etcdctl", "--endpoints", steady_cluster.endpoint(node_id), *arguments]
+        return ["etcdctl", "--endpoints", shared_cluster.endpoint(node_id), *arguments]
 
     watching = subprocess.Popen(
         etcdctl(1, "watch", "k", "--prefix", "--rev=1", "--prev-kv"),
@@ -52,51 +52,51 @@ def test_watchers_miss_nothing_and_see_nothing_twice_while_leaders_come_and_go(c
 
 async def watch_through_faults(cluster: LocalCluster) -> None:
     written: dict[int, list[tuple[bytes, bytes]]] = {}
-    over = asyncio.Event()
+    stop = asyncio.Event()
 
-    async def write_on(client: AsyncClient, writer: int) -> None:
+    async def write_until_stopped(client: AsyncClient, writer: int) -> None:
         number = 0
-        while not over.is_set():
+        while not stop.is_set():
             number += 1
             pairs = [(b"%s/%d" % (name, writer), b"%d" % number) for name in (b"one", b"two")]
             if number % 3:
                 written[(await client.put(*pairs[0])).revision] = pairs[:1]
             else:
-                done = await client.txn().then(*(Put(key, value) for key, value in pairs)).commit()
-                written[done.revision] = pairs
+                result = await client.txn().then(*(Put(key, value) for key, value in pairs)).commit()
+                written[result.revision] = pairs
 
     endpoints = cluster.endpoints
-    followers = {
-        prefix: [Follower(endpoints[first:] + endpoints[:first], prefix) for first in range(len(endpoints))]
+    watchers = {
+        prefix: [ResumingWatcher(endpoints[first:] + endpoints[:first], prefix) for first in range(len(endpoints))]
         for prefix in (b"one/", b"two/1", b"o", b"t")
     }
-    everyone = [follower for some in followers.values() for follower in some]
+    all_watchers = [watcher for group in watchers.values() for watcher in group]
     async with AsyncClient(endpoints, timeout=WAIT_S) as client:
-        writing = [asyncio.create_task(write_on(client, writer)) for writer in range(4)]
+        writers = [asyncio.create_task(write_until_stopped(client, writer)) for writer in range(4)]
         for fault in (kill, pause, terminate):
-            await writes_go_on(written)
+            await wait_for_writes(written)
             await asyncio.to_thread(fault, cluster, leader_of(cluster))
-        await writes_go_on(written)
-        over.set()
-        await asyncio.gather(*writing)
+        await wait_for_writes(written)
+        stop.set()
+        await asyncio.gather(*writers)
         last = (await client.txn().then(Put("one/1", "end"), Put("two/1", "end")).commit()).revision
         written[last] = [(b"one/1", b"end"), (b"two/1", b"end")]
-    await until(lambda: all(follower.has_been_told_of(last) for follower in everyone))
+    await until(lambda: all(watcher.has_reached(last) for watcher in all_watchers))
 
-    for prefix, some in followers.items():
+    for prefix, group in watchers.items():
         expected = [
             (r, key, value) for r, pairs in sorted(written.items()) for key, value in pairs if key.startswith(prefix)
         ]
-        for follower in some:
-            assert follower.events == expected
-    assert sum(follower.streams for follower in everyone) > len(everyone), "nobody had to resume"
-    for follower in everyone:
-        await follower.stop()
+        for watcher in group:
+            assert watcher.events == expected
+    assert sum(watcher.streams for watcher in all_watchers) > len(all_watchers), "nobody had to resume"
+    for watcher in all_watchers:
+        await watcher.stop()
 
 
-async def writes_go_on(written: dict[int, object]) -> None:
-    enough = len(written) + 100
-    await until(lambda: len(written) >= enough)
+async def wait_for_writes(written: dict[int, object]) -> None:
+    target = len(written) + 100
+    await until(lambda: len(written) >= target)
 
 
 def kill(cluster: LocalCluster, node_id: int) -> None:

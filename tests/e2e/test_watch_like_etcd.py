@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.etcd import etcd
-from tests.e2e.clusters import running
+from tests.e2e.clusters import run_cluster
 from tests.state.helpers import delete, put, txn
 from tests.waiting import until
 
@@ -43,9 +43,9 @@ class Server:
         self.call = self.channel.stream_stream("/etcdserverpb.Watch/Watch")()
         self.events: dict[int, list[rpc.Event]] = {}
         self.compacted: dict[int, int] = {}
-        self.told: list[rpc.WatchResponse] = []
-        self._asked = 0
-        self.reading = asyncio.create_task(self._read())
+        self.control_responses: list[rpc.WatchResponse] = []
+        self._request_count = 0
+        self.reader = asyncio.create_task(self._read())
 
     async def revision(self) -> int:
         data = await self.channel.unary_unary("/etcdserverpb.KV/Range")(rpc.RangeRequest(key=b"a").SerializeToString())
@@ -56,17 +56,17 @@ class Server:
         with contextlib.suppress(grpc.RpcError):
             await self.channel.unary_unary(WRITES[type(request)])(request.SerializeToString())
 
-    async def ask(self, request: rpc.WatchRequest) -> None:
+    async def send(self, request: rpc.WatchRequest) -> None:
         """Returns when it was heard. Not everything is answered, so something follows that is."""
-        self._asked, told = self._asked + 1, len(self.told)
-        marker = rpc.WatchCreateRequest(key=b"nobody writes this", watch_id=1000 + self._asked)
-        for one in (request, rpc.WatchRequest(create_request=marker)):
-            await self.call.write(one.SerializeToString())
-        await until(lambda: any(response.watch_id == marker.watch_id for response in self.told[told:]))
+        self._request_count, control_responses = self._request_count + 1, len(self.control_responses)
+        marker = rpc.WatchCreateRequest(key=b"nobody writes this", watch_id=1000 + self._request_count)
+        for draw in (request, rpc.WatchRequest(create_request=marker)):
+            await self.call.write(draw.SerializeToString())
+        await until(lambda: any(response.watch_id == marker.watch_id for response in self.control_responses[control_responses:]))
 
     async def close(self) -> None:
-        self.reading.cancel()
-        await asyncio.gather(self.reading, return_exceptions=True)
+        self.reader.cancel()
+        await asyncio.gather(self.reader, return_exceptions=True)
         await self.channel.close()
 
     async def _read(self) -> None:
@@ -79,23 +79,23 @@ class Server:
                 response.header.ClearField("cluster_id")
                 response.header.ClearField("member_id")
                 response.header.ClearField("raft_term")
-                self.told.append(response)
+                self.control_responses.append(response)
 
 
-def story(rng: Random, *, revision: int) -> list[Message]:
+def random_requests(rng: Random, *, revision: int) -> list[Message]:
     """Writes and requests to watch, from before ``revision``, where the story begins, to what is still to come."""
     requests: list[Message] = []
     for number in range(100):
-        one = rng.random()
-        if one < 0.35:
+        draw = rng.random()
+        if draw < 0.35:
             requests.append(put(rng.choice(KEYS), b"%d" % number))
-        elif one < 0.5:
+        elif draw < 0.5:
             requests.append(delete(rng.choice(KEYS), rng.choice(ENDS)))
-        elif one < 0.6:
+        elif draw < 0.6:
             requests.append(txn(success=[put(key, b"%d" % number) for key in rng.sample(KEYS, 2)]))
-        elif one < 0.62:
+        elif draw < 0.62:
             requests.append(rpc.CompactionRequest(revision=revision + number // 3))  # refused, or not
-        elif one < 0.95:
+        elif draw < 0.95:
             create = rpc.WatchCreateRequest(
                 key=rng.choice([*KEYS, b""]),
                 range_end=rng.choice(ENDS),
@@ -113,27 +113,27 @@ def story(rng: Random, *, revision: int) -> list[Message]:
 async def compare(endpoints: list[str], *, seeds: int) -> None:
     for seed in range(seeds):
         theirs, ours = servers = [Server(endpoint) for endpoint in endpoints]
-        for request in story(Random(seed), revision=await theirs.revision()):
+        for request in random_requests(Random(seed), revision=await theirs.revision()):
             if isinstance(request, rpc.CompactionRequest) or request in CANCELS:
-                await same_events(ours, theirs)  # otherwise nobody could say how many are still on their way
-            if isinstance(request, rpc.WatchRequest) and named_by(request) in theirs.compacted:
+                await wait_for_same_events(ours, theirs)  # otherwise nobody could say how many are still on their way
+            if isinstance(request, rpc.WatchRequest) and watch_id_of(request) in theirs.compacted:
                 continue  # etcd remembers the ids of watches that a compaction has ended
             for server in servers:
                 if isinstance(request, rpc.WatchRequest):
-                    await server.ask(request)
+                    await server.send(request)
                 else:
                     await server.write(request)
-        assert ours.told == theirs.told
-        await same_events(ours, theirs)
+        assert ours.control_responses == theirs.control_responses
+        await wait_for_same_events(ours, theirs)
         for server in servers:
             await server.close()
 
 
-def named_by(request: rpc.WatchRequest) -> int:
+def watch_id_of(request: rpc.WatchRequest) -> int:
     return request.cancel_request.watch_id or request.create_request.watch_id
 
 
-async def same_events(ours: Server, theirs: Server) -> None:
+async def wait_for_same_events(ours: Server, theirs: Server) -> None:
     try:
         await until(lambda: (ours.events, ours.compacted) == (theirs.events, theirs.compacted))
     except TimeoutError:
@@ -141,5 +141,5 @@ async def same_events(ours: Server, theirs: Server) -> None:
 
 
 def test_watchers_are_told_what_etcd_tells_them(tmp_path: Path) -> None:
-    with etcd() as their_server, running(tmp_path / "one", nodes=1) as our_server:
+    with etcd() as their_server, run_cluster(tmp_path / "one", nodes=1) as our_server:
         asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=2))

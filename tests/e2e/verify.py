@@ -23,8 +23,8 @@ from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state import Store, open_state
 from kvstore.state.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
-from tests.e2e.clusters import WAIT_S, answers_itself, eventually, status_of
-from tests.e2e.load import Fate, Write
+from tests.e2e.clusters import WAIT_S, is_responding, retry, status_of
+from tests.e2e.load import Outcome, Write
 
 __all__ = [
     "NodeDisk",
@@ -49,9 +49,9 @@ def check_cluster(cluster: LocalCluster, writes: Sequence[Write]) -> tuple[int, 
     """
     check_order(writes)
     cluster.wait_serving(timeout_s=WAIT_S)
-    assert wait_until(lambda: all(map(answers_itself, cluster.endpoints)), timeout_s=WAIT_S), "a state is not verified"
+    assert wait_until(lambda: all(map(is_responding, cluster.endpoints)), timeout_s=WAIT_S), "a state is not verified"
     with ThreadPoolExecutor() as pool:
-        shares = [writes[place :: len(cluster.endpoints)] for place in range(len(cluster.endpoints))]
+        shares = [writes[index :: len(cluster.endpoints)] for index in range(len(cluster.endpoints))]
         read_back = sum(pool.map(check_read_back, cluster.endpoints, shares))
     disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
@@ -78,7 +78,7 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     after the clients have stopped (by an election, for example), so the disks may end at different slots.
     """
     with Client(cluster.endpoints, timeout=WAIT_S) as client:
-        eventually(lambda: client.get("linearizable read barrier"))
+        retry(lambda: client.get("linearizable read barrier"))
     applied = max(status_of(cluster, node_id).raftAppliedIndex for node_id in cluster.node_ids)
 
     def committed() -> list[int]:
@@ -120,18 +120,18 @@ def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
     """The logs are equal slot by slot (L5), the states at equal applied slots (L8), and the logs give these states."""
     reference = max(disks, key=lambda disk: disk.applied_end)
     for disk in disks:
-        for slot, (one, other) in enumerate(zip(reference.decided, disk.decided, strict=False)):
-            assert one == other, (
-                f"slot {slot}: node {reference.node_id} decided {one}, node {disk.node_id} {other} (L5)"
+        for slot, (expected, other) in enumerate(zip(reference.decided, disk.decided, strict=False)):
+            assert expected == other, (
+                f"slot {slot}: node {reference.node_id} decided {expected}, node {disk.node_id} {other} (L5)"
             )
-    replayed = {end: _replayed(reference.decided[:end]) for end in {disk.applied_end for disk in disks}}
+    hashes = {end: _replay_hash(reference.decided[:end]) for end in {disk.applied_end for disk in disks}}
     for disk in disks:
-        assert disk.state_hash == replayed[disk.applied_end], (
+        assert disk.state_hash == hashes[disk.applied_end], (
             f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_end} slots"
         )
 
 
-def _replayed(decided: Sequence[Value]) -> bytes:
+def _replay_hash(decided: Sequence[Value]) -> bytes:
     """The hash of the state that these slots make, in one go and without any restart."""
     connection = sqlite3.connect(":memory:")
     try:
@@ -147,42 +147,42 @@ def _replayed(decided: Sequence[Value]) -> bytes:
 
 def check_order(writes: Sequence[Write]) -> None:
     """No two acknowledged writes share a revision, and one that began after another had ended has a later one."""
-    acknowledged = [write for write in writes if write.fate is Fate.ACKNOWLEDGED]
+    acknowledged = [write for write in writes if write.outcome is Outcome.ACKNOWLEDGED]
     by_revision: dict[int, Write] = {}
     for write in acknowledged:
         other = by_revision.setdefault(write.revision, write)
         assert other is write, f"two writes were acknowledged at one revision: {other} and {write}"
-    ended = sorted(acknowledged, key=lambda write: write.returned)
+    by_return_time = sorted(acknowledged, key=lambda write: write.returned_at)
     newest, position = None, 0
-    for write in sorted(acknowledged, key=lambda write: write.invoked):
-        while ended[position].returned < write.invoked:
-            if newest is None or ended[position].revision > newest.revision:
-                newest = ended[position]
+    for write in sorted(acknowledged, key=lambda write: write.invoked_at):
+        while by_return_time[position].returned_at < write.invoked_at:
+            if newest is None or by_return_time[position].revision > newest.revision:
+                newest = by_return_time[position]
             position += 1
         assert newest is None or newest.revision < write.revision, f"{write} began after {newest} had ended"
 
 
 def check_read_back(endpoint: str, writes: Sequence[Write]) -> int:
     """Every acknowledged write is what this node answers for its key at its revision. Returns how many it asked for."""
-    wanted = [(write, key) for write in writes if write.fate is Fate.ACKNOWLEDGED for key in write.keys]
+    reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
     with grpc.insecure_channel(endpoint) as channel:
         read = channel.unary_unary("/etcdserverpb.KV/Txn", rpc.TxnRequest.SerializeToString, rpc.TxnResponse.FromString)
-        for some in _batches(wanted):
+        for batch in _batches(reads):
             request = rpc.TxnRequest(
                 success=[
                     rpc.RequestOp(request_range=rpc.RangeRequest(key=key, revision=write.revision, serializable=True))
-                    for write, key in some
+                    for write, key in batch
                 ]
             )
-            for (write, key), answer in zip(some, read(request, timeout=60).responses, strict=True):
-                found = [(kv.value, kv.mod_revision) for kv in answer.response_range.kvs]
+            for (write, key), response in zip(batch, read(request, timeout=60).responses, strict=True):
+                found = [(kv.value, kv.mod_revision) for kv in response.response_range.kvs]
                 assert found == [(write.value, write.revision)], f"{endpoint} has {found} for {key!r} of {write}"
-    return len(wanted)
+    return len(reads)
 
 
-def _batches(wanted: list[tuple[Write, bytes]]) -> Iterator[list[tuple[Write, bytes]]]:
-    for start in range(0, len(wanted), _OPS_MAX):
-        yield wanted[start : start + _OPS_MAX]
+def _batches(reads: list[tuple[Write, bytes]]) -> Iterator[list[tuple[Write, bytes]]]:
+    for start in range(0, len(reads), _OPS_MAX):
+        yield reads[start : start + _OPS_MAX]
 
 
 def check_rows(disk: NodeDisk, writes: Sequence[Write]) -> None:
@@ -193,13 +193,13 @@ def check_rows(disk: NodeDisk, writes: Sequence[Write]) -> None:
     for write in writes:
         found = rows.pop(write.value, [])
         revisions = {revision for revision, _ in found}
-        whole = sorted(key for _, key in found) == sorted(write.keys) and len(revisions) == 1
-        match write.fate:
-            case Fate.ACKNOWLEDGED:
-                assert whole, f"node {disk.node_id} has {found} of {write}"
+        is_complete = sorted(key for _, key in found) == sorted(write.keys) and len(revisions) == 1
+        match write.outcome:
+            case Outcome.ACKNOWLEDGED:
+                assert is_complete, f"node {disk.node_id} has {found} of {write}"
                 assert revisions == {write.revision}, f"node {disk.node_id} has {found} of {write}"
-            case Fate.UNKNOWN:
-                assert whole or not found, f"node {disk.node_id} has {found} of {write}"
-            case Fate.NOT_DONE:
+            case Outcome.UNKNOWN:
+                assert is_complete or not found, f"node {disk.node_id} has {found} of {write}"
+            case Outcome.FAILED:
                 assert not found, f"node {disk.node_id} has {found} of {write}"
     assert not rows, f"node {disk.node_id} has values that nobody wrote: {sorted(rows)[:5]}"

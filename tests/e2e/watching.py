@@ -10,10 +10,10 @@ from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchRequest, WatchR
 
 __all__ = ["Follower"]
 
-_PAUSE_S = 0.02
+_RETRY_DELAY_S = 0.02
 
 
-class Follower:
+class ResumingWatcher:
     """``events`` are the (revision, key, value) of all keys that begin with ``prefix``, from the first revision on.
 
     It begins at the first endpoint and goes to the next whenever a stream ends.
@@ -21,23 +21,23 @@ class Follower:
 
     def __init__(self, endpoints: Sequence[str], prefix: bytes) -> None:
         self.events: list[tuple[int, bytes, bytes]] = []
-        self.told = 0
+        self.revision = 0
         self.streams = 0
         self._endpoints = itertools.cycle(endpoints)
         self._prefix = prefix
-        self._following = asyncio.create_task(self._follow())
+        self._task = asyncio.create_task(self._run())
 
-    def has_been_told_of(self, revision: int) -> bool:
+    def has_reached(self, revision: int) -> bool:
         """Raises what went wrong, if anything did."""
-        if self._following.done():
-            self._following.result()
-        return self.told >= revision
+        if self._task.done():
+            self._task.result()
+        return self.revision >= revision
 
     async def stop(self) -> None:
-        self._following.cancel()
-        await asyncio.gather(self._following, return_exceptions=True)
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
 
-    async def _follow(self) -> None:
+    async def _run(self) -> None:
         while True:
             async with grpc.aio.insecure_channel(next(self._endpoints)) as channel:
                 call = channel.stream_stream("/etcdserverpb.Watch/Watch")()
@@ -45,24 +45,24 @@ class Follower:
                     await call.write(self._request().SerializeToString())
                     self.streams += 1
                     while (data := await call.read()) is not grpc.aio.EOF:
-                        self._take(WatchResponse.FromString(data))
+                        self._handle(WatchResponse.FromString(data))
                 except grpc.RpcError:
-                    await asyncio.sleep(_PAUSE_S)  # nobody may be there yet
+                    await asyncio.sleep(_RETRY_DELAY_S)  # nobody may be there yet
 
     def _request(self) -> WatchRequest:
         end = self._prefix[:-1] + bytes([self._prefix[-1] + 1])
         create = WatchCreateRequest(
-            key=self._prefix, range_end=end, start_revision=self.told + 1, progress_notify=True, prev_kv=True
+            key=self._prefix, range_end=end, start_revision=self.revision + 1, progress_notify=True, prev_kv=True
         )
         return WatchRequest(create_request=create)
 
-    def _take(self, response: WatchResponse) -> None:
+    def _handle(self, response: WatchResponse) -> None:
         assert not response.canceled, response
         if response.created:
             return
         for event in response.events:
             assert event.type == Event.PUT, event
-            assert self.told < event.kv.mod_revision <= response.header.revision, "out of order, or beyond its bookmark"
+            assert self.revision < event.kv.mod_revision <= response.header.revision, "out of order, or beyond its bookmark"
             assert event.prev_kv.version == event.kv.version - 1, "not what was there before"
             self.events.append((event.kv.mod_revision, event.kv.key, event.kv.value))
-        self.told = response.header.revision
+        self.revision = response.header.revision

@@ -1,84 +1,62 @@
-"""What many stories about real nodes need: a running cluster, its leader, and patience."""
+"""Helpers that start, query and write to clusters of real `kv-server` processes."""
 
+import os
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import Any, TypeVar
 
 import grpc
 from kvclient import Client, KvError
 from kvproto.etcd import rpc_pb2 as rpc
-from kvproto.etcd.rpc_pb2 import StatusRequest
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.state import wait_until
 from kvstore.net.ports import free_base_port
+from tests.waiting import WAIT_S, until_blocking
 
-__all__ = [
-    "STEADY",
-    "WAIT_S",
-    "WHOLE_LOG",
-    "answers_itself",
-    "clients_of",
-    "eventually",
-    "followers_of",
-    "installed",
-    "leader_of",
-    "preloaded",
-    "running",
-    "status_of",
-    "statuses",
-]
-
-WAIT_S = 60.0
-"""Longer than anything takes on a busy machine; whoever waits goes on as soon as it has come true."""
-
-STABLE_LEADER = ("--election-timeout-ms", "5000")
-"""For stories in which nobody may take over because a busy machine held the leader up for a second."""
-
-FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")
-"""For nodes whose logs are read from the first slot on afterwards."""
-
-_KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
+KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
+STABLE_LEADER = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
+FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")  # never truncated
+SHORT_LOG = ("--log-retention-slots", "100", "--log-retention-mib", "1")  # a lagging node soon needs a snapshot
+RECOVERY_COMPLETE = "acceptor recovery complete"
+KEY_COUNT = 50
 
 T = TypeVar("T")
 
 
-def compile_library(source: Path, library: Path) -> Path:
-    """Compile a library for LD_PRELOAD. Mark tests that use it with ``needs("cc")``."""
+def compile_library(source_name: str, directory: Path) -> Path:
+    """Compile a C file of this package for `LD_PRELOAD`. Mark tests that use it with `needs("cc")`."""
+    source, library = Path(__file__).with_name(source_name), directory / "preload.so"
     subprocess.run(["cc", "-Wall", "-Werror", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
     return library
 
 
 def installed(name: str) -> str:
-    """Where the command is that the package installs, beside the interpreter of the tests."""
+    """Return the path of an installed console script, such as `kv-server`."""
     return str(Path(sys.executable).with_name(name))
+
+
+def clean_environment() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
+
+
+def kv_admin(*arguments: object) -> str:
+    return subprocess.check_output([installed("kv-admin"), *map(str, arguments)], text=True, timeout=WAIT_S)
 
 
 @contextmanager
 def run_cluster(
-    data_dir: Path,
-    *,
-    nodes: int = 3,
-    flags: tuple[str, ...] = FULL_LOG,
-    environment: Mapping[str, str] | None = None,
-    server_command: tuple[str, ...] = _KV_SERVER,
+    data_dir: Path, *, nodes: int = 3, flags: tuple[str, ...] = FULL_LOG, **options: Any
 ) -> Iterator[LocalCluster]:
-    cluster = LocalCluster(
-        data_dir,
-        nodes=nodes,
-        base_port=free_base_port(nodes=nodes),
-        server_flags=flags,
-        environment=environment,
-        server_command=server_command,
-    )
+    """Run a cluster on free ports. On exit, print the end of each node's log for pytest's failure report."""
+    cluster = LocalCluster(data_dir, nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=flags, **options)
     try:
         cluster.start()
-        cluster.wait_serving(timeout_s=WAIT_S)
+        cluster.wait_serving()
         yield cluster
     finally:
         for node_id in cluster.node_ids:
@@ -88,71 +66,141 @@ def run_cluster(
         cluster.stop()
 
 
+def connect(cluster: LocalCluster, *node_ids: int, pipelined: bool = True) -> Client:
+    """Return a client for the given nodes (default: all)."""
+    return Client([cluster.endpoint(i) for i in node_ids or cluster.node_ids], timeout=WAIT_S, pipelined=pipelined)
+
+
 @contextmanager
 def clients_of(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
-    """A client for each node, by the node's id, which knows that node alone."""
-    clients = {i: Client(cluster.endpoint(i), timeout=WAIT_S) for i in cluster.node_ids}
+    """Yield one single-endpoint client per node, keyed by node id."""
+    clients = {i: connect(cluster, i) for i in cluster.node_ids}
     try:
         yield clients
     finally:
-        with ThreadPoolExecutor() as pool:  # a client takes a moment to close
-            for _ in pool.map(Client.close, clients.values()):
-                pass
+        with ThreadPoolExecutor() as pool:  # closing is slow, so do it in parallel
+            list(pool.map(Client.close, clients.values()))
 
 
-def is_responding(endpoint: str) -> bool:
-    """Return whether the node serves requests. After a crash it first verifies its state."""
-    with grpc.insecure_channel(endpoint) as channel:
-        try:
-            channel.unary_unary("/etcdserverpb.Maintenance/Status")(StatusRequest().SerializeToString(), timeout=5)
-        except grpc.RpcError:
-            return False
-        return True
+def call(channel: grpc.Channel, method: str, request: Any, *, timeout_s: float = 5 * WAIT_S) -> Any:
+    """Make a unary etcd RPC, such as `KV/Put`, without retries. On an asyncio channel, await the result."""
+    response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
+    stub = channel.unary_unary(f"/etcdserverpb.{method}", type(request).SerializeToString, response.FromString)
+    return stub(request, timeout=timeout_s)
 
 
-def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
-    """What each node says of itself, by its id; those that do not answer are left out."""
-    with ExitStack() as channels:
-        asked = {}
-        for node_id in cluster.node_ids:
-            channel = channels.enter_context(grpc.insecure_channel(cluster.endpoint(node_id)))
-            ask = channel.unary_unary("/etcdserverpb.Maintenance/Status", None, rpc.StatusResponse.FromString)
-            asked[node_id] = ask.future(b"", timeout=2.0)
-        return {node_id: response.result() for node_id, response in asked.items() if response.exception() is None}
-
-
-def status_of(cluster: LocalCluster, node_id: int) -> rpc.StatusResponse:
-    """What a node says of itself, however long it takes."""
-    with grpc.insecure_channel(cluster.endpoint(node_id)) as channel:
-        ask = channel.unary_unary("/etcdserverpb.Maintenance/Status", None, rpc.StatusResponse.FromString)
-        return cast("rpc.StatusResponse", ask(b"", timeout=WAIT_S))
-
-
-def leader_of(cluster: LocalCluster) -> int:
-    """The node that says that it leads, in the highest ballot if several do, as soon as there is one."""
-    found: list[int] = []
-
-    def look() -> bool:
-        leaders = [(s.raftTerm, i) for i, s in statuses(cluster).items() if s.leader == i]
-        found[:] = [node_id for _, node_id in sorted(leaders)]
-        return bool(found)
-
-    assert wait_until(look, timeout_s=WAIT_S), "no leader is elected"
-    return found[-1]
-
-
-def followers_of(cluster: LocalCluster) -> list[int]:
-    """Wait for a leader and return the ids of all other nodes."""
-    leader = leader_of(cluster)
-    return [node_id for node_id in cluster.node_ids if node_id != leader]
-
-
-def retry(act: Callable[[], T]) -> T:
-    """What ``act`` returns as soon as it raises no KvError: only for what may be done more than once."""
+def retry(operation: Callable[..., T], *arguments: Any, **options: Any) -> T:
+    """Call an idempotent client operation until it no longer raises `KvError`."""
     deadline = time.monotonic() + WAIT_S
     while True:
         try:
-            return act()
+            return operation(*arguments, **options)
         except KvError:
             if time.monotonic() > deadline:
                 raise
+
+
+def get_value(client: Client, key: str, **options: Any) -> bytes | None:
+    entry = client.get(key, **options)
+    return None if entry is None else entry.value
+
+
+def read_log(cluster: LocalCluster, node_id: int) -> str:
+    return cluster.log_path(node_id).read_text()
+
+
+def wait_for_log(cluster: LocalCluster, node_id: int, text: str, *, count: int = 1) -> None:
+    until_blocking(lambda: read_log(cluster, node_id).count(text) >= count)
+
+
+def status_of(cluster: LocalCluster, node_id: int, *, timeout_s: float = WAIT_S) -> Any:
+    with grpc.insecure_channel(cluster.endpoint(node_id)) as channel:
+        return call(channel, "Maintenance/Status", rpc.StatusRequest(), timeout_s=timeout_s)
+
+
+def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
+    """Return the status of every node that responds, keyed by node id."""
+    with ThreadPoolExecutor() as pool:
+        futures = {i: pool.submit(status_of, cluster, i, timeout_s=2.0) for i in cluster.node_ids}
+    return {i: future.result() for i, future in futures.items() if future.exception() is None}
+
+
+def leader_of(cluster: LocalCluster) -> int:
+    """Wait for a leader and return its id. If several nodes claim to lead, the highest ballot wins."""
+    leaders: list[tuple[int, int]] = []
+
+    def has_leader() -> bool:
+        leaders.extend((status.raftTerm, i) for i, status in statuses(cluster).items() if status.leader == i)
+        return bool(leaders)
+
+    until_blocking(has_leader)
+    return max(leaders)[1]
+
+
+def peers_of(cluster: LocalCluster, node_id: int) -> list[int]:
+    return [other for other in cluster.node_ids if other != node_id]
+
+
+def followers_of(cluster: LocalCluster) -> list[int]:
+    return peers_of(cluster, leader_of(cluster))
+
+
+def write_keys(cluster: LocalCluster, *values: int) -> None:
+    """Set `KEY_COUNT` keys under `key/` to each value in order, using one log slot per put."""
+    with connect(cluster) as client:
+        for value in values:
+            for number in range(KEY_COUNT):
+                client.put(f"key/{number}", str(value))
+
+
+def read_local_keys(cluster: LocalCluster, node_id: int) -> dict[bytes, bytes]:
+    """Return the keys under `key/` in a node's own database, or an empty dict if the node is unavailable."""
+    request = rpc.RangeRequest(key=b"key/", range_end=b"key0", serializable=True)
+    with grpc.insecure_channel(cluster.endpoint(node_id)) as channel:
+        try:
+            return {kv.key: kv.value for kv in call(channel, "KV/Range", request, timeout_s=5).kvs}
+        except grpc.RpcError:
+            return {}
+
+
+def wait_converged(cluster: LocalCluster) -> None:
+    """Wait until all nodes report the same applied index and revision."""
+
+    def has_converged() -> bool:
+        positions = [(status.raftAppliedIndex, status.header.revision) for status in statuses(cluster).values()]
+        return len(positions) == len(cluster.node_ids) and len(set(positions)) == 1
+
+    until_blocking(has_converged)
+
+
+def check_converged(cluster: LocalCluster, value: int) -> None:
+    """Check that every node ends up with the data of `write_keys(cluster, value)`."""
+    wait_converged(cluster)
+    for node_id in cluster.node_ids:
+        with connect(cluster, node_id) as client:
+            assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == [b"%d" % value] * KEY_COUNT
+
+
+def drop_queued_messages(cluster: LocalCluster) -> None:
+    """Restart the live nodes, so that a dead node cannot catch up later from their send queues."""
+    for node_id in filter(cluster.is_alive, cluster.node_ids):
+        cluster.kill(node_id)
+        cluster.restart(node_id)
+    with connect(cluster) as client:
+        client.put("restarted", "")
+
+
+def make_followers_lag(cluster: LocalCluster, *, last_value: int, count: int = 1) -> list[int]:
+    """Kill followers of a `SHORT_LOG` cluster, write until they need a snapshot, and return their ids."""
+    write_keys(cluster, 0)
+    lagging = followers_of(cluster)[:count]
+    for node_id in lagging:
+        cluster.kill(node_id)
+    write_keys(cluster, *range(1, 6))
+    drop_queued_messages(cluster)
+    write_keys(cluster, last_value)
+    return lagging
+
+
+def count_installed_snapshots(cluster: LocalCluster, node_id: int) -> int:
+    return read_log(cluster, node_id).count("installed snapshot")

@@ -1,7 +1,7 @@
-// What Go programs do with etcd's own client, round after round: HOST:PORT,HOST:PORT,... is the argument.
+// Exercises etcd's Go client in a loop against the comma-separated endpoints in the first argument.
 //
-// It prints a line after each round, and ends with its standard input. Its keys begin with "go/": others may be at work
-// in the same cluster.
+// test_etcd_clients.py runs this program. It prints the round number after each round, panics on a
+// wrong response, and exits when standard input closes. All of its keys start with "go/".
 package main
 
 import (
@@ -38,23 +38,23 @@ func checkKeys(ctx context.Context, c *clientv3.Client) {
 	must(err)
 	put, err := c.Put(ctx, "k1", "2", clientv3.WithPrevKV())
 	must(err)
-	check(string(put.PrevKv.Value) == "1", "the previous value", put)
+	check(string(put.PrevKv.Value) == "1", "previous value", put)
 	_, err = c.Put(ctx, "k2", "3")
 	must(err)
 	got, err := c.Get(ctx, "k", clientv3.WithPrefix(), clientv3.WithSort(clientv3.SortByKey, clientv3.SortDescend))
 	must(err)
-	check(got.Count == 2 && string(got.Kvs[0].Key) == "k2", "all keys, the last one first", got)
+	check(got.Count == 2 && string(got.Kvs[0].Key) == "k2", "descending range", got)
 	past, err := c.Get(ctx, "k1", clientv3.WithRev(first.Header.Revision))
 	must(err)
-	check(string(past.Kvs[0].Value) == "1", "the past", past)
+	check(string(past.Kvs[0].Value) == "1", "read at an old revision", past)
 	txn, err := c.Txn(ctx).If(
 		clientv3.Compare(clientv3.Value("k1"), "=", "2"), clientv3.Compare(clientv3.Version("k1"), "=", 2),
 	).Then(clientv3.OpPut("k1", "4"), clientv3.OpGet("k1")).Else(clientv3.OpDelete("k1")).Commit()
 	must(err)
-	check(txn.Succeeded && string(txn.Responses[1].GetResponseRange().Kvs[0].Value) == "4", "a transaction", txn)
+	check(txn.Succeeded && string(txn.Responses[1].GetResponseRange().Kvs[0].Value) == "4", "transaction", txn)
 	deleted, err := c.Delete(ctx, "k", clientv3.WithPrefix())
 	must(err)
-	check(deleted.Deleted == 2, "deleted", deleted)
+	check(deleted.Deleted == 2, "delete count", deleted)
 }
 
 func checkWatches(ctx context.Context, c *clientv3.Client) {
@@ -62,7 +62,7 @@ func checkWatches(ctx context.Context, c *clientv3.Client) {
 	defer cancel()
 	events := c.Watch(ctx, "w", clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
 	created := <-events
-	check(created.Created, "created", created)
+	check(created.Created, "watch creation", created)
 	for number := 0; number < 10; number++ {
 		_, err := c.Put(ctx, "w", fmt.Sprint(number))
 		must(err)
@@ -71,7 +71,7 @@ func checkWatches(ctx context.Context, c *clientv3.Client) {
 		response := <-events
 		must(response.Err())
 		for _, event := range response.Events {
-			check(string(event.Kv.Value) == fmt.Sprint(number), "each event once and in order", number, event)
+			check(string(event.Kv.Value) == fmt.Sprint(number), "event order", number, event)
 			number++
 		}
 	}
@@ -88,15 +88,15 @@ func checkLeases(ctx context.Context, c *clientv3.Client) {
 	defer cancel()
 	alive, err := c.KeepAlive(ctx, lease.ID)
 	must(err)
-	check((<-alive).TTL == 600, "kept alive")
+	check((<-alive).TTL == 600, "keep-alive TTL")
 	ttl, err := c.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys())
 	must(err)
-	check(len(ttl.Keys) == 1, "its keys", ttl)
+	check(len(ttl.Keys) == 1, "attached keys", ttl)
 	_, err = c.Revoke(ctx, lease.ID)
 	must(err)
 	got, err := c.Get(ctx, "leased")
 	must(err)
-	check(got.Count == 0, "gone with its lease", got)
+	check(got.Count == 0, "key deleted on revoke", got)
 }
 
 func checkConcurrency(ctx context.Context, c *clientv3.Client) {
@@ -107,7 +107,7 @@ func checkConcurrency(ctx context.Context, c *clientv3.Client) {
 	must(mutex.Lock(ctx))
 	owner, err := c.Txn(ctx).If(mutex.IsOwner()).Commit()
 	must(err)
-	check(owner.Succeeded, "who holds the lock", owner)
+	check(owner.Succeeded, "lock owner", owner)
 	must(mutex.Unlock(ctx))
 
 	election := concurrency.NewElection(session, "election")
@@ -115,7 +115,7 @@ func checkConcurrency(ctx context.Context, c *clientv3.Client) {
 	must(election.Proclaim(ctx, "still me"))
 	leader, err := election.Leader(ctx)
 	must(err)
-	check(string(leader.Kvs[0].Value) == "still me", "who leads", leader)
+	check(string(leader.Kvs[0].Value) == "still me", "election leader", leader)
 	must(election.Resign(ctx))
 
 	_, err = concurrency.NewSTM(c, func(stm concurrency.STM) error {
@@ -144,7 +144,7 @@ func checkMaintenance(ctx context.Context, c *clientv3.Client) {
 	must(err)
 	size, err := io.Copy(io.Discard, snapshot)
 	must(err)
-	check(size%512 == 32, "a snapshot and its SHA-256", size)
+	check(size%512 == 32, "snapshot size with SHA-256 trailer", size)
 
 	_, err = c.Put(ctx, "mirrored", "1")
 	must(err)
@@ -154,7 +154,7 @@ func checkMaintenance(ctx context.Context, c *clientv3.Client) {
 		found += int64(len(page.Kvs))
 	}
 	must(<-errs)
-	check(found == 1, "a copy of label there is", found)
+	check(found == 1, "mirrored key count", found)
 }
 
 func main() {

@@ -1,8 +1,7 @@
-"""Everything that python-etcd3 offers, round after round, as a program that uses it would: HOST:PORT is its argument.
+"""Exercises the whole python-etcd3 API in a loop against the HOST:PORT in the first argument.
 
-A process of its own, because etcd3's protobuf modules are old: protobuf takes them only with its pure-Python
-implementation, which a process has to choose before it imports anything. It prints a line after each round, and ends
-with its standard input. Its keys begin with ``etcd3/``: others may be at work in the same cluster.
+`test_etcd_clients.py` runs this script in its own process, because etcd3's old generated modules need protobuf's
+pure-Python implementation. It prints the round number after each round, and exits when standard input closes.
 """
 
 import io
@@ -95,7 +94,7 @@ def check_cluster(client: etcd3.Etcd3Client, _prefix: str) -> None:
     members = {member.id: member for member in client.members}
     assert sorted(members) == [1, 2, 3]
     status = client.status()
-    assert status.leader is None or status.leader.id in members, "none while one is elected"
+    assert status.leader is None or status.leader.id in members  # None during an election
     assert status.db_size > 0
     assert members[1].name == "node1"
 
@@ -111,7 +110,6 @@ def check_maintenance(client: etcd3.Etcd3Client, prefix: str) -> None:
 
 
 def check_compaction_and_alarms(client: etcd3.Etcd3Client) -> None:
-    """History is gone then, and writes are refused meanwhile."""
     client.compact(client.put("etcd3/compacted", "1").header.revision, physical=True)
     assert list(client.list_alarms()) == []
     assert [alarm.member_id for alarm in client.create_alarm(member_id=1)] == [1]
@@ -131,7 +129,7 @@ def main() -> None:
     threading.Thread(target=lambda: (sys.stdin.read(), stdin_closed.set()), daemon=True).start()
     rounds = 0
     with etcd3.client(host=host, port=int(port), timeout=30) as client:
-        check_compaction_and_alarms(client)  # once
+        check_compaction_and_alarms(client)  # only once, because these would disturb concurrent clients
         while not stdin_closed.is_set():
             rounds += 1
             for check in CHECKS:

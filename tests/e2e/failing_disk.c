@@ -1,8 +1,8 @@
-/* A disk that fails on command, between a program and libc (LD_PRELOAD).
+/* LD_PRELOAD library that injects disk errors, for test_failing_disk.py.
  *
- * $FAILING_DISK names a file; as long as it is there, its content says what fails: "sync NAME", "write NAME", "truncate
- * NAME" or "rename NAME", for all files whose path contains NAME, before or after. The failure is EIO, as from a dying
- * disk. "shorten NAME" writes half of what it is given, and says so. */
+ * $FAILING_DISK names a control file. While it exists, it holds one rule, "OPERATION NAME", which applies to every path
+ * that contains NAME. The operations "sync", "write", "truncate" and "rename" fail with EIO; "shorten" makes pwrite
+ * write only half of its buffer. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>

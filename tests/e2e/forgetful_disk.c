@@ -1,8 +1,8 @@
-/* A disk that keeps an shadow of what was synced, between a program and libc (LD_PRELOAD).
+/* LD_PRELOAD library that tracks which bytes would survive a power loss, for test_power_loss.py.
  *
- * For each file below $POWER_LOSS_DATA_DIR there is one at the same place below $POWER_LOSS_SHADOW_DIR, which holds what a power cut
- * could not take away: bytes get there when the program syncs the file. Nothing is really synced, since only processes
- * die here, never the machine. Names are durable at once: creating, renaming and removing a file is never undone. */
+ * Each file under $POWER_LOSS_DATA_DIR has a shadow file at the same relative path under $POWER_LOSS_SHADOW_DIR. fsync
+ * copies the dirty ranges to the shadow file instead of syncing. Directory operations (create, rename, unlink) are
+ * treated as immediately durable. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -20,17 +20,17 @@
 
 struct range { off_t from, to; };
 
-/* What was written to a file since it was last synced. With too many ranges the last one grows over all that follow. */
+/* A file's dirty ranges since its last sync. Once the array is full, the last range grows to cover new writes. */
 static struct file {
     dev_t device;
     ino_t inode;
-    off_t truncated_to; /* it was cut to this meanwhile, or -1 */
+    off_t truncated_to; /* smallest size passed to ftruncate since the last sync, or -1 */
     int count;
     struct range ranges[RANGES_MAX];
 } files[FILES_MAX];
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
-/* The path of the shadow of this path, or 0 where none is kept. */
+/* Store the shadow file's path in `shadow`. Return 0 if `path` is not tracked. */
 static int shadow_path(const char *path, char *shadow, size_t size) {
     const char *disk = getenv("POWER_LOSS_DATA_DIR"), *synced = getenv("POWER_LOSS_SHADOW_DIR");
     if (disk == NULL || synced == NULL || strncmp(path, disk, strlen(disk)) != 0) return 0;
@@ -43,7 +43,7 @@ static int shadow_path_of_fd(int fd, char *shadow, size_t size) {
     return readlink(link, path, sizeof path - 1) > 0 && shadow_path(path, shadow, size);
 }
 
-/* With the lock held. */
+/* Find or allocate the entry for a regular file. The caller holds the lock. */
 static struct file *find_file(int fd) {
     struct stat status;
     if (fstat(fd, &status) != 0 || !S_ISREG(status.st_mode)) return NULL;
@@ -92,7 +92,7 @@ static void copy(int from, int to, struct range range) {
     for (off_t at = range.from; at < range.to;) {
         size_t size = range.to - at < (off_t)sizeof block ? (size_t)(range.to - at) : sizeof block;
         ssize_t got = pread(from, block, size, at);
-        if (got <= 0) return; /* it was cut again since */
+        if (got <= 0) return; /* truncated after the write */
         REAL(pwrite)(to, block, got, at);
         at += got;
     }
@@ -104,7 +104,7 @@ static int sync_to_shadow(int fd) {
     if (!shadow_path_of_fd(fd, shadow, sizeof shadow)) return 0;
     pthread_mutex_lock(&lock);
     struct file *file = find_file(fd);
-    /* The program's own descriptor may be for writing only. */
+    /* Reopen the file, because `fd` may be write-only. */
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
     int from = open(link, O_RDONLY | O_CLOEXEC), to = open(shadow, O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (file != NULL && from >= 0 && to >= 0 && fstat(from, &status) == 0) {
@@ -156,7 +156,7 @@ int rename(const char *old, const char *new) {
     char from[4096], to[4096];
     int result = REAL(rename)(old, new);
     if (result == 0 && shadow_path(old, from, sizeof from) && shadow_path(new, to, sizeof to)) {
-        if (REAL(rename)(from, to) != 0) unlink(to); /* nothing of it was synced */
+        if (REAL(rename)(from, to) != 0) unlink(to); /* the file was never synced */
     }
     return result;
 }

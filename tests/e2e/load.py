@@ -1,38 +1,34 @@
-"""A load of unique writes that never lets up, whatever happens to the nodes, and a record of what each was told.
+"""Background client load for fault-injection tests, with a record of every write's outcome."""
 
-Every writer has one write in flight at any time: when it has been answered, or its fate is unknown, the next one goes
-out. Writers begin at the node that they belong to and fail over to the others as any client would; when their node is
-back they return to it, so that every node always takes writes. It runs in a thread of its own, because those who kill
-and restart nodes block.
-"""
-
+import abc
 import asyncio
 import enum
 import itertools
 import threading
 import time
 from collections import Counter
-from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from random import Random
-from types import TracebackType
 from typing import Self
 
 from kvclient import AsyncClient, KvError, Put, UnknownOutcome
 
-__all__ = ["Fate", "Write", "WriteLoad"]
+from kvstore.devcluster.cluster import LocalCluster
+from tests.e2e.clusters import peers_of
+from tests.waiting import WAIT_S, until_blocking
 
 
 class Outcome(enum.Enum):
     ACKNOWLEDGED = "acknowledged"
     UNKNOWN = "unknown"
-    FAILED = "not done"
-    """The client's word: it certainly was not, and never will be."""
+    FAILED = "failed"  # the client guarantees that the write is never applied
 
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """One value, put under one key or, in one transaction, under two. ``revision`` is 0 unless acknowledged."""
+    """A unique value, put under one key or atomically under two. `revision` is 0 unless acknowledged."""
 
     value: bytes
     keys: tuple[bytes, ...]
@@ -42,75 +38,73 @@ class Write:
     returned_at: float
 
 
-class WriteLoad:
-    """``endpoints`` by node id. A context manager: leaving it waits until the last write has been answered."""
+class Load(abc.ABC):
+    """Context manager that runs asyncio clients in a thread, so that the test can block while it injects faults.
 
-    def __init__(
-        self, endpoints: Mapping[int, str], *, writers_per_node: int = 24, keys: int = 4096, timeout_s: float = 5.0
-    ) -> None:
-        self._endpoints = dict(endpoints)
-        self._writers_per_node = writers_per_node
-        self._keys = [f"load/{number:04}".encode() for number in range(keys)]
+    Each client prefers one node and fails over to the others. Exiting waits for the requests in flight.
+    """
+
+    def __init__(self, cluster: LocalCluster, *, timeout_s: float = 5.0) -> None:
+        self._cluster = cluster
         self._timeout_s = timeout_s
-        self._clients: dict[int, AsyncClient] = {}
-        self._former_clients: list[AsyncClient] = []
-        self._returning: set[int] = set()
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="load")
-        self._fault: BaseException | None = None
-        self.writes: list[Write] = []
-        self.in_flight = 0
-        self.acknowledged_by_node: Counter[int] = Counter()
-        """By the node that the writer belongs to; it may have failed over."""
-        self.errors: Counter[str] = Counter()
+        self._stop = threading.Event()
+        self.acknowledged_by_node: Counter[int] = Counter()  # by preferred node, even after a failover
 
     def __enter__(self) -> Self:
-        self._thread.start()
+        pool = ThreadPoolExecutor(1)
+        self._future = pool.submit(asyncio.run, self._run())
+        pool.shutdown(wait=False)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._stopping.set()
-        self._thread.join(timeout=60 + self._timeout_s)
-        assert not self._thread.is_alive(), "every write ends by its deadline"
-        if self._fault is not None:
-            raise self._fault
+    def __exit__(self, *_exc_info: object) -> None:
+        self._stop.set()
+        self._future.result(timeout=WAIT_S + self._timeout_s)
 
     @property
     def acknowledged(self) -> int:
         return self.acknowledged_by_node.total()
 
+    def wait_for_progress(self, requests: int = 200) -> None:
+        target = self.acknowledged + requests
+        until_blocking(lambda: self.acknowledged >= target)
+
+    def _connect(self, node_id: int) -> AsyncClient:
+        node_ids = [node_id, *peers_of(self._cluster, node_id)]
+        return AsyncClient([self._cluster.endpoint(i) for i in node_ids], timeout=self._timeout_s)
+
+    @abc.abstractmethod
+    async def _run(self) -> None:
+        """Send requests until `_stop` is set."""
+
+
+class WriteLoad(Load):
+    """Writers that each keep one write in flight. `verify.check_cluster` checks the recorded `writes`."""
+
+    def __init__(self, cluster: LocalCluster, *, writers_per_node: int = 24, timeout_s: float = 5.0) -> None:
+        super().__init__(cluster, timeout_s=timeout_s)
+        self._writers_per_node = writers_per_node
+        self._keys = [b"load/%04d" % number for number in range(4096)]
+        self._clients: dict[int, AsyncClient] = {}
+        self._exit_stack = AsyncExitStack()
+        self.writes: list[Write] = []
+        self.in_flight = 0
+        self.errors: Counter[str] = Counter()
+
     def reconnect(self, node_id: int) -> None:
-        """The node is back: its writers begin there again with their next writes."""
-        self._returning.add(node_id)
+        """Move a restarted node's writers back to it. Their old client stays open for the writes in flight."""
+        self._clients.pop(node_id, None)
 
-    def _run(self) -> None:
-        try:
-            asyncio.run(self._write_all())
-        except BaseException as fault:  # raised again by whoever waits for this thread
-            self._fault = fault
+    async def _run(self) -> None:
+        async with self._exit_stack, asyncio.TaskGroup() as group:
+            for node_id in self._cluster.node_ids:
+                for number in range(self._writers_per_node):
+                    group.create_task(self._run_writer(node_id, f"{node_id}.{number}"))
 
-    async def _write_all(self) -> None:
-        for node_id in self._endpoints:
-            self._clients[node_id] = self._client(node_id)
-        try:
-            async with asyncio.TaskGroup() as group:
-                for node_id in self._endpoints:
-                    for number in range(self._writers_per_node):
-                        group.create_task(self._write_on(node_id, f"{node_id}.{number}"))
-        finally:
-            for client in (*self._clients.values(), *self._former_clients):
-                await client.close()
-
-    async def _write_on(self, node_id: int, name: str) -> None:
-        rng = Random(name)
-        for number in itertools.count():
-            if self._stopping.is_set():
-                return
-            two = rng.random() < 0.1
-            keys = tuple(rng.sample(self._keys, k=2 if two else 1))
-            await self._write(node_id, f"{name}.{number}".encode(), keys)
+    async def _run_writer(self, node_id: int, name: str) -> None:
+        rng, numbers = Random(name), itertools.count()
+        while not self._stop.is_set():
+            keys = tuple(rng.sample(self._keys, k=2 if rng.random() < 0.1 else 1))
+            await self._write(node_id, f"{name}.{next(numbers)}".encode(), keys)
 
     async def _write(self, node_id: int, value: bytes, keys: tuple[bytes, ...]) -> None:
         outcome, revision = Outcome.ACKNOWLEDGED, 0
@@ -119,12 +113,9 @@ class WriteLoad:
         try:
             revision = await self._put(self._client_of(node_id), value, keys)
             self.acknowledged_by_node[node_id] += 1
-        except UnknownOutcome as error:
-            outcome = Outcome.UNKNOWN
-            self.errors[f"unknown: {error.message}"] += 1
         except KvError as error:
-            outcome = Outcome.FAILED
-            self.errors[f"not done: {error.message}"] += 1
+            outcome = Outcome.UNKNOWN if isinstance(error, UnknownOutcome) else Outcome.FAILED
+            self.errors[f"{outcome.value}: {error.message}"] += 1
         finally:
             self.in_flight -= 1
         self.writes.append(Write(value, keys, outcome, revision, invoked_at, time.monotonic()))
@@ -134,16 +125,12 @@ class WriteLoad:
         if len(keys) == 1:
             return (await client.put(keys[0], value)).revision
         result = await client.txn().then(*(Put(key, value) for key in keys)).commit()
-        assert result.succeeded, "a transaction without comparisons succeeds"
+        assert result.succeeded
         return result.revision
 
     def _client_of(self, node_id: int) -> AsyncClient:
-        if node_id in self._returning:
-            self._returning.discard(node_id)
-            self._former_clients.append(self._clients[node_id])  # calls are still under way on it
-            self._clients[node_id] = self._client(node_id)
-        return self._clients[node_id]
-
-    def _client(self, node_id: int) -> AsyncClient:
-        others = [endpoint for other, endpoint in self._endpoints.items() if other != node_id]
-        return AsyncClient([self._endpoints[node_id], *others], timeout=self._timeout_s)
+        client = self._clients.get(node_id)
+        if client is None:
+            client = self._clients[node_id] = self._connect(node_id)
+            self._exit_stack.push_async_callback(client.close)
+        return client

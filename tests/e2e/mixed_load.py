@@ -1,99 +1,57 @@
-"""Clients that read, write, delete and compare-and-swap a few keys at random, recorded as a history to be checked.
-
-Many clients on few keys, so that they meet; reads are linearizable; each client belongs to a node and fails over like
-any other. Nothing here knows what befalls the nodes meanwhile.
-"""
+"""Random reads, puts, deletes and compare-and-swaps, recorded as a history for the linearizability checker."""
 
 import asyncio
-import threading
+import itertools
 import time
 from collections.abc import Mapping
 from random import Random
-from types import TracebackType
-from typing import Self
 
-from kvclient import AsyncClient, Compare, KvError, TxnResult, UnknownOutcome
+from kvclient import AsyncClient, Compare, KvError, UnknownOutcome
 from kvclient import Put as PutKey
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvstore.devcluster.cluster import LocalCluster
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim import linearizability
-from kvstore.sim.linearizability import (
-    Action,
-    Command,
-    CompareAndSwap,
-    Delete,
-    LoggedSlot,
-    Opaque,
-    Put,
-    Range,
-    Response,
-)
+from kvstore.sim.linearizability import Action, Command, CompareAndSwap, Delete, Opaque, Put, Range, Response
 from kvstore.storage.records import encode_value
+from tests.e2e.load import Load
 
-__all__ = ["MixedLoad", "logged"]
+_CLIENTS_PER_NODE = 8
 
 
-class MixedLoad:
-    """A context manager: leaving it waits until the last operation has ended."""
+class MixedLoad(Load):
+    """Many clients on few keys, so that their operations conflict."""
 
-    def __init__(
-        self, endpoints: Mapping[int, str], *, clients_per_node: int = 8, keys: int = 5, timeout_s: float = 5.0
-    ) -> None:
-        self._endpoints = dict(endpoints)
-        self._clients_per_node = clients_per_node
-        self._keys = [f"mixed/{number}".encode() for number in range(keys)]
-        self._timeout_s = timeout_s
-        self._recorder = linearizability.Recorder()
-        self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="mixed load")
-        self._fault: BaseException | None = None
-        self.answered = 0
+    def __init__(self, cluster: LocalCluster) -> None:
+        super().__init__(cluster)
+        self._keys = [b"mixed/%d" % number for number in range(5)]
+        self.recorder = linearizability.Recorder()
 
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._stopping.set()
-        self._thread.join(timeout=60 + self._timeout_s)
-        assert not self._thread.is_alive(), "every operation ends by its deadline"
-        if self._fault is not None:
-            raise self._fault
-
-    def history(self) -> linearizability.History:
-        return self._recorder.history()
-
-    def _run(self) -> None:
-        try:
-            asyncio.run(self._all())
-        except BaseException as fault:  # raised again by whoever waits for this thread
-            self._fault = fault
-
-    async def _all(self) -> None:
+    async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            for node_id in self._endpoints:
-                for number in range(self._clients_per_node):
-                    group.create_task(self._client(node_id, f"{node_id}.{number}"))
+            for node_id in self._cluster.node_ids:
+                for number in range(_CLIENTS_PER_NODE):
+                    group.create_task(self._run_client(node_id, f"{node_id}.{number}"))
 
-    async def _client(self, node_id: int, name: str) -> None:
-        rng = Random(name)
-        others = [endpoint for other, endpoint in self._endpoints.items() if other != node_id]
-        number = 0
-        while not self._stopping.is_set():
-            # A new connection from time to time, so that a node that is back is asked again.
-            async with AsyncClient([self._endpoints[node_id], *others], timeout=self._timeout_s) as client:
-                seen: dict[bytes, bytes | None] = {}
+    async def _run_client(self, node_id: int, name: str) -> None:
+        rng, numbers = Random(name), itertools.count(1)
+        while not self._stop.is_set():
+            # Reconnect regularly, so that a restarted node receives requests again.
+            async with self._connect(node_id) as client:
+                last_read: dict[bytes, bytes | None] = {}
                 for _ in range(100):
-                    if self._stopping.is_set():
+                    if self._stop.is_set():
                         break
-                    number += 1
-                    await self._execute(client, name, self._choose_action(rng, f"{name}.{number}".encode(), seen), seen)
+                    action = self._choose_action(rng, f"{name}.{next(numbers)}".encode(), last_read)
+                    outcome = await self._execute(client, name, action)
+                    if isinstance(outcome, Response):
+                        self.acknowledged_by_node[node_id] += 1
+                        if isinstance(action, Range) and not action.range_end:
+                            last_read[action.key] = outcome.entries[0].value if outcome.entries else None
 
-    def _choose_action(self, rng: Random, value: bytes, seen: Mapping[bytes, bytes | None]) -> Action:
+    def _choose_action(self, rng: Random, value: bytes, last_read: Mapping[bytes, bytes | None]) -> Action:
         key = rng.choice(self._keys)
         kind = rng.random()
         if kind < 0.4:
@@ -102,24 +60,22 @@ class MixedLoad:
             return Put(key, value)
         if kind < 0.75:
             return Delete(key)
-        expected = seen.get(key)
+        expected = last_read.get(key)
         if expected is None:
             return CompareAndSwap(key, "version", 0, value)
         return CompareAndSwap(key, "value", expected, value)
 
-    async def _execute(self, client: AsyncClient, name: str, action: Action, seen: dict[bytes, bytes | None]) -> None:
-        operation_id = self._recorder.record_invocation(name, action, at=time.monotonic())
+    async def _execute(self, client: AsyncClient, name: str, action: Action) -> linearizability.Outcome:
+        operation_id = self.recorder.record_invocation(name, action, at=time.monotonic())
         outcome: linearizability.Outcome
         try:
             outcome = await _send(client, action)
-            self.answered += 1
-            if isinstance(action, Range) and not action.range_end:
-                seen[action.key] = outcome.entries[0].value if outcome.entries else None
         except UnknownOutcome as error:
             outcome = linearizability.Unknown(error.message)
         except KvError as error:
             outcome = linearizability.Failed(error.message)
-        self._recorder.record_return(operation_id, outcome, at=time.monotonic())
+        self.recorder.record_return(operation_id, outcome, at=time.monotonic())
+        return outcome
 
 
 async def _send(client: AsyncClient, action: Action) -> Response:
@@ -136,22 +92,18 @@ async def _send(client: AsyncClient, action: Action) -> Response:
         case Delete(key):
             deleted = await client.delete(key)
             return Response(deleted.revision, count=deleted.deleted)
-        case CompareAndSwap(key, "value", bytes(expected), bytes(value)):
-            return _swap_response(await client.txn().when(Compare.value(key) == expected).then(PutKey(key, value)).commit())
-        case CompareAndSwap(key, "version", 0, bytes(value)):
-            return _swap_response(await client.txn().when(Compare.absent(key)).then(PutKey(key, value)).commit())
-    raise AssertionError(f"nobody asks for {action}")
+        case CompareAndSwap(key, _, expected, bytes(value)):
+            condition = Compare.value(key) == expected if isinstance(expected, bytes) else Compare.absent(key)
+            txn = await client.txn().when(condition).then(PutKey(key, value)).commit()
+            return Response(txn.revision, succeeded=txn.succeeded)
+    raise AssertionError(f"unexpected action: {action}")
 
 
-def _swap_response(result: TxnResult) -> Response:
-    return Response(result.revision, succeeded=result.succeeded)
+def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
+    """Convert a node's decided values to the checker's log format.
 
-
-def to_logged_slots(decided: list[Value]) -> list[LoggedSlot]:
-    """A node's decided slots as the checker reads them.
-
-    A request that was sent again stands in the log more than once, and the first copy counts: the history does not know
-    the sessions that clients and nodes use, so the others are left out as if they asked for nothing.
+    A retried request can appear in the log more than once. The history has no session ids for the checker to
+    deduplicate by, so every copy after the first becomes an opaque command.
     """
     slots = []
     seen: set[tuple[int, int]] = set()
@@ -166,7 +118,7 @@ def to_logged_slots(decided: list[Value]) -> list[LoggedSlot]:
 
 
 def _unbatch(entry: Entry) -> list[Entry]:
-    """The puts of a run as if each had come alone."""
+    """Expand a put batch into one entry per put."""
     if not entry.HasField("put_batch"):
         return [entry]
     puts = zip(entry.put_batch.keys, entry.put_batch.values, strict=True)

@@ -1,4 +1,4 @@
-"""``kv-server`` with a state that takes long to verify: as long as there is a file ``hold`` beside it."""
+"""Runs `kv-server`, but blocks the verification of state.db while the data directory has a file named `hold`."""
 
 from math import inf
 from pathlib import Path
@@ -10,10 +10,10 @@ from kvstore.devcluster.state import wait_until
 check_database = integrity._check_database
 
 
-def check_when_let(state: Path) -> None:
+def check_after_hold(state: Path) -> None:
     wait_until(lambda: not state.with_name("hold").exists(), timeout_s=inf)
     check_database(state)
 
 
-integrity._check_database = check_when_let
+integrity._check_database = check_after_hold
 main()

@@ -1,64 +1,26 @@
-"""etcdctl 3.4, as Debian ships it, against every node: what it prints is what it prints for etcd."""
+"""etcdctl 3.4 prints the same output for every node as it does for etcd."""
 
 import json
-import os
-import subprocess
-from collections.abc import Callable
 
 import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import leader_of
+from tests.e2e.etcdctl import Etcdctl
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.needs("etcdctl"),
-]
-
-Etcdctl = Callable[..., str]
-
-
-def run(endpoints: str, *arguments: str, text: str | None = None) -> "subprocess.CompletedProcess[str]":
-    return subprocess.run(
-        ["etcdctl", "--endpoints", endpoints, *arguments],
-        input=text,
-        capture_output=True,
-        text=True,
-        env={**os.environ, "ETCDCTL_API": "3"},
-        timeout=60,
-        check=False,
-    )
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl")]
 
 
 @pytest.fixture(params=[1, 2, 3], ids="node {}".format)
 def etcdctl(request: pytest.FixtureRequest, shared_cluster: LocalCluster) -> Etcdctl:
-    """Runs a command against one node and returns what it printed. Every test begins with an empty store."""
-    endpoint = shared_cluster.endpoint(request.param)
-
-    def command(*arguments: str, text: str | None = None) -> str:
-        done = run(endpoint, *arguments, text=text)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    command("del", "", "--prefix")
-    return command
-
-
-@pytest.fixture
-def error_of(etcdctl: Etcdctl, request: pytest.FixtureRequest, shared_cluster: LocalCluster) -> Etcdctl:
-    """Runs a command that must fail and returns its last word."""
-    endpoint = shared_cluster.endpoint(request.node.callspec.params["etcdctl"])
-
-    def command(*arguments: str, text: str | None = None) -> str:
-        done = run(endpoint, *arguments, text=text)
-        assert done.returncode == 1, done.stdout
-        return done.stderr.splitlines()[-1]
-
-    return command
+    """An etcdctl for one node of an emptied cluster."""
+    etcdctl = Etcdctl(shared_cluster.endpoint(request.param))
+    etcdctl("del", "", "--prefix")
+    return etcdctl
 
 
 def parse_fields(text: str) -> dict[str, str]:
-    """What ``-w fields`` prints, one ``"Name" : value`` a line."""
+    """Parse the `"Name" : value` lines that `-w fields` prints."""
     pairs = (line.split(" : ", maxsplit=1) for line in text.splitlines() if line)
     return {name.strip('"'): value for name, value in pairs}
 
@@ -107,7 +69,7 @@ def test_get_many(etcdctl: Etcdctl) -> None:
     ],
 )
 def test_get_sorted(etcdctl: Etcdctl, target: str, ascending: str) -> None:
-    """Created in the order a3, a1, a2; modified in the order of the keys; as often as their number says."""
+    """The keys are created in the order a3, a1, a2. Then a1 is modified once, a2 twice and a3 three times."""
     for key in ("a3", "a1", "a2"):
         etcdctl("put", key, "first")
     etcdctl("put", "a1", "w")
@@ -124,7 +86,7 @@ def test_get_sorted(etcdctl: Etcdctl, target: str, ascending: str) -> None:
     assert keys("--order=DESCEND") == ascending.split()[::-1]
 
 
-def test_get_of_the_past(etcdctl: Etcdctl) -> None:
+def test_get_at_revision(etcdctl: Etcdctl) -> None:
     etcdctl("put", "key", "old")
     revision = parse_fields(etcdctl("get", "key", "-w", "fields"))["ModRevision"]
     etcdctl("put", "key", "new")
@@ -135,7 +97,7 @@ def test_get_of_the_past(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "key") == "key\nnew\n"
 
 
-def test_get_in_other_formats(etcdctl: Etcdctl) -> None:
+def test_get_output_formats(etcdctl: Etcdctl) -> None:
     etcdctl("put", "key", "old")
     etcdctl("put", "key", "value")
 
@@ -144,7 +106,7 @@ def test_get_in_other_formats(etcdctl: Etcdctl) -> None:
     assert (kv["key"], kv["value"], kv["version"]) == ("a2V5", "dmFsdWU=", 2)
     assert kv["mod_revision"] == kv["create_revision"] + 1 == as_json["header"]["revision"]
     assert as_json["count"] == 1
-    assert set(as_json["header"]) == {"cluster_id", "member_id", "revision", "raft_term"}, "none of them is zero"
+    assert set(as_json["header"]) == {"cluster_id", "member_id", "revision", "raft_term"}  # JSON omits zero fields
 
     as_fields = parse_fields(etcdctl("get", "key", "-w", "fields"))
     assert as_fields["Key"] == '"key"'
@@ -157,7 +119,7 @@ def test_get_in_other_formats(etcdctl: Etcdctl) -> None:
     assert "more" not in limited
     etcdctl("put", "another", "value")
     limited = json.loads(etcdctl("get", "", "--prefix", "--limit=1", "-w", "json"))
-    assert (limited["count"], limited["more"]) == (2, True), "the count is the range's, whatever the limit"
+    assert (limited["count"], limited["more"]) == (2, True)  # the count ignores the limit
 
 
 def test_del(etcdctl: Etcdctl) -> None:
@@ -173,7 +135,7 @@ def test_del(etcdctl: Etcdctl) -> None:
 
 
 def test_txn(etcdctl: Etcdctl) -> None:
-    """As etcdctl reads it from standard input: comparisons, requests if they hold, requests if not; blank lines end."""
+    """The input has three sections, each ended by a blank line: comparisons, success and failure operations."""
     etcdctl("put", "key", "value")
     text = 'value("key") = "value"\nversion("key") = "1"\n\nput key swapped\nget key\n\nput key failed\n\n'
 
@@ -186,19 +148,19 @@ def test_txn(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "key") == ""
 
 
-def test_refusals_are_etcds_word_for_word(etcdctl: Etcdctl, error_of: Etcdctl) -> None:
-    """The client compares error texts byte for byte."""
-    assert error_of("put", "", "value") == "Error: etcdserver: key is not provided"
-    assert error_of("get", "") == "Error: etcdserver: key is not provided"
-    assert error_of("put", "absent", "--ignore-value") == "Error: etcdserver: key not found"
-    assert error_of("put", "--lease=123", "key", "value") == "Error: etcdserver: requested lease not found"
-    assert error_of("get", "key", "--rev=99999999") == (
-        "Error: etcdserver: mvcc: required revision is a future revision"
-    )
-    assert error_of("txn", text="\nput key 1\nput key 2\n\n\n") == (
-        "Error: etcdserver: duplicate key given in txn request"
-    )
-    assert etcdctl("get", "", "--prefix") == "", "nothing was done"
+def test_error_messages_match_etcd(etcdctl: Etcdctl) -> None:
+    """etcd's clients recognize errors by their exact text."""
+    for arguments, message in [
+        (("put", "", "value"), "key is not provided"),
+        (("get", ""), "key is not provided"),
+        (("put", "absent", "--ignore-value"), "key not found"),
+        (("put", "--lease=123", "key", "value"), "requested lease not found"),
+        (("get", "key", "--rev=99999999"), "mvcc: required revision is a future revision"),
+    ]:
+        assert etcdctl(*arguments, fails=True) == f"Error: etcdserver: {message}"
+    error = etcdctl("txn", text="\nput key 1\nput key 2\n\n\n", fails=True)
+    assert error == "Error: etcdserver: duplicate key given in txn request"
+    assert etcdctl("get", "", "--prefix") == ""
 
 
 def test_endpoint_status(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:
@@ -244,9 +206,17 @@ def test_member_list(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:
     assert [member["ID"] for member in members] == [1, 2, 3]
 
 
-def test_all_endpoints_at_once(shared_cluster: LocalCluster) -> None:
-    """The client balances its requests over them and follows its own writes."""
-    endpoints = ",".join(shared_cluster.endpoints)
+def test_read_your_writes_across_endpoints(shared_cluster: LocalCluster) -> None:
+    etcdctl = Etcdctl(*shared_cluster.endpoints)
     for number in range(5):
-        assert run(endpoints, "put", "key", str(number)).stdout == "OK\n"
-        assert run(endpoints, "get", "key", "--print-value-only").stdout == f"{number}\n"
+        assert etcdctl("put", "key", str(number)) == "OK\n"
+        assert etcdctl("get", "key", "--print-value-only") == f"{number}\n"
+
+
+def test_watch_sees_writes_to_another_node(shared_cluster: LocalCluster) -> None:
+    watcher, writer = map(Etcdctl, shared_cluster.endpoints[:2])
+    with watcher.stream("watch", "w", "--prefix", "--rev=1", "--prev-kv") as read_line:
+        for arguments in (("put", "w1", "v1"), ("put", "other", "v"), ("put", "w1", "v2"), ("del", "w1")):
+            writer(*arguments)
+        lines = [read_line().rstrip("\n") for _ in range(13)]
+    assert lines == ["PUT", "w1", "v1", "PUT", "w1", "v1", "w1", "v2", "DELETE", "w1", "v2", "w1", ""]

@@ -13,9 +13,9 @@ from kvclient import Client, Get, Put, ResourceExhausted
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import STABLE_LEADER, WAIT_S, leader_of, run_cluster
-from tests.e2e.test_long_operations import call
+from tests.e2e.clusters import STABLE_LEADER, call, connect, leader_of, run_cluster
 from tests.state.helpers import get, put, txn
+from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -69,7 +69,7 @@ def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
 
         cluster.kill(follower)
         cluster.restart(follower)
-        cluster.wait_serving(timeout_s=WAIT_S)
-        with Client(cluster.endpoint(follower), timeout=WAIT_S) as client:
+        cluster.wait_serving()
+        with connect(cluster, follower) as client:
             client.put("after", "1")
         check_replicas_agree(cluster)

@@ -1,59 +1,26 @@
-"""Programs written for etcd work unchanged: every command of etcdctl, everything of python-etcd3.
+"""etcdctl, python-etcd3, etcd's Go client and etcd launch scripts work unchanged; the clients survive a failover."""
 
-Also while the leader is killed: they talk to the nodes that stay, and hear of nothing but a short wait.
-"""
-
+import json
 import os
 import re
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.state import wait_until
-from tests.e2e.clusters import WAIT_S, leader_of
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from tests.e2e.clusters import leader_of, peers_of
+from tests.e2e.etcdctl import Etcdctl
+from tests.waiting import until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-
 GO_CLIENT = Path("/usr/share/gocode/src/go.etcd.io/etcd/clientv3")
-
-ETCDCTL = {**os.environ, "ETCDCTL_API": "3"}
-
-
-class Etcdctl:
-    """Runs commands against some nodes; ``said`` is what the last one printed."""
-
-    def __init__(self, *endpoints: str) -> None:
-        self._command = ["etcdctl", "--command-timeout=30s", "--endpoints", ",".join(endpoints)]
-
-    def __call__(self, *arguments: str, text: str | None = None, fails: bool = False) -> str:
-        done = subprocess.run(
-            [*self._command, *arguments],
-            input=text,
-            capture_output=True,
-            text=True,
-            env=ETCDCTL,
-            timeout=WAIT_S,
-            check=False,
-        )
-        assert (done.returncode != 0) is fails, f"{' '.join(arguments)}: {done.stdout}{done.stderr}"
-        return done.stderr.splitlines()[-1] if fails else done.stdout
-
-    @contextmanager
-    def stream(self, *arguments: str) -> Iterator[Callable[[], str]]:
-        """A command that runs until it is told to stop; gives its next line."""
-        with subprocess.Popen([*self._command, *arguments], stdout=subprocess.PIPE, text=True, env=ETCDCTL) as process:
-            assert process.stdout is not None
-            try:
-                yield process.stdout.readline
-            finally:
-                process.terminate()
 
 
 def revision_of(fields: str) -> str:
@@ -115,19 +82,16 @@ def check_maintenance(etcdctl: Etcdctl) -> None:
         assert "members cannot be changed yet" in etcdctl("member", *change, fails=True)
 
 
-EVERY_COMMAND = [check_keys, check_leases, check_locks_and_elections, check_maintenance]
-
-
 @pytest.mark.needs("etcdctl")
 def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
     etcdctl = Etcdctl(*shared_cluster.endpoints)
-    for check in EVERY_COMMAND:
+    for check in (check_keys, check_leases, check_locks_and_elections, check_maintenance):
         check(etcdctl)
 
     snapshot = tmp_path / "snapshot.db"
     assert Etcdctl(shared_cluster.endpoint(1))("snapshot", "save", str(snapshot)) == f"Snapshot saved at {snapshot}\n"
     with etcdctl.stream("make-mirror", "--prefix=k", "--dest-prefix=mirrored/", shared_cluster.endpoint(2)):
-        wait_until(lambda: etcdctl("get", "mirrored/") == "mirrored/\nv\n", timeout_s=WAIT_S)
+        until_blocking(lambda: etcdctl("get", "mirrored/") == "mirrored/\nv\n")
     successor = leader_of(shared_cluster) % 3 + 1
     assert etcdctl("move-leader", str(successor)).endswith(f"to {successor}\n")
     assert leader_of(shared_cluster) == successor
@@ -135,7 +99,7 @@ def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
 
 @contextmanager
 def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]]:
-    """Runs until the block ends; the function returns after the next whole round."""
+    """Run a client program in the background, and yield a function that waits for it to complete a round."""
     with subprocess.Popen(
         program,
         stdin=subprocess.PIPE,
@@ -156,10 +120,10 @@ def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]
         assert process.returncode == 0, stderr
 
 
-def test_they_go_on_while_the_leader_is_killed(cluster: LocalCluster) -> None:
-    """Who leads an election of clients, and who holds a lock, has them afterwards too."""
+def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
+    """An election and a lock that etcdctl holds before the failover are still held after it."""
     leader = leader_of(cluster)
-    others = [cluster.endpoint(i) for i in cluster.node_ids if i != leader]
+    others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
     etcd3 = Path(__file__).with_name("everything_etcd3.py")
     with run_rounds(
         sys.executable, str(etcd3), others[0], PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python"
@@ -169,12 +133,12 @@ def test_they_go_on_while_the_leader_is_killed(cluster: LocalCluster) -> None:
             cluster.kill(leader)
         else:
             etcdctl = Etcdctl(*others)
-            with etcdctl.stream("elect", "job", "me") as elected, etcdctl.stream("lock", "tool") as locked:
-                owner_key = {elected().strip(), locked().strip()}
+            with etcdctl.stream("elect", "job", "me") as read_election, etcdctl.stream("lock", "tool") as read_lock:
+                owner_keys = {read_election().strip(), read_lock().strip()}
                 cluster.kill(leader)
                 for check in (check_keys, check_leases, check_locks_and_elections):
                     check(etcdctl)
-                assert owner_key <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
+                assert owner_keys <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
         next_round()
         next_round()
 
@@ -184,10 +148,10 @@ def test_they_go_on_while_the_leader_is_killed(cluster: LocalCluster) -> None:
     not (shutil.which("go") and GO_CLIENT.exists()),
     reason="etcd's Go client is not installed: apt-get install golang-go golang-etcd-server-dev",
 )
-def test_a_go_program_goes_on_while_the_leader_is_killed(cluster: LocalCluster, tmp_path: Path) -> None:
-    """It knows those that stay: a write that was on its way to the killed one would have an unknown fate."""
+def test_go_client_survives_leader_kill(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The client uses only followers, because a write in flight to the killed node would have an unknown outcome."""
     leader = leader_of(cluster)
-    others = [cluster.endpoint(i) for i in cluster.node_ids if i != leader]
+    others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
     source, program = Path(__file__).with_name("everything_clientv3.go"), str(tmp_path / "everything")
     go_environment = {"GO111MODULE": "off", "GOPATH": str(GO_CLIENT.parents[3])}
     subprocess.run(["go", "build", "-o", program, str(source)], env={**os.environ, **go_environment}, check=True)
@@ -196,3 +160,33 @@ def test_a_go_program_goes_on_while_the_leader_is_killed(cluster: LocalCluster, 
         cluster.kill(leader)
         next_round()
         next_round()
+
+
+@pytest.mark.needs("etcdctl")
+def test_cluster_starts_from_etcd_command_line(tmp_path: Path) -> None:
+    wrapper = tmp_path / "etcd"
+    wrapper.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.cli.etcd "$@"\n', encoding="utf-8")
+    wrapper.chmod(0o755)
+    base = free_base_port()
+    ports = {name: base + PORTS_PER_NODE * number for number, name in enumerate("abc")}
+    cluster = ",".join(f"{name}=http://{HOST}:{port + 1}" for name, port in ports.items())
+    etcdctl = Etcdctl(*(f"{HOST}:{port}" for port in ports.values()))
+    with ExitStack() as stack:
+        for name, port in ports.items():
+            client, peer = f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}"
+            command = [
+                *(str(wrapper), "--name", name, "--data-dir", str(tmp_path / f"{name}.etcd")),
+                *("--listen-client-urls", client, "--advertise-client-urls", client),
+                *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
+                *("--initial-cluster", cluster, "--initial-cluster-token", "t", "--initial-cluster-state", "new"),
+            ]
+            log = stack.enter_context((tmp_path / f"{name}.log").open("wb"))
+            process = subprocess.Popen(command, stderr=log)
+            stack.callback(process.wait)
+            stack.callback(process.terminate)
+        until_blocking(lambda: etcdctl.run("put", "key", "value").returncode == 0)
+
+        assert etcdctl("get", "key", "--print-value-only") == "value\n"
+        members = json.loads(etcdctl("member", "list", "-w", "json"))["members"]
+        assert [member["name"] for member in members] == ["a", "b", "c"]
+        etcdctl("endpoint", "health")

@@ -1,19 +1,15 @@
-"""The same JSON requests to a real etcd and to this store: the same status, and field by field the same answers."""
+"""Differential test of the JSON gateway: a real etcd and a kvstore node return the same statuses and bodies."""
 
 import base64
 import http.client
 import json
-from collections.abc import Iterator
 
 import pytest
 
 from kvstore.testing.cluster import InProcessCluster
 from tests.client.etcd import etcd
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.needs("etcd"),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
 SERVER_SPECIFIC_FIELDS = {"cluster_id", "member_id", "raft_term", "hash"}
 
@@ -66,17 +62,10 @@ REQUESTS = [
 ]
 
 
-@pytest.fixture(scope="module")
-def endpoints() -> Iterator[tuple[str, str]]:
-    with etcd() as theirs, InProcessCluster(nodes=1) as ours:
-        yield theirs.endpoint, ours.endpoints[0]
-
-
-def test_every_answer_is_the_same(endpoints: tuple[str, str]) -> None:
-    """In one order, since each sees what those before it wrote."""
-    for path, body in REQUESTS:
-        theirs, ours = (_post(endpoint, path, body) for endpoint in endpoints)
-        assert ours == theirs, f"{path} {body}"
+def test_json_responses_match_etcd() -> None:
+    with etcd() as reference, InProcessCluster(nodes=1) as cluster:
+        for path, body in REQUESTS:  # later requests depend on earlier ones
+            assert _post(cluster.endpoints[0], path, body) == _post(reference.endpoint, path, body), f"{path} {body}"
 
 
 def _post(endpoint: str, path: str, body: object) -> tuple[int, object]:
@@ -89,7 +78,6 @@ def _post(endpoint: str, path: str, body: object) -> tuple[int, object]:
 
 
 def _normalize(document: object) -> object:
-    """What each server has of its own, left out."""
     if isinstance(document, dict):
         return {name: _normalize(value) for name, value in document.items() if name not in SERVER_SPECIFIC_FIELDS}
     return [_normalize(item) for item in document] if isinstance(document, list) else document

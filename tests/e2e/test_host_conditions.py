@@ -7,11 +7,11 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kvclient import Client
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from tests.e2e.clusters import STABLE_LEADER, WAIT_S, leader_of, run_cluster
+from tests.e2e.clusters import STABLE_LEADER, connect, leader_of, read_log, run_cluster
+from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -30,14 +30,14 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
                 sockets.enter_context(socket.create_connection((host, port))).sendall(PREFACE + frame(SETTINGS, 0, 0))
 
         cluster.kill(leader)
-        with Client(cluster.endpoints, timeout=WAIT_S) as client:
+        with connect(cluster) as client:
             client.put("key", "value")
         cluster.restart(leader)
-        with Client(cluster.endpoint(leader), timeout=WAIT_S) as client:
+        with connect(cluster, leader) as client:
             assert client.get("key") is not None
 
         for node_id in cluster.node_ids:
-            log = cluster.log_path(node_id).read_text()
+            log = read_log(cluster, node_id)
             assert "Too many open files" not in log
             assert "Traceback" not in log
             assert 0 < log.count("connection limit reached") < 150 or node_id == leader

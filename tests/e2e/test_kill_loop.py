@@ -1,16 +1,20 @@
-"""Nothing that was acknowledged is lost, whoever is killed, when, and however often."""
+"""No acknowledged write is lost when nodes are killed repeatedly under load."""
 
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.kill_loop import POINTS, KillLoop, Report
+from tests.e2e.kill_loop import POINTS, run_kill_loop
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-def check_coverage(report: Report, *, kills: int) -> None:
-    """That the loop did what its name says; what it found is asserted within."""
+@pytest.mark.parametrize("kills", [20, pytest.param(200, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+def test_acknowledged_writes_survive_kills(tmp_path: Path, kills: int) -> None:
+    report = run_kill_loop(tmp_path, kills=kills, seed=kills)
+    print(report)
+
+    # The loop has checked the data. These assertions check that it injected enough faults under enough load.
     assert report.kills == kills
     assert report.leader_kills * 3 >= kills
     assert report.failpoint_kills.total() + report.failpoints_missed == kills // 2
@@ -18,20 +22,4 @@ def check_coverage(report: Report, *, kills: int) -> None:
     assert set(report.failpoint_kills) == set(POINTS)
     assert report.whole_cluster_kills == kills // 20
     assert report.in_flight_min >= 64
-    assert report.acknowledged > 100 * kills, "a load that is hardly there proves little"
-
-
-def test_twenty_kills_under_load_lose_nothing_that_was_acknowledged(tmp_path: Path) -> None:
-    report = KillLoop(tmp_path, kills=20, seed=20).run()
-
-    print(*report.lines(), sep="\n")
-    check_coverage(report, kills=20)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(3600)
-def test_two_hundred_kills_under_load_lose_nothing_that_was_acknowledged(tmp_path: Path) -> None:
-    report = KillLoop(tmp_path, kills=200, seed=200).run()
-
-    print(*report.lines(), sep="\n")
-    check_coverage(report, kills=200)
+    assert report.acknowledged > 100 * kills

@@ -1,12 +1,11 @@
-"""The same random requests to a real etcd and to a node of ours, one after the other: the answers are the same.
+"""Differential test of the KV and Lease APIs: a real etcd and a kvstore node get the same random requests.
 
-Same fields, same revision in the header, same code and text where they refuse. What differs on purpose is in
-``docs/etcd-compatibility.md``, and ``differs_on_purpose`` knows it.
+Response fields, revisions, error codes and error messages must all match.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
 from random import Random
@@ -18,13 +17,10 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.state.validation import interval
 from tests.client.etcd import etcd
-from tests.e2e.clusters import run_cluster
+from tests.e2e.clusters import call, run_cluster
 from tests.state.helpers import op
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.needs("etcd"),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
 BATCH_SIZE = 500
 EDGE_CASE_KEYS = [b"a", b"a\0", b"aa", b"ab", b"\0", b"\xff", b"\xff\xff"]
@@ -32,23 +28,23 @@ KEYS = [*EDGE_CASE_KEYS * 2, *(b"k%02d" % number for number in range(50))]
 ENDS = [b"\0", *KEYS]
 VALUES = [b"", b"1", b"2", b"10", b"\xff\0"]
 LEASES = [1, 2, 3, -4, 2**62]
-SORTED_BY = ["key", "version", "create_revision", "mod_revision", "value"]  # as SortTarget numbers them
+SORTED_BY = ["key", "version", "create_revision", "mod_revision", "value"]  # indexed by SortTarget
 
 METHODS = {
-    rpc.RangeRequest: ("KV/Range", rpc.RangeResponse),
-    rpc.PutRequest: ("KV/Put", rpc.PutResponse),
-    rpc.DeleteRangeRequest: ("KV/DeleteRange", rpc.DeleteRangeResponse),
-    rpc.TxnRequest: ("KV/Txn", rpc.TxnResponse),
-    rpc.CompactionRequest: ("KV/Compact", rpc.CompactionResponse),
-    rpc.LeaseGrantRequest: ("Lease/LeaseGrant", rpc.LeaseGrantResponse),
-    rpc.LeaseRevokeRequest: ("Lease/LeaseRevoke", rpc.LeaseRevokeResponse),
-    rpc.LeaseTimeToLiveRequest: ("Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveResponse),
-    rpc.LeaseLeasesRequest: ("Lease/LeaseLeases", rpc.LeaseLeasesResponse),
+    rpc.RangeRequest: "KV/Range",
+    rpc.PutRequest: "KV/Put",
+    rpc.DeleteRangeRequest: "KV/DeleteRange",
+    rpc.TxnRequest: "KV/Txn",
+    rpc.CompactionRequest: "KV/Compact",
+    rpc.LeaseGrantRequest: "Lease/LeaseGrant",
+    rpc.LeaseRevokeRequest: "Lease/LeaseRevoke",
+    rpc.LeaseTimeToLiveRequest: "Lease/LeaseTimeToLive",
+    rpc.LeaseLeasesRequest: "Lease/LeaseLeases",
 }
 
 
 class RequestGenerator:
-    """Chosen to collide. ``revision`` is that of the servers, some requests ago."""
+    """Generates random requests on a small key space, with revisions near `revision`."""
 
     def __init__(self, rng: Random, *, revision: int) -> None:
         self._rng = rng
@@ -92,7 +88,7 @@ class RequestGenerator:
         return rpc.DeleteRangeRequest(key=self._key(), range_end=self._range_end(), prev_kv=self._one_in(3))
 
     def txn(self) -> rpc.TxnRequest:
-        """Large where puts and deletes do not meet: etcd would refuse nearly all of the others."""
+        """Return a transaction. Those that mix puts and deletes stay small, or most would fail on duplicate keys."""
         if self._one_in(3):
             return self._txn([self.range, self.put, self.delete], operations_max=3, depth=2)
         return self._txn([self.range, self._rng.choice([self.put, self.delete])], operations_max=12, depth=1)
@@ -156,8 +152,10 @@ class RequestGenerator:
 
 
 def is_known_difference(request: Message) -> bool:
-    """Of puts that the same transaction deletes, etcd overlooks some: those that a nested transaction makes before the
-    delete, and those that a delete without an upper end covers."""
+    """Return whether a transaction may put and delete one key in a way that kvstore rejects but etcd overlooks.
+
+    etcd misses the overlap if a nested transaction makes the put, or if the deleted range has no upper bound.
+    """
     if not isinstance(request, rpc.TxnRequest):
         return False
     return any(
@@ -171,7 +169,7 @@ def is_known_difference(request: Message) -> bool:
 
 
 def _flatten(branch: Iterable[rpc.RequestOp], *, nested: bool = False) -> Iterator[tuple[rpc.RequestOp, bool]]:
-    """All operations at any depth, and whether they lie in a nested transaction."""
+    """Yield the operations at every depth, each with whether it is in a nested transaction."""
     for operation in branch:
         yield operation, nested
         if operation.HasField("request_txn"):
@@ -179,45 +177,29 @@ def _flatten(branch: Iterable[rpc.RequestOp], *, nested: bool = False) -> Iterat
 
 
 class ServerTimeout(Exception):
-    """A server did not get to a request in seconds, so nobody knows whether it has done it."""
+    """A server timed out, so the request's outcome is unknown and the two stores may have diverged."""
 
 
-class Server:
-    def __init__(self, endpoint: str) -> None:
-        self._channel = grpc.insecure_channel(endpoint)
-        self._calls = {
-            kind: self._channel.unary_unary(
-                f"/etcdserverpb.{path}",
-                request_serializer=lambda message: message.SerializeToString(),
-                response_deserializer=response.FromString,
-            )
-            for kind, (path, response) in METHODS.items()
-        }
+def _send(channel: grpc.Channel, request: Message) -> Message | tuple[str, str]:
+    """Return the normalized response, or the error's code and message."""
+    try:
+        response = call(channel, METHODS[type(request)], request)
+    except grpc.RpcError as error:
+        if "request timed out" in error.details():
+            raise ServerTimeout(error.details()) from error
+        return error.code().name, error.details()
+    for field in ("cluster_id", "member_id", "raft_term"):
+        response.header.ClearField(field)
+    _normalize(request, response)
+    return response
 
-    def send_all(self, requests: list[Message]) -> list[Message | tuple[str, str]]:
-        return [self._send(request) for request in requests]
 
-    def revision(self) -> int:
-        return self._calls[rpc.RangeRequest](rpc.RangeRequest(key=b"a")).header.revision
-
-    def close(self) -> None:
-        self._channel.close()
-
-    def _send(self, request: Message) -> Message | tuple[str, str]:
-        try:
-            response = self._calls[type(request)](request)
-        except grpc.RpcError as error:
-            if "request timed out" in error.details():
-                raise ServerTimeout(error.details()) from error
-            return error.code().name, error.details()
-        for field in ("cluster_id", "member_id", "raft_term"):
-            response.header.ClearField(field)
-        _normalize(request, response)
-        return response
+def _send_all(channel: grpc.Channel, requests: list[Message]) -> list[Message | tuple[str, str]]:
+    return [_send(channel, request) for request in requests]
 
 
 def _normalize(request: Message, response: Message) -> None:
-    """Takes out what etcd leaves open: the order of equals, and how much of a second has passed."""
+    """Remove details that etcd leaves unspecified: the order of ties and the exact remaining TTL."""
     match response:
         case rpc.RangeResponse():
             _normalize_order(request, response)
@@ -241,8 +223,8 @@ def _normalize_order(request: rpc.RangeRequest, response: rpc.RangeResponse) -> 
     field = SORTED_BY[request.sort_target]
     if not (request.keys_only and field == "value"):
         order = [getattr(kv, field) for kv in response.kvs]
-        assert order == sorted(order, reverse=request.sort_order == request.DESCEND), "sorted as it was asked for"
-    if response.more:  # which of several equals came first is open, so which were left out is, too
+        assert order == sorted(order, reverse=request.sort_order == request.DESCEND)
+    if response.more:  # the limit may fall between ties, so only the sort field is comparable
         for kv in response.kvs:
             sort_value = getattr(kv, field)
             kv.Clear()
@@ -250,55 +232,38 @@ def _normalize_order(request: rpc.RangeRequest, response: rpc.RangeResponse) -> 
     response.kvs.sort(key=attrgetter("key"))
 
 
-@contextmanager
-def run_servers(directory: Path) -> Iterator[list[Server]]:
-    with etcd() as theirs, run_cluster(directory, nodes=1) as ours:
-        servers = [Server(theirs.endpoint), Server(ours.endpoint(1))]
-        try:
-            yield servers
-        finally:
-            for server in servers:
-                server.close()
-
-
-def compare(directory: Path, *, requests: int, seed: int) -> None:
-    """Until so many requests were answered alike, those in transactions among them.
-
-    Where the machine stood still for seconds, all begins anew: the stores may differ from then on.
-    """
-    for attempt in range(3):
-        try:
-            return _compare(directory / str(attempt), requests=requests, seed=seed)
-        except ServerTimeout as stalled:
-            print(f"begun anew: {stalled}")
-    raise AssertionError("a server gave a request up, each time anew")
-
-
-def _compare(directory: Path, *, requests: int, seed: int) -> None:
+def _compare_servers(directory: Path, *, operations: int, seed: int) -> None:
     rng = Random(seed)
-    compared = 0
-    with run_servers(directory) as (theirs, ours), ThreadPoolExecutor(2) as pool:
-        while compared < requests:
-            source = RequestGenerator(rng, revision=theirs.revision())
-            asked = [request for request in (source.any() for _ in range(BATCH_SIZE)) if not is_known_difference(request)]
-            expected, answered = pool.map(lambda server, asked=asked: server.send_all(asked), (theirs, ours))
-            for place, result in enumerate(expected):
-                assert answered[place] == result, f"after {asked[max(0, place - 2) : place]}: {asked[place]}"
-                compared += _count_operations(result)
+    with (
+        etcd() as reference,
+        run_cluster(directory, nodes=1) as cluster,
+        grpc.insecure_channel(reference.endpoint) as etcd_channel,
+        grpc.insecure_channel(cluster.endpoint(1)) as kvstore_channel,
+        ThreadPoolExecutor(2) as pool,
+    ):
+        while operations > 0:
+            revision = call(etcd_channel, "KV/Range", rpc.RangeRequest(key=b"a")).header.revision
+            generator = RequestGenerator(rng, revision=revision)
+            candidates = (generator.any() for _ in range(BATCH_SIZE))
+            batch = [request for request in candidates if not is_known_difference(request)]
+            expected, actual = pool.map(_send_all, (etcd_channel, kvstore_channel), (batch, batch))
+            for index, request in enumerate(batch):
+                assert actual[index] == expected[index], f"after {batch[max(0, index - 2) : index]}: {request}"
+            operations -= sum(map(_count_operations, expected))
 
 
 def _count_operations(result: Message | tuple[str, str]) -> int:
     if not isinstance(result, rpc.TxnResponse):
         return 1
-    return 1 + sum(_count_operations(getattr(operation, str(operation.WhichOneof("response")))) for operation in result.responses)
+    return 1 + sum(_count_operations(getattr(item, str(item.WhichOneof("response")))) for item in result.responses)
 
 
-@pytest.mark.timeout(900)
-def test_answers_are_etcds(tmp_path: Path) -> None:
-    compare(tmp_path / "one", requests=8_000, seed=1)
-
-
-@pytest.mark.long
-@pytest.mark.timeout(7200)
-def test_answers_are_etcds_however_many_requests(tmp_path: Path) -> None:
-    compare(tmp_path / "one", requests=200_000, seed=2)
+@pytest.mark.parametrize(
+    ("operations", "seed"), [(8_000, 1), pytest.param(200_000, 2, marks=[pytest.mark.long, pytest.mark.timeout(7200)])]
+)
+def test_responses_match_etcd(tmp_path: Path, operations: int, seed: int) -> None:
+    for attempt in range(3):
+        with suppress(ServerTimeout):  # the machine stalled; retry with empty stores
+            _compare_servers(tmp_path / str(attempt), operations=operations, seed=seed)
+            return
+    pytest.fail("a server timed out in every attempt")

@@ -1,42 +1,46 @@
-"""What clients were told while nodes were killed and paused has an order that explains all of it (L5 to L7)."""
+"""Client operations stay linearizable while real nodes are killed and paused."""
 
+import asyncio
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from kvclient import AsyncClient, KeyValue, KvError
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.state import wait_until
 from kvstore.sim.linearizability import check, write_history
-from tests.e2e.clusters import WAIT_S, followers_of, leader_of
+from tests.e2e.clusters import connect, followers_of, leader_of, peers_of, retry
 from tests.e2e.mixed_load import MixedLoad, to_logged_slots
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks
+from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.e2e
 
+READS = 32
 
-def test_histories_recorded_under_kills_and_pauses_are_linearizable(cluster: LocalCluster, tmp_path: Path) -> None:
-    endpoints = {node_id: cluster.endpoint(node_id) for node_id in cluster.node_ids}
-    with MixedLoad(endpoints) as load:
+
+def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, tmp_path: Path) -> None:
+    with MixedLoad(cluster) as load:
         for _ in range(2):
-            _await_answers(load)
+            load.wait_for_progress()
             killed = leader_of(cluster)
             cluster.kill(killed)
-            _await_answers(load)
+            load.wait_for_progress()
             cluster.restart(killed)
-            cluster.wait_serving(killed, timeout_s=WAIT_S)
-            _await_answers(load)
+            cluster.wait_serving(killed)
+            load.wait_for_progress()
             paused = leader_of(cluster)
             cluster.pause(paused)
-            _await_answers(load)
+            load.wait_for_progress()
             cluster.resume(paused)
-            _await_answers(load)
+            load.wait_for_progress()
             follower = followers_of(cluster)[0]
             cluster.kill(follower)
-            _await_answers(load)
+            load.wait_for_progress()
             cluster.restart(follower)
-            cluster.wait_serving(timeout_s=WAIT_S)
+            cluster.wait_serving()
 
-    history = load.history()
+    history = load.recorder.history()
     with (tmp_path / "history.jsonl").open("w") as file:
         write_history(history, file)
     disks = kill_and_read_disks(cluster)
@@ -48,6 +52,53 @@ def test_histories_recorded_under_kills_and_pauses_are_linearizable(cluster: Loc
     assert len(history.operations) > 1000
 
 
-def _await_answers(load: MixedLoad) -> None:
-    wanted = load.answered + 200
-    assert wait_until(lambda: load.answered >= wanted, timeout_s=WAIT_S), "nothing is answered any more"
+@pytest.mark.slow
+def test_paused_leader_serves_no_stale_reads(cluster: LocalCluster) -> None:
+    """A resumed leader does not yet know that it was deposed, but its reads must see its successor's writes."""
+    with connect(cluster) as client:
+        retry(client.put, "key", "old")
+
+    for _ in range(3):
+        asyncio.run(pause_leader_during_reads(cluster, leader_of(cluster)))
+
+
+async def pause_leader_during_reads(cluster: LocalCluster, leader: int) -> None:
+    others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
+    async with (
+        AsyncClient(cluster.endpoint(leader), timeout=WAIT_S) as leader_client,
+        AsyncClient(others) as majority_client,
+    ):
+        stop = asyncio.Event()
+        readers = [asyncio.create_task(read_repeatedly(leader_client, until=stop)) for _ in range(READS)]
+        await asyncio.to_thread(cluster.pause, leader)
+        stop.set()  # each reader's last read is still in flight
+
+        acknowledged = await put_until_acknowledged(majority_client)
+        late = [asyncio.create_task(leader_client.get("key")) for _ in range(READS)]
+        await put_until_acknowledged(majority_client)  # the late reads are sent during this round trip
+        await asyncio.to_thread(cluster.resume, leader)
+
+        early = [result for results in await asyncio.gather(*readers) for result in results]
+        assert len(early) >= READS
+        for result in await asyncio.gather(*late, return_exceptions=True):
+            assert isinstance(result, KvError) or is_fresh(result, acknowledged), f"stale: {result}"
+        assert is_fresh(await leader_client.get("key"), acknowledged)
+
+
+def is_fresh(result: KeyValue | BaseException | None, acknowledged: int) -> bool:
+    return isinstance(result, KeyValue) and result.mod_revision >= acknowledged
+
+
+async def read_repeatedly(client: AsyncClient, *, until: asyncio.Event) -> list[KeyValue]:
+    results: list[KeyValue] = []
+    while not until.is_set():
+        result = await client.get("key")
+        assert result is not None
+        results.append(result)
+    return results
+
+
+async def put_until_acknowledged(client: AsyncClient) -> int:
+    while True:
+        with suppress(KvError):
+            return (await client.put("key", "new", timeout=1.0)).revision

@@ -1,4 +1,4 @@
-"""The Lock service keeps others out while leaders are killed, whichever node is asked."""
+"""etcd's Lock service provides mutual exclusion across nodes while leaders are killed."""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,23 +11,21 @@ from kvproto.etcd import lock_pb2 as lock
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, leader_of
-from tests.waiting import until
+from tests.e2e.clusters import call, leader_of
+from tests.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.e2e
 
 CONTENDERS = 3
 KILLS = 2
-TTL_S = 3
-"""So long others wait for a holder whose node was killed; and some of them lose their own lease over it."""
-
+TTL_S = 3  # how long the lock stays blocked after its holder's node is killed
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.NOT_FOUND)
 
 
 class Contender:
-    """Takes the lock again and again, and raises a counter in two steps: two holders at once would lose one.
+    """Increments a counter by read-then-write under the lock, so that two simultaneous holders would lose an update.
 
-    ``raised``: how often it was told that it did; ``in_doubt``: how often it was told nothing.
+    `increments` counts acknowledged increments, and `unknown` those with an unknown outcome.
     """
 
     def __init__(self, endpoints: Sequence[str], first: int) -> None:
@@ -35,7 +33,7 @@ class Contender:
         self._endpoints = cycle([*endpoints[first:], *endpoints[:first]])
 
     async def contend(self) -> None:
-        """At one node until a call fails, then at the next. Ends when it is cancelled."""
+        """Increment until cancelled, moving to the next node after each error."""
         while True:
             async with grpc.aio.insecure_channel(next(self._endpoints)) as channel:
                 try:
@@ -46,55 +44,49 @@ class Contender:
                         raise
 
     async def _increment(self, channel: grpc.aio.Channel) -> None:
-        lease = await _call(
-            channel, "etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=TTL_S), rpc.LeaseGrantResponse
-        )
-        owner = await _call(channel, "v3lockpb.Lock/Lock", lock.LockRequest(name=b"l", lease=lease.ID), lock.LockResponse)
-        counter = await _call(channel, "etcdserverpb.KV/Range", rpc.RangeRequest(key=b"count"), rpc.RangeResponse)
+        acquire = channel.unary_unary("/v3lockpb.Lock/Lock", None, lock.LockResponse.FromString)
+        release = channel.unary_unary("/v3lockpb.Lock/Unlock")
+        lease = await call(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=TTL_S))
+        owner = await acquire(lock.LockRequest(name=b"l", lease=lease.ID).SerializeToString(), timeout=WAIT_S)
+        counter = await call(channel, "KV/Range", rpc.RangeRequest(key=b"count"))
         count = int(counter.kvs[0].value) + 1 if counter.kvs else 1
         put = rpc.TxnRequest(
             compare=[rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=owner.key)],
             success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"count", value=b"%d" % count))],
         )
         self.unknown += 1
-        result = await _call(channel, "etcdserverpb.KV/Txn", put, rpc.TxnResponse)
+        result = await call(channel, "KV/Txn", put)
         self.unknown -= 1
-        self.increments += result.succeeded  # else the lease has ended meanwhile
-        await _call(channel, "v3lockpb.Lock/Unlock", lock.UnlockRequest(key=owner.key), lock.UnlockResponse)
-
-
-async def _call(channel, path, request, response_class):
-    call = channel.unary_unary(f"/{path}", lambda message: message.SerializeToString(), response_class.FromString)
-    return await call(request, timeout=WAIT_S)
+        self.increments += result.succeeded  # false if the lease has expired
+        await release(lock.UnlockRequest(key=owner.key).SerializeToString(), timeout=WAIT_S)
 
 
 @pytest.mark.long
-def test_a_lock_has_one_holder_whoever_leads(cluster: LocalCluster) -> None:
-    async def story() -> None:
-        contenders = [Contender(cluster.endpoints, number % 3) for number in range(CONTENDERS)]
-        contending = [asyncio.create_task(contender.contend()) for contender in contenders]
+async def test_lock_service_is_exclusive_across_leader_kills(cluster: LocalCluster) -> None:
+    contenders = [Contender(cluster.endpoints, number % 3) for number in range(CONTENDERS)]
+    tasks = [asyncio.create_task(contender.contend()) for contender in contenders]
 
-        def increments() -> int:
-            for task in contending:
-                assert not task.done(), task.result()
-            return sum(contender.increments for contender in contenders)
+    def count_increments() -> int:
+        for task in tasks:
+            assert not task.done(), task.result()
+        return sum(contender.increments for contender in contenders)
 
-        for _ in range(KILLS):
-            before = increments()
-            await until(lambda before=before: increments() > before + CONTENDERS)
-            leader = await asyncio.to_thread(leader_of, cluster)
-            cluster.kill(leader)
-            before = increments()
-            await until(lambda before=before: increments() > before + CONTENDERS)
-            await asyncio.to_thread(cluster.restart, leader)
-            await asyncio.to_thread(cluster.wait_serving, timeout_s=WAIT_S)
-        told = increments()
-        for task in contending:
-            task.cancel()
-        await asyncio.gather(*contending, return_exceptions=True)
-        unknown = sum(contender.unknown for contender in contenders)
-        async with grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
-            counter = await _call(channel, "etcdserverpb.KV/Range", rpc.RangeRequest(key=b"count"), rpc.RangeResponse)
-        assert told <= int(counter.kvs[0].value) <= told + unknown
+    async def wait_for_progress() -> None:
+        target = count_increments() + CONTENDERS
+        await until(lambda: count_increments() > target)
 
-    asyncio.run(story())
+    for _ in range(KILLS):
+        await wait_for_progress()
+        leader = await asyncio.to_thread(leader_of, cluster)
+        cluster.kill(leader)
+        await wait_for_progress()
+        await asyncio.to_thread(cluster.restart, leader)
+        await asyncio.to_thread(cluster.wait_serving)
+    acknowledged = count_increments()
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    unknown = sum(contender.unknown for contender in contenders)
+    async with grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
+        counter = await call(channel, "KV/Range", rpc.RangeRequest(key=b"count"))
+    assert acknowledged <= int(counter.kvs[0].value) <= acknowledged + unknown

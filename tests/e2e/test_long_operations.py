@@ -11,19 +11,15 @@ import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import clients_of, leader_of, status_of
+from tests.e2e.clusters import call, clients_of, leader_of, status_of
 from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
+
+pytestmark = pytest.mark.e2e
 
 KEYS = 200_000
 ALL = (b"k/", b"k0")
 LEASE = 7
 TIMEOUT_S = 300
-
-
-def call(channel: grpc.Channel, method: str, request: Any) -> Any:
-    response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
-    stub = channel.unary_unary(f"/etcdserverpb.{method}", type(request).SerializeToString, response.FromString)
-    return stub(request, timeout=TIMEOUT_S)
 
 
 def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
@@ -75,9 +71,8 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         lock_keys = [holder.stdout.readline().strip(), *(lock.key for lock in locks)]
 
         if lease:
-            assert (
-                len(call(leader, "Lease/LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)).keys) == KEYS
-            )
+            request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)
+            assert len(call(leader, "Lease/LeaseTimeToLive", request).keys) == KEYS
         else:
             assert len(call(leader, "KV/Range", get(*ALL, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
         live_watch = watch(leader) if lease else None
@@ -91,9 +86,8 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         call(leader, "KV/Compact", compact(revision))
         count.serializable = False
         assert [call(channel, "KV/Range", count).count for channel in channels.values()] == [0] * 3
-        assert (
-            len({call(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash for channel in channels.values()}) == 1
-        )
+        hashes = {call(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash for channel in channels.values()}
+        assert len(hashes) == 1
         assert all(call(leader, "KV/Range", get(key)).count for key in lock_keys)
         assert all(lock.is_held for lock in locks)
         assert [status_of(cluster, n).raftTerm for n in cluster.node_ids] == [term] * 3

@@ -13,11 +13,11 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
-from tests.e2e.clusters import WAIT_S, installed, leader_of
+from tests.e2e.clusters import call, installed, leader_of
 from tests.tcp_proxy import ProxiedConnection, TcpProxy
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 _RECOVERY_S = 2.0
 _TICK_S = 0.005
@@ -33,7 +33,7 @@ class ProxiedCluster:
         self._failed: list[ProxiedConnection] = []
 
     async def check(self, fault: str, indexes: Sequence[int]) -> None:
-        """Fail connections between the leader and a follower, and require service in time and new connections."""
+        """Break connections between the leader and a follower; check that all nodes serve in time and reconnect."""
         leader = await asyncio.to_thread(leader_of, self._cluster)
         follower = leader % 3 + 1
         links = [
@@ -75,12 +75,8 @@ class ProxiedCluster:
     async def _put_and_get(self, node: int) -> None:
         key, value = b"%d" % node, b"%d" % time.monotonic_ns()
         async with grpc.aio.insecure_channel(self._cluster.endpoint(node)) as channel:
-            put = channel.unary_unary("/etcdserverpb.KV/Put", rpc.PutRequest.SerializeToString)
-            get = channel.unary_unary(
-                "/etcdserverpb.KV/Range", rpc.RangeRequest.SerializeToString, rpc.RangeResponse.FromString
-            )
-            await put(rpc.PutRequest(key=key, value=value), timeout=WAIT_S)
-            assert (await get(rpc.RangeRequest(key=key), timeout=WAIT_S)).kvs[0].value == value
+            await call(channel, "KV/Put", rpc.PutRequest(key=key, value=value))
+            assert (await call(channel, "KV/Range", rpc.RangeRequest(key=key))).kvs[0].value == value
 
 
 @contextlib.asynccontextmanager
@@ -102,14 +98,11 @@ async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
         yield ProxiedCluster(cluster, proxies)
 
 
-def test_every_node_serves_within_two_seconds_of_a_connection_fault(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with proxied_cluster(tmp_path / "cluster") as cluster:
-            for fault in ("reset", "black_hole", "stall_upstream"):
-                for indexes in (*_EACH, _ALL):
-                    await cluster.check(fault, indexes)
-            for fault in ("half_close", "stall_downstream", "stall_handshake"):
-                for indexes in ([0], _ALL):
-                    await cluster.check(fault, indexes)
-
-    asyncio.run(run())
+async def test_nodes_recover_quickly_from_connection_faults(tmp_path: Path) -> None:
+    async with proxied_cluster(tmp_path / "cluster") as cluster:
+        for fault in ("reset", "black_hole", "stall_upstream"):
+            for indexes in (*_EACH, _ALL):
+                await cluster.check(fault, indexes)
+        for fault in ("half_close", "stall_downstream", "stall_handshake"):
+            for indexes in ([0], _ALL):
+                await cluster.check(fault, indexes)

@@ -1,4 +1,4 @@
-"""Clients that outlive a restore, against real server processes on unchanged addresses."""
+"""Restoring real nodes from a backup, and its effect on clients that stay connected to the same addresses."""
 
 import asyncio
 import shutil
@@ -16,10 +16,10 @@ from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.admin.restore import restore
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, installed, run_cluster
-from tests.waiting import start_task, until_blocking
+from tests.e2e.clusters import connect, get_value, installed, kv_admin, run_cluster
+from tests.waiting import WAIT_S, start_task, until_blocking
 
-pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+pytestmark = pytest.mark.e2e
 
 TTL_S = 3600
 
@@ -28,10 +28,6 @@ TTL_S = 3600
 def single_node(tmp_path: Path) -> Iterator[LocalCluster]:
     with run_cluster(tmp_path / "cluster", nodes=1) as cluster:
         yield cluster
-
-
-def connect(cluster: LocalCluster, *, pipelined: bool = True) -> Client:
-    return Client(cluster.endpoints, timeout=WAIT_S, pipelined=pipelined)
 
 
 def back_up(cluster: LocalCluster) -> Path:
@@ -49,10 +45,27 @@ def restore_all(cluster: LocalCluster, backup: Path) -> None:
         shutil.rmtree(cluster.node_dir(node_id))
         restore(backup, cluster.node_dir(node_id))
         cluster.restart(node_id)
-    cluster.wait_serving(timeout_s=WAIT_S)
+    cluster.wait_serving()
 
 
-def test_client_cannot_close_the_session_of_a_node(single_node: LocalCluster) -> None:
+def test_restored_cluster_keeps_history_and_revisions(tmp_path: Path) -> None:
+    backup = tmp_path / "backup.db"
+    with run_cluster(tmp_path / "old") as cluster, connect(cluster) as client:
+        client.put("key", "first")
+        revision = client.put("key", "second").revision
+        kv_admin("backup", cluster.endpoint(1), backup)
+        client.put("key", "after the backup")
+    for node_id in cluster.node_ids:
+        kv_admin("restore", backup, "--bump-revision", 0, "--data-dir", tmp_path / "new" / str(node_id))
+    with run_cluster(tmp_path / "new") as cluster, connect(cluster) as client:
+        entry = client.get("key")
+        assert (entry.value, entry.mod_revision) == (b"second", revision)
+        assert get_value(client, "key", revision=revision - 1) == b"first"
+        assert client.put("key", "third").revision == revision + 1
+
+
+@pytest.mark.slow
+def test_client_cannot_resume_node_owned_session(single_node: LocalCluster) -> None:
     with connect(single_node, pipelined=False) as client, grpc.insecure_channel(single_node.endpoint(1)) as channel:
         client.put("key", "before")
         request = ClientBatch(open=Open(session=1)).SerializeToString()
@@ -61,7 +74,8 @@ def test_client_cannot_close_the_session_of_a_node(single_node: LocalCluster) ->
         client.put("key", "after")
 
 
-def test_write_is_not_acknowledged_from_the_session_of_another_client(single_node: LocalCluster) -> None:
+@pytest.mark.slow
+def test_reused_session_id_does_not_acknowledge_write(single_node: LocalCluster) -> None:
     backup = back_up(single_node)
     with ExitStack() as stack:
         old = [stack.enter_context(connect(single_node, pipelined=mode)) for mode in (True, True, True, False)]
@@ -79,6 +93,7 @@ def test_write_is_not_acknowledged_from_the_session_of_another_client(single_nod
                 assert new.get(f"key{number}").version == 1
 
 
+@pytest.mark.slow
 def test_write_is_stored_after_a_file_level_rollback(single_node: LocalCluster, tmp_path: Path) -> None:
     """The cluster id stays the same, so only the token distinguishes two sessions with one id."""
     back_up(single_node)
@@ -97,7 +112,8 @@ def test_write_is_stored_after_a_file_level_rollback(single_node: LocalCluster, 
         assert new.get("old").value == b"stored"
 
 
-def test_watches_fail_and_fencing_tokens_rise_over_two_restores(cluster: LocalCluster) -> None:
+@pytest.mark.slow
+def test_restore_fails_watches_and_increases_fencing_tokens(cluster: LocalCluster) -> None:
     backup = back_up(cluster)
     with connect(cluster) as client:
         for _ in range(2):
@@ -119,8 +135,9 @@ def test_watches_fail_and_fencing_tokens_rise_over_two_restores(cluster: LocalCl
             assert client.get("key").mod_revision == revision
 
 
-def test_leases_locks_elections_and_commands_end(single_node: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each has a client of its own and so detects the change by itself, although its lease is in the backup."""
+@pytest.mark.slow
+def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leases are in the backup. Each holder has its own client, so each must detect the new cluster id itself."""
     monkeypatch.setattr(lease, "PARTS", TTL_S * 4)  # renew four times per second
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
         clients = [stack.enter_context(connect(single_node)) for _ in range(5)]
@@ -156,37 +173,35 @@ def test_leases_locks_elections_and_commands_end(single_node: LocalCluster, monk
             client.put("key", "value", ttl=TTL_S)
 
 
-def test_async_write_in_flight_and_lock_fail_while_a_read_continues(single_node: LocalCluster) -> None:
-    backup = back_up(single_node)
+@pytest.mark.slow
+async def test_restore_fails_pending_write_and_lock_but_not_read(single_node: LocalCluster) -> None:
+    backup = await asyncio.to_thread(back_up, single_node)
+    locked = asyncio.Event()
 
-    async def scenario() -> None:
-        locked = asyncio.Event()
+    async def hold_lock() -> None:
+        async with client.lock("lock", TTL_S):
+            locked.set()
+            await asyncio.sleep(WAIT_S)
 
-        async def hold() -> None:
-            async with client.lock("lock", TTL_S):
-                locked.set()
-                await asyncio.sleep(WAIT_S)
-
-        async with AsyncClient(single_node.endpoints, timeout=WAIT_S) as client:
-            holder = asyncio.create_task(hold())
-            await locked.wait()
-            await client.put("key", "lost")
-            single_node.pause(1)
-            write = await start_task(client.put("key", "in flight"))
-            read = await start_task(client.get("key"))
-            await asyncio.to_thread(restore_all, single_node, backup)
-            with pytest.raises(ClusterChanged) as caught:
-                await write
-            assert isinstance(caught.value, UnknownOutcome)
-            with pytest.raises(ClusterChangedLeaseLost):
-                await holder
-            assert await read is None
-            await client.put("key", "stored")
-
-    asyncio.run(scenario())
+    async with AsyncClient(single_node.endpoints, timeout=WAIT_S) as client:
+        holder = asyncio.create_task(hold_lock())
+        await locked.wait()
+        await client.put("key", "lost")
+        single_node.pause(1)
+        write = await start_task(client.put("key", "in flight"))
+        read = await start_task(client.get("key"))
+        await asyncio.to_thread(restore_all, single_node, backup)
+        with pytest.raises(ClusterChanged) as caught:
+            await write
+        assert isinstance(caught.value, UnknownOutcome)
+        with pytest.raises(ClusterChangedLeaseLost):
+            await holder
+        assert await read is None
+        await client.put("key", "stored")
 
 
-def test_backup_copied_by_hand_does_not_start_a_cluster(single_node: LocalCluster) -> None:
+@pytest.mark.slow
+def test_manually_copied_backup_is_rejected(single_node: LocalCluster) -> None:
     backup = back_up(single_node)
     single_node.kill(1)
     for file in single_node.node_dir(1).iterdir():

@@ -1,56 +1,78 @@
-"""Watches of real nodes."""
+"""Watches on real nodes deliver every event once and in order across leader changes."""
 
 import asyncio
-import os
-import subprocess
+import itertools
+from collections.abc import Sequence
 
+import grpc.aio
 import pytest
 from kvclient import AsyncClient, Put
+from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchRequest, WatchResponse
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import WAIT_S, leader_of
-from tests.e2e.watching import ResumingWatcher
-from tests.waiting import until
+from tests.e2e.clusters import leader_of
+from tests.waiting import WAIT_S, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-
-@pytest.mark.needs("etcdctl")
-def test_etcdctl_watches_at_one_node_what_is_written_at_another(shared_cluster: LocalCluster) -> None:
-    """From the first revision on, so it does not matter which comes first."""
-    environment = {**os.environ, "ETCDCTL_API": "3"}
-
-    def etcdctl(node_id: int, *arguments: str) -> list[str]:
-        return ["etcdctl", "--endpoints", shared_cluster.endpoint(node_id), *arguments]
-
-    watching = subprocess.Popen(
-        etcdctl(1, "watch", "k", "--prefix", "--rev=1", "--prev-kv"),
-        stdout=subprocess.PIPE,
-        text=True,
-        env=environment,
-    )
-    try:
-        for arguments in (("put", "k1", "v1"), ("put", "other", "v"), ("put", "k1", "v2"), ("del", "k1")):
-            subprocess.run(etcdctl(2, *arguments), env=environment, check=True, timeout=WAIT_S, capture_output=True)
-        assert watching.stdout is not None
-        seen = [watching.stdout.readline().rstrip("\n") for _ in range(13)]
-    finally:
-        watching.terminate()
-        watching.communicate()
-
-    assert seen == ["PUT", "k1", "v1", "PUT", "k1", "v1", "k1", "v2", "DELETE", "k1", "v2", "k1", ""]
+_RETRY_DELAY_S = 0.02
 
 
-@pytest.mark.slow
-def test_watchers_miss_nothing_and_see_nothing_twice_while_leaders_come_and_go(cluster: LocalCluster) -> None:
-    """One is killed and comes back, one is paused, one hands over; each watcher begins at a node of its own.
+class ResumingWatcher:
+    """A raw gRPC watch on a prefix that resumes at the next endpoint whenever its stream ends.
 
-    What the writers were told, transactions of two keys included, is what every watcher has in the end.
+    `events` collects (revision, key, value), starting at revision 1.
     """
-    asyncio.run(watch_through_faults(cluster))
+
+    def __init__(self, endpoints: Sequence[str], prefix: bytes) -> None:
+        self.events: list[tuple[int, bytes, bytes]] = []
+        self.revision = 0
+        self.streams = 0
+        self._endpoints = itertools.cycle(endpoints)
+        self._prefix = prefix
+        self._task = asyncio.create_task(self._run())
+
+    def has_reached(self, revision: int) -> bool:
+        if self._task.done():
+            self._task.result()  # propagate its exception
+        return self.revision >= revision
+
+    async def stop(self) -> None:
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
+
+    async def _run(self) -> None:
+        while True:
+            async with grpc.aio.insecure_channel(next(self._endpoints)) as channel:
+                call = channel.stream_stream("/etcdserverpb.Watch/Watch")()
+                try:
+                    await call.write(self._request().SerializeToString())
+                    self.streams += 1
+                    while (data := await call.read()) is not grpc.aio.EOF:
+                        self._handle(WatchResponse.FromString(data))
+                except grpc.RpcError:
+                    await asyncio.sleep(_RETRY_DELAY_S)
+
+    def _request(self) -> WatchRequest:
+        end = self._prefix[:-1] + bytes([self._prefix[-1] + 1])
+        create = WatchCreateRequest(
+            key=self._prefix, range_end=end, start_revision=self.revision + 1, progress_notify=True, prev_kv=True
+        )
+        return WatchRequest(create_request=create)
+
+    def _handle(self, response: WatchResponse) -> None:
+        assert not response.canceled, response
+        if response.created:
+            return
+        for event in response.events:
+            assert event.type == Event.PUT, event
+            assert self.revision < event.kv.mod_revision <= response.header.revision
+            assert event.prev_kv.version == event.kv.version - 1
+            self.events.append((event.kv.mod_revision, event.kv.key, event.kv.value))
+        self.revision = response.header.revision
 
 
-async def watch_through_faults(cluster: LocalCluster) -> None:
+async def test_resumed_watches_have_no_gaps_or_duplicates(cluster: LocalCluster) -> None:
     written: dict[int, list[tuple[bytes, bytes]]] = {}
     stop = asyncio.Event()
 
@@ -89,7 +111,7 @@ async def watch_through_faults(cluster: LocalCluster) -> None:
         ]
         for watcher in group:
             assert watcher.events == expected
-    assert sum(watcher.streams for watcher in all_watchers) > len(all_watchers), "nobody had to resume"
+    assert sum(watcher.streams for watcher in all_watchers) > len(all_watchers), "no watcher had to resume"
     for watcher in all_watchers:
         await watcher.stop()
 
@@ -110,7 +132,7 @@ def terminate(cluster: LocalCluster, node_id: int) -> None:
 
 
 def pause(cluster: LocalCluster, node_id: int) -> None:
-    """Until another leads."""
+    """Pause the leader until another node has taken over."""
     cluster.pause(node_id)
     try:
         leader_of(cluster)

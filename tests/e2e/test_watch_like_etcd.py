@@ -1,4 +1,4 @@
-"""The same requests to a real etcd and to a node of ours: watchers are told the same, in the same words."""
+"""Differential test of the Watch API: a real etcd and a kvstore node send the same events and control responses."""
 
 import asyncio
 import contextlib
@@ -12,14 +12,11 @@ from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.etcd import etcd
-from tests.e2e.clusters import run_cluster
+from tests.e2e.clusters import call, run_cluster
 from tests.state.helpers import delete, put, txn
 from tests.waiting import until
 
-pytestmark = [
-    pytest.mark.e2e,
-    pytest.mark.needs("etcd"),
-]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
 KEYS = [b"a", b"aa", b"b", b"\xff", b"\0"]
 ENDS = [b"", b"", b"\0", b"aa", b"b", b"c", b"a", b"\xff\xff"]
@@ -36,7 +33,7 @@ WRITES = {
 
 
 class Server:
-    """One stream of watches, and what came of it: events by watch, everything else in order."""
+    """One watch stream to a server. Records events per watch id, and all other responses in arrival order."""
 
     def __init__(self, endpoint: str) -> None:
         self.channel = grpc.aio.insecure_channel(endpoint)
@@ -48,21 +45,20 @@ class Server:
         self.reader = asyncio.create_task(self._read())
 
     async def revision(self) -> int:
-        data = await self.channel.unary_unary("/etcdserverpb.KV/Range")(rpc.RangeRequest(key=b"a").SerializeToString())
-        return rpc.RangeResponse.FromString(data).header.revision
+        return (await call(self.channel, "KV/Range", rpc.RangeRequest(key=b"a"))).header.revision
 
     async def write(self, request: Message) -> None:
-        """A compaction may be refused by both."""
-        with contextlib.suppress(grpc.RpcError):
+        with contextlib.suppress(grpc.RpcError):  # a compaction's revision may be out of range
             await self.channel.unary_unary(WRITES[type(request)])(request.SerializeToString())
 
     async def send(self, request: rpc.WatchRequest) -> None:
-        """Returns when it was heard. Not everything is answered, so something follows that is."""
-        self._request_count, control_responses = self._request_count + 1, len(self.control_responses)
-        marker = rpc.WatchCreateRequest(key=b"nobody writes this", watch_id=1000 + self._request_count)
-        for draw in (request, rpc.WatchRequest(create_request=marker)):
-            await self.call.write(draw.SerializeToString())
-        await until(lambda: any(response.watch_id == marker.watch_id for response in self.control_responses[control_responses:]))
+        """Send a request and wait until it is processed. Some get no response, so a marker watch follows each."""
+        self._request_count += 1
+        start = len(self.control_responses)
+        marker = rpc.WatchCreateRequest(key=b"unused", watch_id=1000 + self._request_count)
+        for message in (request, rpc.WatchRequest(create_request=marker)):
+            await self.call.write(message.SerializeToString())
+        await until(lambda: any(response.watch_id == marker.watch_id for response in self.control_responses[start:]))
 
     async def close(self) -> None:
         self.reader.cancel()
@@ -83,7 +79,7 @@ class Server:
 
 
 def random_requests(rng: Random, *, revision: int) -> list[Message]:
-    """Writes and requests to watch, from before ``revision``, where the story begins, to what is still to come."""
+    """Return random writes and watch requests. Watches start both before and after the current `revision`."""
     requests: list[Message] = []
     for number in range(100):
         draw = rng.random()
@@ -94,7 +90,7 @@ def random_requests(rng: Random, *, revision: int) -> list[Message]:
         elif draw < 0.6:
             requests.append(txn(success=[put(key, b"%d" % number) for key in rng.sample(KEYS, 2)]))
         elif draw < 0.62:
-            requests.append(rpc.CompactionRequest(revision=revision + number // 3))  # refused, or not
+            requests.append(rpc.CompactionRequest(revision=revision + number // 3))
         elif draw < 0.95:
             create = rpc.WatchCreateRequest(
                 key=rng.choice([*KEYS, b""]),
@@ -115,7 +111,7 @@ async def compare(endpoints: list[str], *, seeds: int) -> None:
         theirs, ours = servers = [Server(endpoint) for endpoint in endpoints]
         for request in random_requests(Random(seed), revision=await theirs.revision()):
             if isinstance(request, rpc.CompactionRequest) or request in CANCELS:
-                await wait_for_same_events(ours, theirs)  # otherwise nobody could say how many are still on their way
+                await wait_for_same_events(ours, theirs)  # events in flight would make the result depend on timing
             if isinstance(request, rpc.WatchRequest) and watch_id_of(request) in theirs.compacted:
                 continue  # etcd remembers the ids of watches that a compaction has ended
             for server in servers:
@@ -140,6 +136,6 @@ async def wait_for_same_events(ours: Server, theirs: Server) -> None:
         assert (ours.events, ours.compacted) == (theirs.events, theirs.compacted)
 
 
-def test_watchers_are_told_what_etcd_tells_them(tmp_path: Path) -> None:
+def test_watch_responses_match_etcd(tmp_path: Path) -> None:
     with etcd() as their_server, run_cluster(tmp_path / "one", nodes=1) as our_server:
         asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=2))

@@ -1,19 +1,14 @@
-"""What must hold of a cluster after anything that happened to it, checked on its answers and on its stopped disks.
-
-A writer's record says what the cluster promised (``load.Write``); the checks here compare it with what every node
-answers, with what every node's disk holds, and the disks with each other. Each runs in time linear in the writes.
-"""
+"""Checks the writes recorded by `WriteLoad` against a cluster's responses and disks, and compares the disks."""
 
 import sqlite3
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
 import grpc
-from kvclient import Client
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -23,46 +18,31 @@ from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state import Store, open_state
 from kvstore.state.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
-from tests.e2e.clusters import WAIT_S, is_responding, retry, status_of
+from tests.e2e.clusters import call, connect, retry, status_of, wait_converged
 from tests.e2e.load import Outcome, Write
-
-__all__ = [
-    "NodeDisk",
-    "check_cluster",
-    "check_disks_agree",
-    "check_order",
-    "check_read_back",
-    "check_rows",
-    "kill_and_read_disks",
-    "read_disk",
-]
+from tests.waiting import WAIT_S
 
 _OPS_MAX = 128
 _LOG_PAGE_BYTES = 1 << 24
 
 
-def check_cluster(cluster: LocalCluster, writes: Sequence[Write]) -> tuple[int, int]:
-    """All of it. The nodes must run, with their logs whole, and are killed on the way.
-
-    Each write is read back from one of the nodes, and then looked for on all disks. Returns how many answers were read
-    back, and how many slots all nodes have.
-    """
+def check_cluster(cluster: LocalCluster, writes: Sequence[Write]) -> None:
+    """Run every check in this module. The nodes must be running with untruncated logs; this kills them."""
     check_order(writes)
-    cluster.wait_serving(timeout_s=WAIT_S)
-    assert wait_until(lambda: all(map(is_responding, cluster.endpoints)), timeout_s=WAIT_S), "a state is not verified"
+    cluster.wait_serving()
+    wait_converged(cluster)
     with ThreadPoolExecutor() as pool:
         shares = [writes[index :: len(cluster.endpoints)] for index in range(len(cluster.endpoints))]
-        read_back = sum(pool.map(check_read_back, cluster.endpoints, shares))
+        list(pool.map(check_read_back, cluster.endpoints, shares))
     disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
     for disk in disks:
         check_rows(disk, writes)
-    return read_back, min(disk.applied_end for disk in disks)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeDisk:
-    """``decided`` has the values of the slots below ``applied_end``; ``rows`` are (revision, key, value)."""
+    """A stopped node's data. `decided` has the slots below `applied_end`; `rows` are (revision, key, value)."""
 
     node_id: int
     applied_end: int
@@ -77,8 +57,8 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     A node reports a slot as applied before it commits state.db, so this waits on the files. Slots can still be decided
     after the clients have stopped (by an election, for example), so the disks may end at different slots.
     """
-    with Client(cluster.endpoints, timeout=WAIT_S) as client:
-        retry(lambda: client.get("linearizable read barrier"))
+    with connect(cluster) as client:
+        retry(client.get, "linearizable read barrier")
     applied = max(status_of(cluster, node_id).raftAppliedIndex for node_id in cluster.node_ids)
 
     def committed() -> list[int]:
@@ -96,34 +76,26 @@ def _committed_end(directory: Path) -> int:
 
 
 def read_disk(directory: Path, node_id: int) -> NodeDisk:
-    """All that a stopped node knows. The log is proved whole on the way."""
-    connection = open_state(directory / "state.db")
-    try:
+    """Read a stopped node's state database and acceptor log. Opening the log also verifies it."""
+    with closing(open_state(directory / "state.db")) as connection:
         store = Store(connection)
         applied_end, state_hash = store.applied_end, store.state_hash
         rows = connection.execute("SELECT revision, key, value FROM revisions WHERE version > 0 ORDER BY id").fetchall()
-    finally:
-        connection.close()
-    log = SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))
-    try:
+    with closing(SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))) as log:
         decided: list[Value] = []
         while len(decided) < applied_end:
             page = log.read_decided(Slot(len(decided)), Slot(applied_end), bytes_max=_LOG_PAGE_BYTES)
             assert page, f"node {node_id} applied slot {len(decided)} and its log does not have it"
             decided += [entry.value for entry in page]
-    finally:
-        log.close()
     return NodeDisk(node_id=node_id, applied_end=applied_end, state_hash=state_hash, decided=decided, rows=rows)
 
 
 def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
-    """The logs are equal slot by slot (L5), the states at equal applied slots (L8), and the logs give these states."""
+    """Check the Agreement and Determinism invariants: the logs match, and each state equals a replay of the log."""
     reference = max(disks, key=lambda disk: disk.applied_end)
     for disk in disks:
-        for slot, (expected, other) in enumerate(zip(reference.decided, disk.decided, strict=False)):
-            assert expected == other, (
-                f"slot {slot}: node {reference.node_id} decided {expected}, node {disk.node_id} {other} (L5)"
-            )
+        for slot, (expected, actual) in enumerate(zip(reference.decided, disk.decided, strict=False)):
+            assert actual == expected, f"slot {slot}: node {disk.node_id} decided {actual}, expected {expected}"
     hashes = {end: _replay_hash(reference.decided[:end]) for end in {disk.applied_end for disk in disks}}
     for disk in disks:
         assert disk.state_hash == hashes[disk.applied_end], (
@@ -132,21 +104,17 @@ def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
 
 
 def _replay_hash(decided: Sequence[Value]) -> bytes:
-    """The hash of the state that these slots make, in one go and without any restart."""
-    connection = sqlite3.connect(":memory:")
-    try:
+    with closing(sqlite3.connect(":memory:")) as connection:
         store = Store(connection)
         store.begin()
         for slot, value in enumerate(decided):
             store.apply(slot, CommandBatch.FromString(value.data) if isinstance(value, Payload) else None)
         store.commit()
         return store.state_hash
-    finally:
-        connection.close()
 
 
 def check_order(writes: Sequence[Write]) -> None:
-    """No two acknowledged writes share a revision, and one that began after another had ended has a later one."""
+    """Check that acknowledged writes have distinct revisions that respect real-time order."""
     acknowledged = [write for write in writes if write.outcome is Outcome.ACKNOWLEDGED]
     by_revision: dict[int, Write] = {}
     for write in acknowledged:
@@ -162,31 +130,21 @@ def check_order(writes: Sequence[Write]) -> None:
         assert newest is None or newest.revision < write.revision, f"{write} began after {newest} had ended"
 
 
-def check_read_back(endpoint: str, writes: Sequence[Write]) -> int:
-    """Every acknowledged write is what this node answers for its key at its revision. Returns how many it asked for."""
+def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
+    """Check that a node returns every acknowledged write when it is read at its revision."""
     reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
     with grpc.insecure_channel(endpoint) as channel:
-        read = channel.unary_unary("/etcdserverpb.KV/Txn", rpc.TxnRequest.SerializeToString, rpc.TxnResponse.FromString)
-        for batch in _batches(reads):
-            request = rpc.TxnRequest(
-                success=[
-                    rpc.RequestOp(request_range=rpc.RangeRequest(key=key, revision=write.revision, serializable=True))
-                    for write, key in batch
-                ]
-            )
-            for (write, key), response in zip(batch, read(request, timeout=60).responses, strict=True):
+        for start in range(0, len(reads), _OPS_MAX):
+            batch = reads[start : start + _OPS_MAX]
+            ranges = [rpc.RangeRequest(key=key, revision=write.revision, serializable=True) for write, key in batch]
+            request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=range_) for range_ in ranges])
+            for (write, key), response in zip(batch, call(channel, "KV/Txn", request).responses, strict=True):
                 found = [(kv.value, kv.mod_revision) for kv in response.response_range.kvs]
                 assert found == [(write.value, write.revision)], f"{endpoint} has {found} for {key!r} of {write}"
-    return len(reads)
-
-
-def _batches(reads: list[tuple[Write, bytes]]) -> Iterator[list[tuple[Write, bytes]]]:
-    for start in range(0, len(reads), _OPS_MAX):
-        yield reads[start : start + _OPS_MAX]
 
 
 def check_rows(disk: NodeDisk, writes: Sequence[Write]) -> None:
-    """Acknowledged writes are there once, unknown ones at most once, those not done never, and nothing else is."""
+    """Check that a disk has each acknowledged write once, each unknown-outcome write at most once, and no others."""
     rows: dict[bytes, list[tuple[int, bytes]]] = defaultdict(list)
     for revision, key, value in disk.rows:
         rows[value].append((revision, key))
@@ -202,4 +160,4 @@ def check_rows(disk: NodeDisk, writes: Sequence[Write]) -> None:
                 assert is_complete or not found, f"node {disk.node_id} has {found} of {write}"
             case Outcome.FAILED:
                 assert not found, f"node {disk.node_id} has {found} of {write}"
-    assert not rows, f"node {disk.node_id} has values that nobody wrote: {sorted(rows)[:5]}"
+    assert not rows, f"node {disk.node_id} has values that no client wrote: {sorted(rows)[:5]}"

@@ -124,7 +124,7 @@ def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
     """An election and a lock that etcdctl holds before the failover are still held after it."""
     leader = leader_of(cluster)
     others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
-    etcd3 = Path(__file__).with_name("everything_etcd3.py")
+    etcd3 = Path(__file__).with_name("exercise_etcd3.py")
     with run_rounds(
         sys.executable, str(etcd3), others[0], PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python"
     ) as next_round:
@@ -152,7 +152,7 @@ def test_go_client_survives_leader_kill(cluster: LocalCluster, tmp_path: Path) -
     """The client uses only followers, because a write in flight to the killed node would have an unknown outcome."""
     leader = leader_of(cluster)
     others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
-    source, program = Path(__file__).with_name("everything_clientv3.go"), str(tmp_path / "everything")
+    source, program = Path(__file__).with_name("exercise_clientv3.go"), str(tmp_path / "client")
     go_environment = {"GO111MODULE": "off", "GOPATH": str(GO_CLIENT.parents[3])}
     subprocess.run(["go", "build", "-o", program, str(source)], env={**os.environ, **go_environment}, check=True)
     with run_rounds(program, ",".join(others)) as next_round:

@@ -47,7 +47,7 @@ def commits_per_put(store: KvStore, driver: Driver, sizes: Sizes) -> dict[str, A
 
 def logged_commits(log: str) -> int:
     """What the node said when it stopped."""
-    found = re.findall(r"stopped: (\d+) commits since the start", log)
+    found = re.findall(r"stopped commits=(\d+)", log)
     if not found:
         raise BenchmarkError("a node did not tell its commits: was it stopped by force?\n" + log[-2000:])
     return int(found[-1])

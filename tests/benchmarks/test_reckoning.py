@@ -48,7 +48,7 @@ def test_what_saturates_is_the_least_that_comes_near_the_most() -> None:
 
 
 def test_the_commits_are_those_of_the_last_stop() -> None:
-    log = "stopped: 3 commits since the start, 9 records\n...\nstopped: 41 commits since the start, 90 records\n"
+    log = "stopped commits=3\n...\nstopped commits=41\n"
     assert logged_commits(log) == 41
     with pytest.raises(BenchmarkError, match="by force"):
         logged_commits("killed")

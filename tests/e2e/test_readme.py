@@ -75,7 +75,7 @@ class Reader:
                 )
             )
         if command.startswith("kv-cluster") or "--id 3" in command:
-            ready = "Ctrl-C stops them." if command.startswith("kv-cluster") else "follows node|leads in"
+            ready = "Ctrl-C stops them." if command.startswith("kv-cluster") else "became follower|became leader"
             assert wait_until(lambda: re.search(ready, screen.read_text()) is not None, timeout_s=WAIT_S), (
                 screen.read_text()
             )

@@ -1,0 +1,92 @@
+# Build with `make docs`. Paths are relative to this file.
+site_name: kvstore
+site_description: A replicated key-value store on Multi-Paxos with the etcd v3 API
+docs_dir: ..
+site_dir: ../../build/site
+exclude_docs: /config/
+use_directory_urls: false # links also work without a web server
+hooks: [hooks.py]
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false
+  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy]
+
+markdown_extensions:
+  - attr_list
+  - mkdocs-click
+  - toc: { permalink: true }
+  - pymdownx.highlight
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [../.., ../../client, ../../protos]
+          options:
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_root_full_path: false
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
+            docstring_section_style: list
+
+nav:
+  - Home: index.md
+  - Getting started: getting-started.md
+  - Guides:
+      - Build an application:
+          - guides/keys.md
+          - guides/watches.md
+          - guides/locks.md
+          - guides/testing-applications.md
+          - guides/etcd-tools.md
+      - Operate a cluster:
+          - guides/deployment.md
+          - guides/monitoring.md
+          - guides/backup.md
+          - guides/maintenance.md
+          - guides/troubleshooting.md
+  - Reference:
+      - Python API:
+          - reference/python/blocking.md
+          - reference/python/asyncio.md
+          - reference/python/types.md
+          - reference/python/errors.md
+          - reference/python/testing.md
+      - Commands:
+          - kv-server: reference/commands/kv-server.md
+          - kv-client: reference/commands/kv-client.md
+          - kv-admin: reference/commands/kv-admin.md
+          - kv-cluster: reference/commands/kv-cluster.md
+          - kv-sim: reference/commands/kv-sim.md
+          - kvstore-etcd: reference/commands/kvstore-etcd.md
+      - Server:
+          - reference/limits.md
+          - reference/metrics.md
+          - reference/etcd-compatibility.md
+          - performance.md
+  - Internals:
+      - internals/architecture.md
+      - internals/protocol.md
+      - internals/storage.md
+      - internals/decisions.md
+      - internals/dependencies.md
+      - internals/testing.md
+  - Learn Paxos: learn-paxos.md

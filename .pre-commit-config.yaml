@@ -1,11 +1,11 @@
-# Formats on commit. Local hooks only: they run the very ruff that `make lint` runs, and need no network.
+# Format on commit. The hooks are local, so they use the same ruff as `make lint` and need no network.
 # Installed by `make setup`.
 default_install_hook_types: [pre-commit]
 repos:
   - repo: local
     hooks:
       - id: ruff-fix
-        name: fix what ruff can fix
+        name: apply lint fixes
         entry: .venv/bin/ruff check --fix --exit-non-zero-on-fix --force-exclude
         language: system
         types_or: [python, pyi]

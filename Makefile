@@ -103,6 +103,14 @@ cover: setup ## Measure the branch coverage of test-full; writes htmlcov/
 	$(BIN)/coverage html --quiet
 	$(BIN)/coverage report --skip-covered
 
+.PHONY: docs
+docs: $(VENV)/.docs-set-up ## Build the documentation into build/site; warnings are errors
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/mkdocs build --strict --config-file docs/config/mkdocs.yml
+
+$(VENV)/.docs-set-up: $(STAMP)
+	$(PIP_INSTALL) -e '.[dev,docs]'
+	@touch $@
+
 .PHONY: protos
 protos: setup ## Regenerate the protobuf modules after editing a .proto file
 	$(BIN)/python protos/generate.py
@@ -124,7 +132,7 @@ bench-compare: setup ## Compare with etcd, ZooKeeper and PySyncObj, if installed
 	$(BIN)/python -m benchmarks.compare $(ARGS)
 
 .PHONY: check
-check: lint types test ## Run lint, types and test; CI also runs test-slow
+check: lint types test ## Run lint, types and test; CI also runs docs and test-slow
 
 .PHONY: clean
 clean: ## Remove .venv, caches and build output

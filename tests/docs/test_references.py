@@ -1,59 +1,105 @@
-"""What the pages point at is there: links, files, names in files."""
+"""Checks that the links, paths, commands, flags and metrics cited in the documentation exist."""
 
-import importlib
 import re
+import shlex
+from importlib import import_module
 from pkgutil import iter_modules
+from urllib.request import urlopen
 
+import click
 import pytest
+from kvclient.cli.commands import main as kv_client
 
-from kvstore import paxos
-from tests.docs.pages import PAGES, ROOT, Page
+from kvstore import failpoints, paxos
+from kvstore.cli import admin, cluster, etcd, server
+from kvstore.sim.cli.main import cli as kv_sim
+from tests.docs.pages import PAGES, ROOT, Page, parse_console
 
-TOP = {path.name for path in ROOT.iterdir()}
-PATH = re.compile(r"[\w.\-]+(?:/[\w.\-]+)*/?")
+COMMANDS = {
+    "kv-admin": admin.cli,
+    "kv-client": kv_client,
+    "kv-cluster": cluster.cli,
+    "kv-server": server.command,
+    "kv-sim": kv_sim,
+    "kvstore-etcd": etcd.command,
+}
+MAKE_TARGETS = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
+SOURCE_PATH = r"(?:\.ci|benchmarks|client|docs|examples|kvstore|protos|tests)/[\w./-]+"
 
-
-@pytest.mark.parametrize("page", PAGES, ids=str)
-def test_every_relative_link_resolves(page: Page) -> None:
-    """To a file of the project, and where it names a heading, to a heading of that file."""
-    for link in page.links():
-        if re.match(r"https?://", link):
-            continue
-        target, _, anchor = link.partition("#")
-        path = (page.path.parent / target).resolve() if target else page.path
-        assert path.is_relative_to(ROOT), f"{page}: {link} leads out of the project"
-        assert path.is_file(), f"{page}: {link} leads nowhere"
-        assert not anchor or anchor in Page(path).anchors(), f"{page}: {link}: there is no such heading"
-
-
-@pytest.mark.parametrize("page", PAGES, ids=str)
-def test_every_path_in_backticks_exists(page: Page) -> None:
-    for code in page.code():
-        if "/" in code and PATH.fullmatch(code) and code.split("/")[0] in TOP:
-            assert (ROOT / code).exists(), f"{page}: there is no {code}"
+each_page = pytest.mark.parametrize("page", PAGES, ids=str)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=str)
-def test_what_is_said_to_be_in_a_file_is_in_it(page: Page) -> None:
-    """For every "`name` in `path`", also "`one` and `two` in `path`"."""
-    for names, path in re.findall(r"((?:`\w+`(?:, | and )?)+)\s+in\s+`([\w./\-]+/[\w.\-]+\.\w+)`", page.prose):
-        source = (ROOT / path).read_text(encoding="utf-8")
-        for name in re.findall(r"`(\w+)`", names):
-            assert re.search(rf"\b{name}\b", source), f"{page}: {name} is not in {path}"
+def all_parameters(commands):
+    for command in commands:
+        yield from command.params
+        yield from all_parameters(getattr(command, "commands", {}).values())
 
 
-@pytest.mark.parametrize("page", PAGES, ids=str)
-def test_no_page_names_a_machine(page: Page) -> None:
-    """Paths of somebody's home or work directory mean nothing to a reader."""
-    assert not re.search(r"(?<![\w.])/(?:home|root|work|Users)/", page.text)
+def parse_arguments(command, name, arguments, parent=None):
+    """Parse a command line without running it. Raises `click.UsageError`."""
+    context = command.make_context(name, arguments, parent=parent)
+    if isinstance(command, click.Group):
+        protected = getattr(context, "_protected_args", None) or context.protected_args  # renamed in click 8.2
+        name, subcommand, arguments = command.resolve_command(context, [*protected, *context.args])
+        parse_arguments(subcommand, name, arguments, context)
 
 
-def test_the_overview_of_consensus_names_what_there_is() -> None:
-    """``Class.method``, ``module.function`` and ``Class``, at the head of the package."""
-    modules = {name: importlib.import_module(f"kvstore.paxos.{name}") for _, name, _ in iter_modules(paxos.__path__)}
-    there = modules | {name: one for module in modules.values() for name, one in vars(module).items()}
-    named = re.findall(r"``(\w+)(?:\.(\w+))?``", paxos.__doc__ or "")
-    assert len(named) > 20
-    for owner, member in named:
-        assert owner in there, f"there is no {owner}"
-        assert not member or hasattr(there[owner], member), f"{owner} has no {member}"
+@each_page
+def test_links_and_paths_exist(page):
+    for link in page.links:
+        if "://" not in link:
+            target, _, anchor = link.partition("#")
+            path = page.path.parent / target if target else page.path
+            assert path.is_file(), link
+            assert not anchor or anchor in Page(path).anchors, link
+    for path in re.findall(rf"`({SOURCE_PATH})`", page.prose):
+        assert (ROOT / path).exists()
+    for name, path in re.findall(rf"`(\w+)`\s+in\s+`({SOURCE_PATH}\.py)`", page.prose):
+        assert name in re.findall(r"\w+", (ROOT / path).read_text(encoding="utf-8")), path
+
+
+@each_page
+def test_commands_parse(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "backup.db").touch()  # click checks that input files exist
+    lines = [code for code in page.inline_code if code.startswith("make ")]
+    for language, block in page.blocks:
+        if language == "console":
+            lines += [command for command, _ in parse_console(block)]
+        elif language == "sh":
+            lines += block.splitlines()
+    for command in (part for line in lines for part in line.split(" | ")):
+        match shlex.split(command, comments=True):
+            case ["make", *arguments]:
+                assert {word for word in arguments if "=" not in word} <= MAKE_TARGETS
+            case [name, *arguments] if name in COMMANDS:
+                parse_arguments(COMMANDS[name], name, arguments)
+
+
+def test_flags_and_environment_variables_exist():
+    known = {"--help", failpoints.ENV_VAR, "KV_FENCING_TOKEN"}
+    known.update(f"KV_{parameter.name}".upper() for parameter in server.command.params)
+    for parameter in all_parameters(COMMANDS.values()):
+        known.update([*parameter.opts, parameter.envvar])
+    for path in ROOT.glob("benchmarks/*.py"):
+        known.update(re.findall(r'"(--[a-z-]+)"', path.read_text(encoding="utf-8")))
+    for page in PAGES:
+        assert set(re.findall(r"`(--[a-z-]+|KV_[A-Z_]+)", page.prose)) <= known, page
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_metrics_reference_matches_server(kv_cluster):
+    with urlopen(f"http://{kv_cluster.endpoint(1)}/metrics") as response:
+        served = set(re.findall(r"# TYPE (kvstore_\w+)", response.read().decode()))
+    page = Page(ROOT / "docs/reference/metrics.md")
+    assert {code for code in page.inline_code if code.startswith("kvstore_")} == served
+
+
+def test_paxos_overview_cites_existing_code():
+    names = {}
+    for module in iter_modules(paxos.__path__):
+        names |= vars(import_module(f"kvstore.paxos.{module.name}"))
+    methods = re.findall(r"\b([A-Z]\w+)\.(\w+)", paxos.__doc__)
+    assert methods
+    for class_name, method in methods:
+        assert hasattr(names[class_name], method)

@@ -35,6 +35,7 @@ plugins:
         python:
           paths: [../.., ../../client, ../../protos]
           options:
+            preload_modules: [kvproto]
             filters: ["!^_"]
             inherited_members: true
             members_order: source

@@ -24,6 +24,12 @@ WAIT_OPTION: Final = click.option(
 )
 
 
+def _check_name(ctx: click.Context, param: click.Parameter, name: bytes) -> bytes:
+    if not name:
+        raise click.BadParameter("the name is empty", ctx=ctx, param=param)
+    return name
+
+
 @click.group(no_args_is_help=False)
 def lease() -> None:
     """Manage leases, which give keys a time to live.
@@ -135,7 +141,7 @@ def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
 
 
 @click.command()
-@click.argument("name", type=BYTES)
+@click.argument("name", type=BYTES, callback=_check_name)
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 @TTL_OPTION
 @WAIT_OPTION
@@ -162,7 +168,7 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
 
 
 @click.command()
-@click.argument("name", type=BYTES)
+@click.argument("name", type=BYTES, callback=_check_name)
 @click.argument("value", type=BYTES, required=False)
 @click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
 @click.option(

@@ -31,6 +31,8 @@ INT64_MAX = 2**63 - 1
         (["put", "a", "1", "--lease", "7", "--ttl", "60"], "mutually exclusive"),
         (["get"], "Missing argument 'KEY'"),
         (["get", ""], "KEY is empty"),
+        (["lock", ""], "the name is empty"),
+        (["elect", "", "me"], "the name is empty"),
         (["get", "a", "--limit", "x"], "'x' is not a valid integer"),
         (["get", "a", "--limit", "-1"], "-1 is not between 0 and"),
         (["get", "a", "--rev", str(INT64_MAX + 1)], f"is not between 0 and {INT64_MAX}"),

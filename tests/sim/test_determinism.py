@@ -43,10 +43,12 @@ def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
         assert child.stdout.strip() == expected
 
 
+@pytest.mark.slow
 def test_different_seeds_give_different_traces() -> None:
     assert _trace(3)[:2000] != _trace(4)[:2000]
 
 
+@pytest.mark.slow
 def test_subscribers_do_not_affect_the_run() -> None:
     simulation = Simulation(5)
     simulation.trace.subscribe(format_event)

@@ -47,6 +47,7 @@ def test_some_runs_use_read_leases(reports: list[Report]) -> None:
     assert sum(report.lease_reads for report in reports if not report.lease_ms) == 0
 
 
+@pytest.mark.slow
 def test_read_lease_runs_keep_clock_drift_bounded() -> None:
     seed = next(seed for seed in range(1, 100) if SimulationConfig.draw(seed).world.lease_ms)
     simulation = Simulation(seed)
@@ -75,12 +76,14 @@ def test_single_fault_kind(kind: FaultKind) -> None:
     assert report.faults[kind] == sum(report.faults.values()) > 0
 
 
+@pytest.mark.slow
 def test_leader_is_stable_without_faults() -> None:
     simulation = Simulation(22, SimulationConfig.draw(22, nodes=(3,), kinds=()))
     report = simulation.run()
     assert (report.leader_changes, sum(report.faults.values())) == (0, 0)
 
 
+@pytest.mark.slow
 def test_shortened_plan_gives_same_trace_prefix() -> None:
     full = Simulation(23)
     plan = full.config.plan
@@ -139,6 +142,7 @@ def hash_of(store: Store) -> int:
     return finish(store.hash_in_steps(store.begin_hash(0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
     config = SimulationConfig.draw(seed, nodes=(3,))

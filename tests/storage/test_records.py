@@ -37,6 +37,7 @@ steps = st.lists(st.one_of(st.just(RESTART), st.lists(records, min_size=1, max_s
 CONFIGURATION = Configuration(7, (NodeId(1), NodeId(12)), (NodeId(3),), {NodeId(12): "b:2", NodeId(1): "a:1"}, 500)
 
 
+@pytest.mark.slow
 @given(history=steps)
 @settings(max_examples=25, deadline=None)
 def test_random_appends_and_restarts_match_model(history: list[list[Record] | None]) -> None:

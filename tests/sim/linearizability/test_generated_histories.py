@@ -45,6 +45,7 @@ def test_valid_history_is_accepted(seed, parameters):
     assert search(execution.history) is not None
 
 
+@pytest.mark.slow
 @settings(max_examples=700, deadline=None)
 @given(seed=st.integers(0, 2**32), parameters=PARAMETERS, mutations=st.integers(1, 3))
 def test_checkers_agree_on_mutated_history(seed, parameters, mutations):
@@ -141,6 +142,7 @@ def test_unknown_delete_is_inferred_from_missing_key():
     assert check(History(operations, 1, entries)).ok
 
 
+@pytest.mark.slow
 def test_step_limit_gives_inconclusive_verdict():
     count = 30
     operations = [unknown("a", 0, Put(b"k%02d" % number, b"v")) for number in range(count)]

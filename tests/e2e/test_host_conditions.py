@@ -7,22 +7,22 @@ from pathlib import Path
 
 import grpc
 import pytest
-from kvclient import Client
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from tests.e2e.clusters import STEADY, WAIT_S, leader_of, running
+from tests.e2e.clusters import STABLE_LEADER, connect, leader_of, read_log, run_cluster
+from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-def server_after(prelude: str) -> tuple[str, ...]:
+def server_with_prelude(prelude: str) -> tuple[str, ...]:
     return (sys.executable, "-c", f"{prelude}\nfrom kvstore.cli.server import main\nmain()")
 
 
 def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Path) -> None:
-    command = server_after("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))")
-    with running(tmp_path, server_command=command) as cluster, ExitStack() as sockets:
+    command = server_with_prelude("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))")
+    with run_cluster(tmp_path, server_command=command) as cluster, ExitStack() as sockets:
         leader = leader_of(cluster)
         for endpoint in cluster.endpoints:
             host, client_port = endpoint.split(":")
@@ -30,14 +30,14 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
                 sockets.enter_context(socket.create_connection((host, port))).sendall(PREFACE + frame(SETTINGS, 0, 0))
 
         cluster.kill(leader)
-        with Client(cluster.endpoints, timeout=WAIT_S) as client:
+        with connect(cluster) as client:
             client.put("key", "value")
         cluster.restart(leader)
-        with Client(cluster.endpoint(leader), timeout=WAIT_S) as client:
+        with connect(cluster, leader) as client:
             assert client.get("key") is not None
 
         for node_id in cluster.node_ids:
-            log = cluster.log_path(node_id).read_text()
+            log = read_log(cluster, node_id)
             assert "Too many open files" not in log
             assert "Traceback" not in log
             assert 0 < log.count("connection limit reached") < 150 or node_id == leader
@@ -45,11 +45,11 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
 
 def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
     resumed = tmp_path / "resumed"
-    command = server_after(
+    command = server_with_prelude(
         "import os, time; real = time.clock_gettime\n"
         f"time.clock_gettime = lambda c: real(c) + 3600 * (c == time.CLOCK_BOOTTIME and os.path.exists('{resumed}'))"
     )
-    with running(tmp_path / "data", flags=(*STEADY, "--read-mode=lease"), server_command=command) as cluster:
+    with run_cluster(tmp_path / "data", flags=(*STABLE_LEADER, "--read-mode=lease"), server_command=command) as cluster:
         leader = leader_of(cluster)
         with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
             read = channel.unary_unary("/etcdserverpb.KV/Range", RangeRequest.SerializeToString)

@@ -13,11 +13,11 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
-from tests.e2e.clusters import WAIT_S, installed, leader_of
+from tests.e2e.clusters import call, installed, leader_of
 from tests.tcp_proxy import ProxiedConnection, TcpProxy
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 _RECOVERY_S = 2.0
 _TICK_S = 0.005
@@ -33,7 +33,7 @@ class ProxiedCluster:
         self._failed: list[ProxiedConnection] = []
 
     async def check(self, fault: str, indexes: Sequence[int]) -> None:
-        """Fail connections between the leader and a follower, and require service in time and new connections."""
+        """Break connections between the leader and a follower; check that all nodes serve in time and reconnect."""
         leader = await asyncio.to_thread(leader_of, self._cluster)
         follower = leader % 3 + 1
         links = [
@@ -41,10 +41,10 @@ class ProxiedCluster:
             for a, b in ((leader, follower), (follower, leader))
             for channel in (pb.CHANNEL_PROTOCOL, pb.CHANNEL_BULK)
         ]
-        await until(lambda: all(self._current(*link) for link in links))
-        await self._serve()
+        await until(lambda: all(self._live_connections(*link) for link in links))
+        await self._probe_all_nodes()
         for sender, to, channel in (links[index] for index in indexes):
-            for connection in self._current(sender, to, channel):
+            for connection in self._live_connections(sender, to, channel):
                 self._failed.append(connection)
                 if fault == "stall_handshake":
                     self._proxies[to].black_hole_next += 1
@@ -54,33 +54,29 @@ class ProxiedCluster:
         await until(lambda: not any(proxy.black_hole_next for proxy in self._proxies.values()))
 
         # Counting ticks discounts the time for which a loaded machine does not schedule processes.
-        serving, started_at, waited_s = asyncio.create_task(self._serve()), time.monotonic(), 0.0
-        while not serving.done():
+        probe, started_at, waited_s = asyncio.create_task(self._probe_all_nodes()), time.monotonic(), 0.0
+        while not probe.done():
             assert waited_s < _RECOVERY_S, f"no service after {fault} of connections {indexes}"
             tick_at = time.monotonic()
-            await asyncio.wait([serving], timeout=_TICK_S)
+            await asyncio.wait([probe], timeout=_TICK_S)
             waited_s += min(time.monotonic() - tick_at, _TICK_S)
-        serving.result()
+        probe.result()
         print(f"{fault} {indexes}: served after {time.monotonic() - started_at:.2f} s")
-        await until(lambda: all(self._current(*link) for link in links))
-        await self._serve()
+        await until(lambda: all(self._live_connections(*link) for link in links))
+        await self._probe_all_nodes()
 
-    def _current(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
+    def _live_connections(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
         healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
         return [c for c in healthy if (c.handshake.node_id, c.handshake.channel) == (sender, channel)]
 
-    async def _serve(self) -> None:
+    async def _probe_all_nodes(self) -> None:
         await asyncio.gather(*map(self._put_and_get, self._cluster.node_ids))
 
     async def _put_and_get(self, node: int) -> None:
         key, value = b"%d" % node, b"%d" % time.monotonic_ns()
         async with grpc.aio.insecure_channel(self._cluster.endpoint(node)) as channel:
-            put = channel.unary_unary("/etcdserverpb.KV/Put", rpc.PutRequest.SerializeToString)
-            get = channel.unary_unary(
-                "/etcdserverpb.KV/Range", rpc.RangeRequest.SerializeToString, rpc.RangeResponse.FromString
-            )
-            await put(rpc.PutRequest(key=key, value=value), timeout=WAIT_S)
-            assert (await get(rpc.RangeRequest(key=key), timeout=WAIT_S)).kvs[0].value == value
+            await call(channel, "KV/Put", rpc.PutRequest(key=key, value=value))
+            assert (await call(channel, "KV/Range", rpc.RangeRequest(key=key))).kvs[0].value == value
 
 
 @contextlib.asynccontextmanager
@@ -102,14 +98,11 @@ async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
         yield ProxiedCluster(cluster, proxies)
 
 
-def test_every_node_serves_within_two_seconds_of_a_connection_fault(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with proxied_cluster(tmp_path / "cluster") as cluster:
-            for fault in ("reset", "black_hole", "stall_upstream"):
-                for indexes in (*_EACH, _ALL):
-                    await cluster.check(fault, indexes)
-            for fault in ("half_close", "stall_downstream", "stall_handshake"):
-                for indexes in ([0], _ALL):
-                    await cluster.check(fault, indexes)
-
-    asyncio.run(run())
+async def test_nodes_recover_quickly_from_connection_faults(tmp_path: Path) -> None:
+    async with proxied_cluster(tmp_path / "cluster") as cluster:
+        for fault in ("reset", "black_hole", "stall_upstream"):
+            for indexes in (*_EACH, _ALL):
+                await cluster.check(fault, indexes)
+        for fault in ("half_close", "stall_downstream", "stall_handshake"):
+            for indexes in ([0], _ALL):
+                await cluster.check(fault, indexes)

@@ -1,0 +1,89 @@
+"""A bit flip in any file of a stopped node is either detected or harmless, and never reaches a client."""
+
+from random import Random
+
+import pytest
+
+from kvstore.admin.check import check_log, check_state
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import wait_until
+from tests.e2e.clusters import RECOVERY_COMPLETE, connect, read_local_keys, read_log
+from tests.storage.helpers import flip, random_used_offset
+from tests.waiting import WAIT_S
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+KEYS = 40
+WRITES_PER_FLIP = 10
+RECOVERY_TIMEOUT_S = 5 * WAIT_S  # recovery may take several restarts
+
+
+class BitFlipScenario:
+    """Writes to a cluster, corrupts its nodes and checks their recovery."""
+
+    def __init__(self, cluster: LocalCluster, rng: Random) -> None:
+        self._cluster = cluster
+        self._rng = rng
+        self._round = 0
+        self._expected: dict[bytes, bytes] = {}
+
+    def write(self, count: int) -> None:
+        """Update `count` random keys. Each value contains its key and round, so that corruption is recognizable."""
+        self._round += 1
+        with connect(self._cluster) as client:
+            for number in self._rng.sample(range(KEYS), count):
+                key, value = f"key/{number:02}", f"key/{number:02} in {self._round}"
+                client.put(key, value)
+                self._expected[key.encode()] = value.encode()
+            client.put("temporary", "value")
+            client.delete("temporary")  # adds a row to the response cache, so that flips can hit that table too
+
+    def corrupt(self, node_id: int) -> str:
+        """Stop or crash a node, which leave different files, then flip a random bit and return the file's name."""
+        (self._cluster.terminate if self._rng.random() < 0.5 else self._cluster.kill)(node_id)
+        candidates = []
+        for file in sorted(self._cluster.node_dir(node_id).iterdir()):
+            if ".damaged" in file.name:
+                file.unlink()  # set aside by an earlier recovery and never read again
+            elif file.read_bytes().rstrip(b"\0"):
+                candidates.append(file)
+        file = self._rng.choice(candidates)
+        flip(file, random_used_offset(file, self._rng), bit=self._rng.randrange(8))
+        return file.name
+
+    def recover(self, node_id: int) -> bool:
+        """Restart a node until it is intact, up to date and voting. Return whether it detected corruption."""
+        log_start = len(read_log(self._cluster, node_id))
+        self._cluster.restart(node_id)
+        assert wait_until(lambda: self._has_recovered(node_id), timeout_s=RECOVERY_TIMEOUT_S)
+        return ".damaged" in read_log(self._cluster, node_id)[log_start:]
+
+    def _has_recovered(self, node_id: int) -> bool:
+        if not self._cluster.is_alive(node_id):
+            self._cluster.restart(node_id)
+        entries = read_local_keys(self._cluster, node_id)
+        for key, value in entries.items():  # they may be stale, but never corrupt
+            embedded_key, _, round_ = value.partition(b" in ")
+            assert embedded_key == key
+            assert int(round_) <= self._round
+        log, directory = read_log(self._cluster, node_id), self._cluster.node_dir(node_id)
+        return (
+            entries == self._expected
+            and log.count("reset the acceptor log; ") == log.count(RECOVERY_COMPLETE)
+            and all(finding.ok for finding in (check_log(directory), *check_state(directory)))
+        )
+
+
+@pytest.mark.timeout(6 * 3600)
+@pytest.mark.parametrize("flips", [3, pytest.param(500, marks=pytest.mark.long)])
+def test_bit_flip_is_detected_or_harmless(short_log_cluster: LocalCluster, flips: int) -> None:
+    scenario = BitFlipScenario(short_log_cluster, Random(flips))
+    for _ in range(5):
+        scenario.write(KEYS)
+    for number in range(flips):
+        victim = number % 3 + 1
+        file_name = scenario.corrupt(victim)
+        print(f"flip {number} in {file_name} of node {victim}:", end=" ")
+        scenario.write(WRITES_PER_FLIP)
+        was_detected = scenario.recover(victim)
+        print("detected" if was_detected else "harmless")

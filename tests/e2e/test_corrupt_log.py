@@ -1,0 +1,149 @@
+"""A node whose acceptor log is corrupt, missing or rolled back recovers and votes again without data loss."""
+
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from kvstore.devcluster.cluster import LocalCluster
+from tests.e2e.clusters import (
+    RECOVERY_COMPLETE,
+    clients_of,
+    connect,
+    followers_of,
+    kv_admin,
+    leader_of,
+    peers_of,
+    read_log,
+    retry,
+    wait_for_log,
+)
+from tests.storage.helpers import flip
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+
+def flip_bit(node: Path, _old_copy: Path) -> None:
+    log = node / "acceptor.db"
+    flip(log, log.read_bytes().rindex(b"key/"))
+
+
+def delete_log(node: Path, _old_copy: Path) -> None:
+    (node / "acceptor.db").unlink()
+
+
+def truncate_log(node: Path, _old_copy: Path) -> None:
+    log = node / "acceptor.db"
+    log.write_bytes(log.read_bytes()[: log.stat().st_size // 2 // 4096 * 4096])
+
+
+def roll_back_log(node: Path, old_copy: Path) -> None:
+    shutil.copy(old_copy / "acceptor.db", node / "acceptor.db")
+
+
+def wait_caught_up(cluster: LocalCluster, node_id: int) -> None:
+    """Wait until the node has reached the leader and applied every acknowledged write."""
+    with connect(cluster, node_id, pipelined=False) as client:
+        retry(client.get, "key/0")
+
+
+def put_keys(cluster: LocalCluster, node_id: int, *, value: int) -> None:
+    with connect(cluster, node_id) as client:
+        for number in range(20):
+            retry(client.put, f"key/{number}", str(value))
+
+
+def copy_data_dir(cluster: LocalCluster, node_id: int, copy: Path) -> None:
+    cluster.terminate(node_id)
+    shutil.copytree(cluster.node_dir(node_id), copy)
+    cluster.restart(node_id)
+    cluster.wait_ready(node_id)
+
+
+def restart_from_copy(cluster: LocalCluster, node_id: int, copy: Path) -> None:
+    shutil.rmtree(cluster.node_dir(node_id))
+    shutil.copytree(copy, cluster.node_dir(node_id))
+    cluster.restart(node_id)
+
+
+def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: Path) -> None:
+    put_keys(cluster, 1, value=0)
+    for round_, corrupt in enumerate((flip_bit, delete_log, truncate_log, roll_back_log), 1):
+        victim, old_copy = leader_of(cluster), tmp_path / f"copy{round_}"
+        copy_data_dir(cluster, victim, old_copy)
+        put_keys(cluster, victim, value=round_)
+        wait_caught_up(cluster, victim)
+        cluster.terminate(victim)
+        recoveries = read_log(cluster, victim).count(RECOVERY_COMPLETE)
+        corrupt(cluster.node_dir(victim), old_copy)
+        cluster.restart(victim)
+        wait_for_log(cluster, victim, RECOVERY_COMPLETE, count=recoveries + 1)
+
+        other = peers_of(cluster, victim)[0]
+        cluster.terminate(other)  # every quorum now needs the recovered node
+        put_keys(cluster, victim, value=100 + round_)
+        cluster.restart(other)
+        cluster.wait_ready(other)
+        with clients_of(cluster) as clients:
+            for client in clients.values():
+                assert {kv.value for kv in retry(client.get_prefix, "key/")} == {b"%d" % (100 + round_)}
+
+
+def test_leader_detects_rolled_back_data_directory(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The copy passes all local checks. Only the leader has seen a higher log sequence from this node."""
+    put_keys(cluster, 1, value=0)
+    victim = followers_of(cluster)[0]
+    copy_data_dir(cluster, victim, tmp_path / "copy")
+    deadline = time.monotonic() + 3  # a node reports its log sequence once per second
+    while time.monotonic() < deadline:
+        put_keys(cluster, leader_of(cluster), value=1)
+    cluster.kill(victim)
+    restart_from_copy(cluster, victim, tmp_path / "copy")
+    wait_for_log(cluster, victim, "rolled back to an old copy")
+    wait_for_log(cluster, victim, RECOVERY_COMPLETE)
+    cluster.terminate(next(node_id for node_id in followers_of(cluster) if node_id != victim))
+    put_keys(cluster, victim, value=2)
+
+
+@pytest.mark.parametrize("rebuild", [False, True], ids=["restart", "kv-admin rebuild"])
+def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_path: Path, rebuild: bool) -> None:
+    """The node must not restart by itself, because the newer incarnation may still be running elsewhere."""
+    put_keys(cluster, 1, value=0)
+    leader = leader_of(cluster)
+    victim, other = peers_of(cluster, leader)
+    copy_data_dir(cluster, victim, tmp_path / "copy")
+    put_keys(cluster, leader, value=1)
+    wait_caught_up(cluster, victim)
+    cluster.restart(victim)  # the handshake reports its new incarnation and log sequence
+    wait_caught_up(cluster, victim)
+    cluster.terminate(victim)
+    restart_from_copy(cluster, victim, tmp_path / "copy")
+    wait_for_log(cluster, victim, "handshake rejected by peer")
+    cluster.terminate(victim)
+    if rebuild:
+        kv_admin("rebuild", "--log", cluster.node_dir(victim))
+    cluster.restart(victim)
+    wait_for_log(cluster, victim, RECOVERY_COMPLETE)
+    cluster.terminate(other)
+    put_keys(cluster, leader, value=2)
+
+
+def test_recovery_waits_for_all_peers(cluster: LocalCluster, tmp_path: Path) -> None:
+    put_keys(cluster, 1, value=0)
+    leader = leader_of(cluster)
+    victim, offline = peers_of(cluster, leader)
+    wait_caught_up(cluster, victim)
+    cluster.terminate(victim)
+    put_keys(cluster, leader, value=1)
+    delete_log(cluster.node_dir(victim), tmp_path)
+    cluster.terminate(offline)
+    cluster.restart(victim)
+    wait_for_log(cluster, victim, "does not vote until all peers have responded")
+    assert f"peers={min(leader, offline)},{max(leader, offline)} " in read_log(cluster, victim)
+    with connect(cluster, victim) as client:
+        assert retry(client.get, "key/0", serializable=True) is not None
+    assert RECOVERY_COMPLETE not in read_log(cluster, victim)
+    cluster.restart(offline)
+    wait_for_log(cluster, victim, RECOVERY_COMPLETE)
+    put_keys(cluster, victim, value=2)

@@ -1,0 +1,114 @@
+"""A node with a corrupt state.db stops serving, raises the CORRUPT alarm and rebuilds the database."""
+
+import json
+import sqlite3
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest
+
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS
+from kvstore.state.schema import read_progress, write_progress
+from tests.e2e.clusters import (
+    KEY_COUNT,
+    connect,
+    followers_of,
+    kv_admin,
+    leader_of,
+    peers_of,
+    read_local_keys,
+    read_log,
+    run_cluster,
+    wait_for_log,
+    write_keys,
+)
+from tests.storage.helpers import flip, hide_rows
+from tests.waiting import until_blocking
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+DELAYED_VERIFY_SERVER = (sys.executable, str(Path(__file__).with_name("delayed_verify_server.py")))
+
+
+def wait_for_value(cluster: LocalCluster, node_id: int, value: int) -> None:
+    until_blocking(lambda: list(read_local_keys(cluster, node_id).values()) == [b"%d" % value] * KEY_COUNT)
+
+
+def alarm_actions(cluster: LocalCluster, victim: int) -> list[int]:
+    """Return the actions on `victim`'s CORRUPT alarm, as recorded in a peer's acceptor log."""
+    peer_dir = cluster.node_dir(peers_of(cluster, victim)[0])
+    records = map(json.loads, kv_admin("dump-log", peer_dir, "-o", "json").splitlines())
+    alarms = (command["alarm"] for record in records for command in record.get("commands", ()) if "alarm" in command)
+    return [alarm["action"] for alarm in alarms if (alarm.get("memberID"), alarm.get("alarm")) == (victim, CORRUPT)]
+
+
+def check_rebuilt(cluster: LocalCluster, victim: int, *, value: int) -> None:
+    until_blocking(lambda: alarm_actions(cluster, victim)[-1:] == [AlarmRequest.DEACTIVATE])
+    assert alarm_actions(cluster, victim)[0] == AlarmRequest.ACTIVATE
+    wait_for_value(cluster, victim, value)
+    assert "state database is corrupt" in read_log(cluster, victim)
+    assert cluster.is_alive(victim)
+
+
+def test_flipped_value_is_repaired_from_snapshot(short_log_cluster: LocalCluster) -> None:
+    cluster = short_log_cluster
+    write_keys(cluster, *range(6))
+    victim = followers_of(cluster)[0]
+    wait_for_value(cluster, victim, 5)
+    cluster.terminate(victim)
+    state = cluster.node_dir(victim) / "state.db"
+    flip(state, state.read_bytes().rindex(b"key/25") + len(b"key/25"))
+    cluster.restart(victim)
+    check_rebuilt(cluster, victim, value=5)
+
+
+def test_leader_with_minority_state_hash_is_rebuilt(cluster: LocalCluster) -> None:
+    """All checksums stay valid, so only comparing state hashes between nodes reveals the corruption."""
+    write_keys(cluster, 0)
+    victim = leader_of(cluster)
+    cluster.terminate(victim)
+    with closing(sqlite3.connect(cluster.node_dir(victim) / "state.db")) as connection, connection:
+        progress = read_progress(connection)
+        write_progress(connection, progress._replace(state_hash=progress.state_hash[::-1]))
+    cluster.restart(victim)
+    cluster.wait_serving(victim)
+    with connect(cluster, leader_of(cluster)) as client:
+        client.maintenance.move_leader(victim)
+    values = range(1, 1 + CHECK_INTERVAL_SLOTS // KEY_COUNT)
+    write_keys(cluster, *values)
+    check_rebuilt(cluster, victim, value=values[-1])
+
+
+def count_rows(state: Path) -> int:
+    with closing(sqlite3.connect(state)) as connection:
+        return int(connection.execute("SELECT count(*) FROM revisions").fetchone()[0])
+
+
+def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
+    """A corrupt page hides rows. Clients try that node first, and still see every row."""
+    with run_cluster(tmp_path / "cluster", server_command=DELAYED_VERIFY_SERVER) as cluster:
+        write_keys(cluster, 0)
+        expected = [b"0"] * KEY_COUNT
+        victim = followers_of(cluster)[0]
+        state = cluster.node_dir(victim) / "state.db"
+        until_blocking(lambda: count_rows(state) == KEY_COUNT)
+        cluster.kill(victim)
+        with closing(sqlite3.connect(state)) as connection:
+            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        hide_rows(state)
+        hold = state.with_name("hold")
+        hold.touch()
+
+        cluster.restart(victim)
+        wait_for_log(cluster, victim, "verifying state.db")
+        for pipelined in (True, False):
+            with connect(cluster, victim, *peers_of(cluster, victim), pipelined=pipelined) as client:
+                client.put("key/0", "0")
+                assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == expected
+                assert [kv.value for kv in client.get_prefix("key/")] == expected
+        hold.unlink()
+
+        check_rebuilt(cluster, victim, value=0)

@@ -1,0 +1,192 @@
+"""etcdctl, python-etcd3, etcd's Go client and etcd launch scripts work unchanged; the clients survive a failover."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from tests.e2e.clusters import leader_of, peers_of
+from tests.e2e.etcdctl import Etcdctl
+from tests.waiting import until_blocking
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+GO_CLIENT = Path("/usr/share/gocode/src/go.etcd.io/etcd/clientv3")
+
+
+def revision_of(fields: str) -> str:
+    match = re.search(r'"Revision" : (\d+)', fields)
+    assert match is not None, fields
+    return match[1]
+
+
+def check_keys(etcdctl: Etcdctl) -> None:
+    revision = revision_of(etcdctl("put", "a1", "1", "-w", "fields"))
+    assert etcdctl("put", "a2", "2") == "OK\n"
+    assert etcdctl("get", "a", "--prefix") == "a1\n1\na2\n2\n"
+    assert etcdctl("txn", text='value("a1") = "1"\n\nput a1 3\n\n\n') == "SUCCESS\n\nOK\n"
+    with etcdctl.stream("watch", "a", "--prefix", f"--rev={revision}") as read_line:
+        assert [read_line() for _ in range(3)] == ["PUT\n", "a1\n", "1\n"]
+    assert etcdctl("del", "a", "--prefix") == "2\n"
+
+
+def check_leases(etcdctl: Etcdctl) -> None:
+    output = etcdctl("lease", "grant", "600")
+    assert output.endswith(" granted with TTL(600s)\n")
+    lease = output.split()[1]
+    etcdctl("put", "leased", "1", f"--lease={lease}")
+    assert re.search(r"remaining\(\d+s\), attached keys\(\[leased\]\)", etcdctl("lease", "timetolive", lease, "--keys"))
+    assert etcdctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(600)\n"
+    with etcdctl.stream("lease", "keep-alive", lease) as read_line:
+        assert read_line() == f"lease {lease} keepalived with TTL(600)\n"
+    assert lease in etcdctl("lease", "list").splitlines()
+    assert etcdctl("lease", "revoke", lease) == f"lease {lease} revoked\n"
+    assert etcdctl("get", "leased") == ""
+    assert etcdctl("lease", "revoke", lease, fails=True).endswith("(etcdserver: requested lease not found)")
+
+
+def check_locks_and_elections(etcdctl: Etcdctl) -> None:
+    with etcdctl.stream("lock", "l") as read_line:
+        owner_key = read_line()
+        assert owner_key.startswith("l/")
+        assert etcdctl("get", "l/", "--prefix", "--keys-only").split() == [owner_key.strip()]
+    assert etcdctl("lock", "l", "echo", "mine") == "mine\n"
+    with etcdctl.stream("elect", "e", "me") as read_line:
+        assert read_line().startswith("e/")
+        assert read_line() == "me\n"
+        with etcdctl.stream("elect", "--listen", "e") as read_observed:
+            assert read_observed().startswith("e/")
+            assert read_observed() == "me\n"
+
+
+def check_maintenance(etcdctl: Etcdctl) -> None:
+    revision = revision_of(etcdctl("put", "k", "v", "-w", "fields"))
+    assert etcdctl("compaction", revision, "--physical") == f"compacted revision {revision}\n"
+    assert etcdctl("compaction", revision, fails=True).endswith("required revision has been compacted")
+    assert etcdctl("defrag").startswith("Finished defragmenting")
+    assert etcdctl("endpoint", "health", "-w", "json").startswith("[")
+    assert "3.4.0" in etcdctl("endpoint", "status")
+    assert etcdctl("endpoint", "hashkv").startswith("127.0.0.1:")
+    assert etcdctl("alarm", "list") == etcdctl("alarm", "disarm") == ""
+    assert etcdctl("member", "list").count("started") == 3
+    for change in (["add", "four", "--peer-urls=http://127.0.0.1:1"], ["remove", "1"], ["promote", "1"]):
+        assert "members cannot be changed yet" in etcdctl("member", *change, fails=True)
+
+
+@pytest.mark.needs("etcdctl")
+def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
+    etcdctl = Etcdctl(*shared_cluster.endpoints)
+    for check in (check_keys, check_leases, check_locks_and_elections, check_maintenance):
+        check(etcdctl)
+
+    snapshot = tmp_path / "snapshot.db"
+    assert Etcdctl(shared_cluster.endpoint(1))("snapshot", "save", str(snapshot)) == f"Snapshot saved at {snapshot}\n"
+    with etcdctl.stream("make-mirror", "--prefix=k", "--dest-prefix=mirrored/", shared_cluster.endpoint(2)):
+        until_blocking(lambda: etcdctl("get", "mirrored/") == "mirrored/\nv\n")
+    successor = leader_of(shared_cluster) % 3 + 1
+    assert etcdctl("move-leader", str(successor)).endswith(f"to {successor}\n")
+    assert leader_of(shared_cluster) == successor
+
+
+@contextmanager
+def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]]:
+    """Run a client program in the background, and yield a function that waits for it to complete a round."""
+    with subprocess.Popen(
+        program,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        env={**os.environ, **environment},
+    ) as process:
+        assert process.stdout is not None
+        assert process.stderr is not None
+        readline = process.stdout.readline
+
+        def next_round() -> None:
+            assert readline().strip().isdigit(), process.communicate()[1]
+
+        yield next_round
+        _, stderr = process.communicate()
+        assert process.returncode == 0, stderr
+
+
+def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
+    """An election and a lock that etcdctl holds before the failover are still held after it."""
+    leader = leader_of(cluster)
+    others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
+    etcd3 = Path(__file__).with_name("exercise_etcd3.py")
+    with run_rounds(
+        sys.executable, str(etcd3), others[0], PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python"
+    ) as next_round:
+        next_round()
+        if shutil.which("etcdctl") is None:
+            cluster.kill(leader)
+        else:
+            etcdctl = Etcdctl(*others)
+            with etcdctl.stream("elect", "job", "me") as read_election, etcdctl.stream("lock", "tool") as read_lock:
+                owner_keys = {read_election().strip(), read_lock().strip()}
+                cluster.kill(leader)
+                for check in (check_keys, check_leases, check_locks_and_elections):
+                    check(etcdctl)
+                assert owner_keys <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
+        next_round()
+        next_round()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(
+    not (shutil.which("go") and GO_CLIENT.exists()),
+    reason="etcd's Go client is not installed: apt-get install golang-go golang-etcd-server-dev",
+)
+def test_go_client_survives_leader_kill(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The client uses only followers, because a write in flight to the killed node would have an unknown outcome."""
+    leader = leader_of(cluster)
+    others = [cluster.endpoint(i) for i in peers_of(cluster, leader)]
+    source, program = Path(__file__).with_name("exercise_clientv3.go"), str(tmp_path / "client")
+    go_environment = {"GO111MODULE": "off", "GOPATH": str(GO_CLIENT.parents[3])}
+    subprocess.run(["go", "build", "-o", program, str(source)], env={**os.environ, **go_environment}, check=True)
+    with run_rounds(program, ",".join(others)) as next_round:
+        next_round()
+        cluster.kill(leader)
+        next_round()
+        next_round()
+
+
+@pytest.mark.needs("etcdctl")
+def test_cluster_starts_from_etcd_command_line(tmp_path: Path) -> None:
+    wrapper = tmp_path / "etcd"
+    wrapper.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.cli.etcd "$@"\n', encoding="utf-8")
+    wrapper.chmod(0o755)
+    base = free_base_port()
+    ports = {name: base + PORTS_PER_NODE * number for number, name in enumerate("abc")}
+    cluster = ",".join(f"{name}=http://{HOST}:{port + 1}" for name, port in ports.items())
+    etcdctl = Etcdctl(*(f"{HOST}:{port}" for port in ports.values()))
+    with ExitStack() as stack:
+        for name, port in ports.items():
+            client, peer = f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}"
+            command = [
+                *(str(wrapper), "--name", name, "--data-dir", str(tmp_path / f"{name}.etcd")),
+                *("--listen-client-urls", client, "--advertise-client-urls", client),
+                *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
+                *("--initial-cluster", cluster, "--initial-cluster-token", "t", "--initial-cluster-state", "new"),
+            ]
+            log = stack.enter_context((tmp_path / f"{name}.log").open("wb"))
+            process = subprocess.Popen(command, stderr=log)
+            stack.callback(process.wait)
+            stack.callback(process.terminate)
+        until_blocking(lambda: etcdctl.run("put", "key", "value").returncode == 0)
+
+        assert etcdctl("get", "key", "--print-value-only") == "value\n"
+        members = json.loads(etcdctl("member", "list", "-w", "json"))["members"]
+        assert [member["name"] for member in members] == ["a", "b", "c"]
+        etcdctl("endpoint", "health")

@@ -1,0 +1,141 @@
+"""Differential test of the Watch API: a real etcd and a kvstore node send the same events and control responses."""
+
+import asyncio
+import contextlib
+from pathlib import Path
+from random import Random
+
+import grpc
+import grpc.aio
+import pytest
+from google.protobuf.message import Message
+from kvproto.etcd import rpc_pb2 as rpc
+
+from tests.client.etcd import etcd
+from tests.e2e.clusters import call, run_cluster
+from tests.state.helpers import delete, put, txn
+from tests.waiting import until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
+
+KEYS = [b"a", b"aa", b"b", b"\xff", b"\0"]
+ENDS = [b"", b"", b"\0", b"aa", b"b", b"c", b"a", b"\xff\xff"]
+NOPUT, NODELETE = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE
+
+CANCELS = [rpc.WatchRequest(cancel_request=rpc.WatchCancelRequest(watch_id=watch_id)) for watch_id in range(10)]
+
+WRITES = {
+    rpc.PutRequest: "/etcdserverpb.KV/Put",
+    rpc.DeleteRangeRequest: "/etcdserverpb.KV/DeleteRange",
+    rpc.TxnRequest: "/etcdserverpb.KV/Txn",
+    rpc.CompactionRequest: "/etcdserverpb.KV/Compact",
+}
+
+
+class Server:
+    """One watch stream to a server. Records events per watch id, and all other responses in arrival order."""
+
+    def __init__(self, endpoint: str) -> None:
+        self.channel = grpc.aio.insecure_channel(endpoint)
+        self.call = self.channel.stream_stream("/etcdserverpb.Watch/Watch")()
+        self.events: dict[int, list[rpc.Event]] = {}
+        self.compacted: dict[int, int] = {}
+        self.control_responses: list[rpc.WatchResponse] = []
+        self._request_count = 0
+        self.reader = asyncio.create_task(self._read())
+
+    async def revision(self) -> int:
+        return (await call(self.channel, "KV/Range", rpc.RangeRequest(key=b"a"))).header.revision
+
+    async def write(self, request: Message) -> None:
+        with contextlib.suppress(grpc.RpcError):  # a compaction's revision may be out of range
+            await self.channel.unary_unary(WRITES[type(request)])(request.SerializeToString())
+
+    async def send(self, request: rpc.WatchRequest) -> None:
+        """Send a request and wait until it is processed. Some get no response, so a marker watch follows each."""
+        self._request_count += 1
+        start = len(self.control_responses)
+        marker = rpc.WatchCreateRequest(key=b"unused", watch_id=1000 + self._request_count)
+        for message in (request, rpc.WatchRequest(create_request=marker)):
+            await self.call.write(message.SerializeToString())
+        await until(lambda: any(response.watch_id == marker.watch_id for response in self.control_responses[start:]))
+
+    async def close(self) -> None:
+        self.reader.cancel()
+        await asyncio.gather(self.reader, return_exceptions=True)
+        await self.channel.close()
+
+    async def _read(self) -> None:
+        while (data := await self.call.read()) is not grpc.aio.EOF:
+            response = rpc.WatchResponse.FromString(data)
+            self.events.setdefault(response.watch_id, []).extend(response.events)
+            if response.compact_revision:
+                self.compacted[response.watch_id] = response.compact_revision
+            elif not response.events:
+                response.header.ClearField("cluster_id")
+                response.header.ClearField("member_id")
+                response.header.ClearField("raft_term")
+                self.control_responses.append(response)
+
+
+def random_requests(rng: Random, *, revision: int) -> list[Message]:
+    """Return random writes and watch requests. Watches start both before and after the current `revision`."""
+    requests: list[Message] = []
+    for number in range(100):
+        draw = rng.random()
+        if draw < 0.35:
+            requests.append(put(rng.choice(KEYS), b"%d" % number))
+        elif draw < 0.5:
+            requests.append(delete(rng.choice(KEYS), rng.choice(ENDS)))
+        elif draw < 0.6:
+            requests.append(txn(success=[put(key, b"%d" % number) for key in rng.sample(KEYS, 2)]))
+        elif draw < 0.62:
+            requests.append(rpc.CompactionRequest(revision=revision + number // 3))
+        elif draw < 0.95:
+            create = rpc.WatchCreateRequest(
+                key=rng.choice([*KEYS, b""]),
+                range_end=rng.choice(ENDS),
+                start_revision=rng.choice([0, 0, max(1, revision - 50), revision + rng.randint(0, 60), revision + 80]),
+                filters=rng.choice([[], [], [NOPUT], [NODELETE]]),
+                prev_kv=rng.random() < 0.5,
+                watch_id=rng.choice([0, 0, 0, rng.randint(500, 510)]),
+            )
+            requests.append(rpc.WatchRequest(create_request=create))
+        else:
+            requests.append(rng.choice(CANCELS))
+    return requests
+
+
+async def compare(endpoints: list[str], *, seeds: int) -> None:
+    for seed in range(seeds):
+        theirs, ours = servers = [Server(endpoint) for endpoint in endpoints]
+        for request in random_requests(Random(seed), revision=await theirs.revision()):
+            if isinstance(request, rpc.CompactionRequest) or request in CANCELS:
+                await wait_for_same_events(ours, theirs)  # events in flight would make the result depend on timing
+            if isinstance(request, rpc.WatchRequest) and watch_id_of(request) in theirs.compacted:
+                continue  # etcd remembers the ids of watches that a compaction has ended
+            for server in servers:
+                if isinstance(request, rpc.WatchRequest):
+                    await server.send(request)
+                else:
+                    await server.write(request)
+        assert ours.control_responses == theirs.control_responses
+        await wait_for_same_events(ours, theirs)
+        for server in servers:
+            await server.close()
+
+
+def watch_id_of(request: rpc.WatchRequest) -> int:
+    return request.cancel_request.watch_id or request.create_request.watch_id
+
+
+async def wait_for_same_events(ours: Server, theirs: Server) -> None:
+    try:
+        await until(lambda: (ours.events, ours.compacted) == (theirs.events, theirs.compacted))
+    except TimeoutError:
+        assert (ours.events, ours.compacted) == (theirs.events, theirs.compacted)
+
+
+def test_watch_responses_match_etcd(tmp_path: Path) -> None:
+    with etcd() as their_server, run_cluster(tmp_path / "one", nodes=1) as our_server:
+        asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=2))

@@ -1,0 +1,265 @@
+"""`kv-server` exits with status 2 and a one-line error if it cannot start safely, and with status 0 on a signal."""
+
+import hashlib
+import re
+import shutil
+import signal
+import socket
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.net.ports import free_base_port
+from tests.e2e.clusters import KV_SERVER, clean_environment, connect, run_cluster, write_keys
+from tests.waiting import WAIT_S, until_blocking
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+
+def startup_error(*arguments: str, command: tuple[str, ...] = KV_SERVER) -> str:
+    """Run a server that must fail to start, and return its error message."""
+    result = subprocess.run(
+        [*command, *arguments], capture_output=True, text=True, env=clean_environment(), timeout=WAIT_S, check=False
+    )
+    assert result.returncode == 2, f"status {result.returncode}:\n{result.stderr}"
+    errors = [line for line in result.stderr.splitlines() if line.startswith("kv-server: ")]
+    assert len(errors) == 1, result.stderr
+    assert result.stderr.splitlines()[-1] == errors[0]
+    assert "Traceback" not in result.stderr
+    assert result.stdout == ""
+    return errors[0].removeprefix("kv-server: ")
+
+
+def fingerprint(directory: Path) -> dict[str, tuple[int, str]]:
+    """Return the mode and digest of every file except the lock file, which each start rewrites."""
+    entries = {".": (directory.stat().st_mode, "")}
+    for path in sorted(directory.iterdir()):
+        if path.name != "lock":
+            entries[path.name] = (path.stat().st_mode, hashlib.sha256(path.read_bytes()).hexdigest())
+    return entries
+
+
+def data_dir_error(directory: Path, peers: str, *flags: str) -> str:
+    """Return node 1's startup error on `directory`, and check that the attempt left the directory unchanged."""
+    before = fingerprint(directory)
+    line = startup_error("--id", "1", "--peers", peers, "--data-dir", str(directory), *flags)
+    assert fingerprint(directory) == before
+    return line
+
+
+@contextmanager
+def start_server(*arguments: str, log: Path) -> Iterator["subprocess.Popen[bytes]"]:
+    with log.open("wb") as output:
+        process = subprocess.Popen([*KV_SERVER, *arguments], stderr=output, env=clean_environment())
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+def single_node_flags(base_port: int) -> tuple[str, ...]:
+    return ("--id", "1", "--peers", f"1=127.0.0.1:{base_port + 1}")
+
+
+def peers_flag(cluster: LocalCluster) -> str:
+    return ",".join(f"{i}=127.0.0.1:{int(cluster.endpoint(i).split(':')[1]) + 1}" for i in cluster.node_ids)
+
+
+def create_stopped_cluster(directory: Path, *, nodes: int) -> LocalCluster:
+    with run_cluster(directory / "cluster", nodes=nodes) as cluster:
+        write_keys(cluster, 0)
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def stopped_cluster(tmp_path_factory: pytest.TempPathFactory) -> LocalCluster:
+    return create_stopped_cluster(tmp_path_factory.mktemp("stopped"), nodes=3)
+
+
+@pytest.fixture
+def data_dir(stopped_cluster: LocalCluster, tmp_path: Path) -> Path:
+    """A copy of node 1's data directory that the test may modify."""
+    return Path(shutil.copytree(stopped_cluster.node_dir(1), tmp_path / "1"))
+
+
+@pytest.mark.parametrize(("flag", "offset"), [("--listen-client", 0), ("--listen-peer", 1)])
+def test_port_in_use(tmp_path: Path, flag: str, offset: int) -> None:
+    base = free_base_port(nodes=1)
+    with socket.create_server(("127.0.0.1", base + offset)):
+        line = startup_error(*single_node_flags(base), "--data-dir", str(tmp_path / "data"))
+
+    assert line.startswith(f"{flag}: cannot listen on 127.0.0.1:{base + offset}")
+    assert not (tmp_path / "data").exists()
+
+
+def test_data_dir_of_another_node(stopped_cluster: LocalCluster) -> None:
+    directory = stopped_cluster.node_dir(2)
+    assert f"{directory} belongs to node 2, this is node 1" in data_dir_error(directory, peers_flag(stopped_cluster))
+
+
+@pytest.mark.parametrize(("file", "log_owner"), [("acceptor.db", 2), ("high-water", 1)])
+def test_files_of_two_nodes(stopped_cluster: LocalCluster, data_dir: Path, file: str, log_owner: int) -> None:
+    shutil.copy(stopped_cluster.node_dir(2) / file, data_dir / file)
+    line = data_dir_error(data_dir, peers_flag(stopped_cluster))
+    assert f"{data_dir} has files of two nodes: acceptor.db belongs to node {log_owner} " in line
+
+
+def test_peers_differ_from_stored_peers(stopped_cluster: LocalCluster, data_dir: Path) -> None:
+    base = free_base_port(nodes=3)
+    other_peers = ",".join(f"{i}=127.0.0.1:{base + 10 * (i - 1) + 1}" for i in (1, 2, 3))
+
+    line = data_dir_error(data_dir, other_peers)
+
+    assert "data directory of another cluster" in line
+    assert peers_flag(stopped_cluster) in line
+    assert other_peers in line
+
+
+def test_world_readable_data_dir(stopped_cluster: LocalCluster, data_dir: Path) -> None:
+    data_dir.chmod(0o755)
+    assert re.search("has mode 0755.*must be 0700", data_dir_error(data_dir, peers_flag(stopped_cluster)))
+
+
+@pytest.mark.parametrize("path", ["file", "file/data"])
+def test_data_dir_is_not_a_directory(tmp_path: Path, path: str) -> None:
+    (tmp_path / "file").write_text("content")
+    base = free_base_port(nodes=1)
+
+    assert str(tmp_path / path) in startup_error("--data-dir", str(tmp_path / path), *single_node_flags(base))
+    assert (tmp_path / "file").read_text() == "content"
+
+
+def test_data_dir_locked_by_another_process(tmp_path: Path) -> None:
+    with run_cluster(tmp_path / "cluster", nodes=1) as cluster:
+        process = cluster.process(1)
+        assert process is not None
+        cluster.pause(1)  # so that only the second process could change the directory
+        base = free_base_port(nodes=1)
+        flags = ("--listen-client", f"127.0.0.1:{base}", "--listen-peer", f"127.0.0.1:{base + 1}")
+
+        assert f"is in use by process {process.pid}" in data_dir_error(cluster.node_dir(1), peers_flag(cluster), *flags)
+        cluster.resume(1)
+        with connect(cluster) as client:
+            client.put("key", "value")
+
+
+def test_corrupt_log_of_single_node(tmp_path: Path) -> None:
+    """Only the record checksum reveals the bit flip, and there is no peer to recover from."""
+    cluster = create_stopped_cluster(tmp_path, nodes=1)
+    with closing(sqlite3.connect(cluster.node_dir(1) / "acceptor.db")) as connection, connection:
+        sequence, value = connection.execute(
+            "SELECT sequence, value FROM records WHERE value IS NOT NULL ORDER BY sequence LIMIT 1 OFFSET 3"
+        ).fetchone()
+        corrupt_value = value[:-1] + bytes([value[-1] ^ 1])
+        connection.execute("UPDATE records SET value = ? WHERE sequence = ?", (corrupt_value, sequence))
+
+    line = data_dir_error(cluster.node_dir(1), peers_flag(cluster))
+
+    assert f"record {sequence} of the acceptor log is corrupt: stored checksum " in line
+    assert "must not vote" in line
+    assert "kv-admin restore" in line
+
+
+def test_lost_node_identity(stopped_cluster: LocalCluster, data_dir: Path) -> None:
+    """Acceptor recovery needs the node's identity from at least one of these files."""
+    for file in ("acceptor.db", "high-water"):
+        (data_dir / file).write_bytes(b"garbage" * 1500)
+
+    line = data_dir_error(data_dir, peers_flag(stopped_cluster))
+
+    assert "must not vote" in line
+    assert "identity is lost" in line
+
+
+def test_assertions_disabled() -> None:
+    assert startup_error(command=(sys.executable, "-O", "-m", "kvstore.cli.server")).startswith("python -O ")
+
+
+def test_wiped_data_dir(cluster: LocalCluster) -> None:
+    """A wiped node has lost its promises and must not vote (the Log integrity invariant)."""
+    cluster.terminate(3)
+    shutil.rmtree(cluster.node_dir(3))
+
+    line = startup_error("--id", "3", "--peers", peers_flag(cluster), "--data-dir", str(cluster.node_dir(3)))
+
+    assert re.search("wiped or replaced: .* knows node 3 by storage id .* this directory has ", line)
+    with connect(cluster, 1) as client:
+        client.put("key", "value")
+
+
+def test_data_dir_of_another_cluster_with_same_peers(cluster: LocalCluster, tmp_path: Path) -> None:
+    """The directory passes all local checks; only the peers' cluster id reveals the mistake."""
+    cluster.stop()
+    for node_id in cluster.node_ids:
+        cluster.node_dir(node_id).rename(tmp_path / f"old{node_id}")
+    cluster.start()
+    cluster.wait_serving()
+    cluster.terminate(3)
+
+    line = startup_error("--id", "3", "--peers", peers_flag(cluster), "--data-dir", str(tmp_path / "old3"))
+
+    assert line.startswith("data directory of another cluster: node 3 belongs to cluster ")
+    assert re.search(r"cluster [0-9a-f]{16}, node [12] at 127\.0\.0\.1:\d+ to cluster [0-9a-f]{16}", line)
+    with connect(cluster, 1) as client:
+        client.put("key", "value")  # needs both remaining nodes
+
+
+def test_peers_differ_between_nodes(tmp_path: Path) -> None:
+    """The cluster does not bootstrap, and the first node to notice the mismatch exits."""
+    base = free_base_port(nodes=3)
+    two_peers = f"1=127.0.0.1:{base + 1},2=127.0.0.1:{base + 11}"
+    three_peers = f"1=127.0.0.1:{base + 1},2=127.0.0.1:{base + 11},3=127.0.0.1:{base + 21}"
+    logs = [tmp_path / "1.log", tmp_path / "2.log"]
+    with (
+        start_server("--id", "1", "--peers", two_peers, "--data-dir", str(tmp_path / "1"), log=logs[0]) as first,
+        start_server("--id", "2", "--peers", three_peers, "--data-dir", str(tmp_path / "2"), log=logs[1]) as second,
+    ):
+        until_blocking(lambda: first.poll() is not None or second.poll() is not None)
+        exited_logs = [log for log, process in zip(logs, (first, second), strict=True) if process.poll() is not None]
+        assert {process.poll() for process in (first, second)} <= {None, 2}
+
+    for log in exited_logs:
+        last = log.read_text().splitlines()[-1]
+        assert last.startswith("kv-server: --peers differ: ")
+        assert two_peers in last
+        assert three_peers in last
+    assert not any("ready to serve" in log.read_text() for log in logs)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_stops_serving_node(tmp_path: Path, number: signal.Signals) -> None:
+    log = tmp_path / "log"
+    base = free_base_port(nodes=1)
+    with start_server(*single_node_flags(base), "--data-dir", str(tmp_path / "data"), log=log) as process:
+        until_blocking(lambda: f"ready to serve client requests on 127.0.0.1:{base}" in log.read_text())
+        process.send_signal(number)
+
+        assert process.wait(timeout=WAIT_S) == 0
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_signal_stops_bootstrapping_node(tmp_path: Path, number: signal.Signals) -> None:
+    log = tmp_path / "log"
+    base = free_base_port(nodes=2)
+    peers = f"1=127.0.0.1:{base + 1},2=127.0.0.1:{base + 11}"
+    flags = ("--id", "1", "--peers", peers, "--data-dir", str(tmp_path / "data"), "--log-level", "debug")
+    with start_server(*flags, log=log) as process:
+        until_blocking(lambda: "peer did not answer hello" in log.read_text())
+        process.send_signal(number)
+
+        assert process.wait(timeout=WAIT_S) == 0
+        assert re.search(f"peer did not answer hello.*127.0.0.1:{base + 11}", log.read_text())
+
+
+def test_open_file_limit_too_low(tmp_path: Path) -> None:
+    command = ("sh", "-c", 'ulimit -n 100; exec "$@"', "sh", *KV_SERVER)
+    line = startup_error("--data-dir", str(tmp_path / "data"), command=command)
+    assert re.search("open file limit is 100.*128.*ulimit -n", line)
+    assert not (tmp_path / "data").exists()

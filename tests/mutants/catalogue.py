@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Final
 
 from tests.mutants import (
-    acceptor_recovery,
     consensus,
     corruption,
     durability,
@@ -21,7 +20,6 @@ _MODULES = (
     consensus,
     durability,
     corruption,
-    acceptor_recovery,
     replication,
     read_leases,
     watches,

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from kvstore.storage.records import initial_anchor, verify_checksum, verify_row
-from kvstore.storage.recovery import _advance_counter, verify_files_present, verify_log
+from kvstore.storage.records import verify_checksum, verify_row
+from kvstore.storage.recovery import verify_files_present, verify_log
 from kvstore.transport.handshake import verify_handshake
 from tests.mutants.mutant import Edit, Mutant
 
@@ -44,11 +44,6 @@ MUTANTS: Final = (
         Edit(verify_log, "if index.sequence < mark.sequence:", "if index.sequence != mark.sequence:"),
         test="tests/storage/test_sqlite_log.py::test_records_beyond_mark_are_kept",
     ),
-    Mutant(
-        "skips acceptor recovery after a log reset",
-        Edit(initial_anchor, "is_recovering=reset_sequence is not None", "is_recovering=False"),
-    ),
-    Mutant("reuses sequence numbers after a log reset", Edit(_advance_counter, "now if now > number else", "")),
     Mutant(
         "accepts a peer whose log was rolled back",
         Edit(verify_handshake, "if handshake.incarnation < context.incarnation_seen:", "if False:"),

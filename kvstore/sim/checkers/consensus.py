@@ -4,7 +4,8 @@ The checker observes durable writes and the messages that nodes send and receive
 internal state, it computes which values are chosen, and validates each message, decision and read index.
 """
 
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from kvstore.paxos.durability import (
@@ -12,7 +13,6 @@ from kvstore.paxos.durability import (
     EffectiveConfiguration,
     LearnRecord,
     PromiseRecord,
-    RecoveryDoneRecord,
     Write,
 )
 from kvstore.paxos.effects import DecidedValue, ReadReady
@@ -29,6 +29,7 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, ReadId, Slot, Value
 from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.checkers.membership import IdentityChecker
 from kvstore.sim.checkers.read_leases import ReadLeaseChecker
 from kvstore.sim.engine.event_text import describe_value
 from kvstore.sim.engine.events import AnyMessage
@@ -55,82 +56,6 @@ class _PromisePages:
         self.accepted.update({entry.slot: entry for entry in page.accepted})
         self.start_slot = max(self.start_slot, page.decided_end, page.first_slot)
         return self.is_complete
-
-
-class RecoveryChecker:
-    """Checks the Log integrity invariant: a node with a corrupt log does not vote until it has recovered.
-
-    The simulated disk reports corruption when it is injected, so the check does not rely on the node detecting it.
-    """
-
-    def __init__(self, tracker: InvariantTracker) -> None:
-        self._fail = tracker.fail
-        self._checks = tracker.checks
-        self._recovering: dict[NodeId, None] = {}
-        self._undetected: dict[NodeId, None] = {}
-
-    def on_corruption(self, node_id: NodeId) -> None:
-        """Record that the node's log lost promises or votes."""
-        self._recovering[node_id] = self._undetected[node_id] = None
-
-    def on_log_reset(self, node_id: NodeId) -> None:
-        """Record that the node detected the corruption."""
-        del self._undetected[node_id]
-
-    def has_undetected_corruption(self, node_id: NodeId) -> bool:
-        """Return whether the node's log is corrupt and has not been reset yet."""
-        return node_id in self._undetected
-
-    @property
-    def recovering(self) -> tuple[NodeId, ...]:
-        """The nodes that must not vote."""
-        return tuple(self._recovering)
-
-    def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
-        """Check that a recovering node sends no promise, vote or heartbeat acknowledgement."""
-        if node_id not in self._recovering:
-            return
-        self._checks["Log integrity"] += 1
-        if isinstance(message, Promise | Accepted | HeartbeatReply):
-            self._fail("Log integrity", f"recovering node {node_id} sends {message}")
-
-    def on_durable(
-        self,
-        node_id: NodeId,
-        write: Write,
-        *,
-        promises: Mapping[Ballot, Mapping[NodeId, _PromisePages]],
-        others: tuple[NodeId, ...],
-        decided_end: Slot,
-        logged_slots: Container[Slot],
-    ) -> None:
-        """Check that a recovering node logs no vote, and ends recovery only when that is safe.
-
-        It needs complete `promises` from all `others` (the other voters), must have decided as far as they have, and
-        must cover each slot that they report with a vote in `write` or an entry in `logged_slots`.
-        """
-        if node_id not in self._recovering:
-            return
-        votes = {record.slot: record for record in write.records if isinstance(record, AcceptRecord)}
-        recovery = next((record for record in write.records if isinstance(record, RecoveryDoneRecord)), None)
-        if recovery is None:
-            if votes:
-                self._fail("Log integrity", f"recovering node {node_id} votes: {votes}")
-            return
-        self._checks["Log integrity"] += 1
-        for other in others:
-            promise = promises.get(recovery.ballot, {}).get(other)
-            if promise is None or not promise.is_complete:
-                self._fail("Log integrity", f"node {node_id} recovered without a promise from node {other}")
-            if promise.start_slot > decided_end:
-                self._fail(
-                    "Log integrity",
-                    f"node {node_id} recovered at decided_end {decided_end}; {other} reported {promise.start_slot}",
-                )
-            for slot in promise.accepted:
-                if slot >= decided_end and slot not in votes and slot not in logged_slots:
-                    self._fail("Log integrity", f"node {node_id} recovered without node {other}'s vote in slot {slot}")
-        del self._recovering[node_id]
 
 
 def _is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
@@ -165,7 +90,7 @@ class ConsensusChecker:
 
     Args:
         tracker: Counts the checks.
-        nodes: All nodes, including those that are not members yet.
+        nodes: The acceptors that exist from the start. Others are added by `on_start`.
         initial: The configuration at slot 0.
         alpha: Number of slots after which a chosen configuration takes effect.
         inflight_slots_max: The leader's proposal window.
@@ -186,7 +111,7 @@ class ConsensusChecker:
         self._checks = tracker.checks
         self._alpha = alpha
         self._inflight_slots_max = inflight_slots_max
-        self._nodes = {node_id: _Node() for node_id in nodes}
+        self._nodes = defaultdict(_Node, {node_id: _Node() for node_id in nodes})
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         self._ballots_of: dict[Slot, list[Ballot]] = {}
         self._voters: dict[tuple[Slot, Ballot], dict[NodeId, None]] = {}
@@ -203,7 +128,7 @@ class ConsensusChecker:
         self.logs: dict[NodeId, dict[Slot, Value]] = {node_id: {} for node_id in self._nodes}
         """The values that each node has decided, across restarts."""
         self.leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
-        self.recovery = RecoveryChecker(tracker)
+        self.identity = IdentityChecker(tracker)
 
     def decided_end_of(self, node_id: NodeId) -> Slot:
         """Return the first slot that the node has not decided."""
@@ -217,6 +142,11 @@ class ConsensusChecker:
         """Return the configuration in effect for `slot`."""
         return next(g.configuration for g in reversed(self.configurations) if g.from_slot <= slot)
 
+    @property
+    def newest(self) -> Configuration:
+        """The configuration chosen last, which may not be in effect yet."""
+        return self.configurations[-1].configuration
+
     def members(self) -> tuple[NodeId, ...]:
         """Return the members of the current and all pending configurations."""
         end = self.chosen_end
@@ -227,8 +157,9 @@ class ConsensusChecker:
         """Check that a starting process recovered its durable promise."""
         node = self._nodes[node_id]
         self._checks["Persist before send"] += 1
-        if promised != node.promised and not self.recovery.has_undetected_corruption(node_id):
+        if promised != node.promised and node_id not in self.identity.lost:
             self._fail("Persist before send", f"node {node_id} recovered promise {promised}, not {node.promised}")
+        self.logs.setdefault(node_id, {})
         node.recovered_ballot = promised
         node.decided_end = decided_end
         node.acked_rounds.clear()
@@ -237,28 +168,9 @@ class ConsensusChecker:
         if any(g.configuration.lease_ms > lease_ms for g in self.configurations if g.from_slot <= decided_end):
             self.leases.shorten_grants(node_id, lease_s=lease_ms / 1000)
 
-    def on_log_reset(self, node_id: NodeId) -> None:
-        """Check that a discarded log was corrupt. Its votes still count toward chosen values."""
-        self._checks["Persist before send"] += 1
-        if not self.recovery.has_undetected_corruption(node_id):
-            self._fail("Persist before send", f"node {node_id} reset an intact log")
-        self.recovery.on_log_reset(node_id)
-        node = self._nodes[node_id]
-        node.promised = ZERO_BALLOT
-        for table in (node.votes, node.records, node.learned):
-            table.clear()
-
     def on_durable(self, node_id: NodeId, write: Write) -> None:
         """Check a durable write. Its votes count from now on, even if they are never reported."""
         node = self._nodes[node_id]
-        self.recovery.on_durable(
-            node_id,
-            write,
-            promises=self._promises,
-            others=tuple(v for v in self.configuration_at(node.decided_end).voters if v != node_id),
-            decided_end=node.decided_end,
-            logged_slots=node.records,
-        )
         for record in write.records:
             self._checks["Promise"] += 1
             match record:
@@ -285,8 +197,6 @@ class ConsensusChecker:
                             f"node {node_id} learned {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}",
                         )
                     self._check_overwrite(node_id, node, slot, value)
-                case RecoveryDoneRecord():
-                    pass
 
     def _check_overwrite(self, node_id: NodeId, node: _Node, slot: Slot, value: Value) -> None:
         decided = self.decided.get(slot, value)
@@ -390,7 +300,7 @@ class ConsensusChecker:
         """Check a message as it leaves a node."""
         node = self._nodes[node_id]
         self.leases.on_send(node_id, message)
-        self.recovery.on_send(node_id, message)
+        self.identity.on_send(node_id, message)
         match message:
             case Accept():
                 self._check_accept(node_id, node, message)
@@ -522,7 +432,7 @@ class ConsensusChecker:
             possible_voters = {
                 node_id: None
                 for node_id, node in self._nodes.items()
-                if node_id in low_voters or (node.promised <= low and node_id not in self.recovery.recovering)
+                if node_id in low_voters or (node.promised <= low and node_id not in self.identity.lost)
             }
             if _is_quorum(self.configuration_at(slot), possible_voters):
                 self._fail(
@@ -550,11 +460,9 @@ class ConsensusChecker:
         known = self.chosen.setdefault(slot, value)
         if known != value:
             self._fail("Agreement", f"slot {slot}: both {_describe(known)} and {_describe(value)} are chosen")
-        if slot == self.chosen_end:
-            while self.chosen_end in self.chosen:
-                self.chosen_end = Slot(self.chosen_end + 1)
-        if isinstance(value, Configuration):
-            effective = EffectiveConfiguration(Slot(slot + self._alpha), value)
-            if effective not in self.configurations:
-                self.configurations.append(effective)
-                self.configurations.sort(key=lambda g: g.from_slot)
+        while self.chosen_end in self.chosen:
+            chosen = self.chosen[self.chosen_end]
+            if isinstance(chosen, Configuration) and chosen.epoch > self.newest.epoch:  # An outdated one is a no-op.
+                self.identity.on_configuration(self.newest, chosen)
+                self.configurations.append(EffectiveConfiguration(Slot(self.chosen_end + self._alpha), chosen))
+            self.chosen_end = Slot(self.chosen_end + 1)

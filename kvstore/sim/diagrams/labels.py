@@ -25,6 +25,8 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot, Value
 from kvstore.replica.messages import (
+    ChangeReply,
+    ChangeRequest,
     Forward,
     ForwardRejected,
     LeaseTtl,
@@ -75,6 +77,8 @@ def classify_message(message: AnyMessage) -> MessageKind:
         case CatchUp() | Decided() | SnapshotOffer() | StateDigest():
             return MessageKind.CATCH_UP
         case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply() | LeaseTtl() | LeaseTtlReply():
+            return MessageKind.FORWARD
+        case ChangeRequest() | ChangeReply():
             return MessageKind.FORWARD
         case Transfer():
             return MessageKind.TRANSFER

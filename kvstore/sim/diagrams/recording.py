@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.paxos.configurations import is_quorum
-from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, RecoveryDoneRecord
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Slot
@@ -332,5 +332,3 @@ def _format_record(record: Record) -> str:
             return f"slot {slot} at {ballot} {format_value(value)}"
         case LearnRecord(slot):
             return f"learned slot {slot}"
-        case RecoveryDoneRecord(ballot):
-            return f"end of acceptor recovery at {ballot}"

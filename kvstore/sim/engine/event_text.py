@@ -15,8 +15,9 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeResponse,
 )
 
+from kvstore.paxos import membership
 from kvstore.paxos import messages as paxos
-from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, RecoveryDoneRecord
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.types import Configuration, Noop, Payload, Value
 from kvstore.replica import messages as replica
 from kvstore.sim.engine import events
@@ -140,6 +141,10 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"StateDigest at slot {end}: {digest.hex()[:12]}"
         case replica.ReadIndexReply(request, confirmed, index):
             return f"ReadIndexReply {request}: " + (f"read at {index}" if confirmed else "not confirmed")
+        case replica.ChangeRequest(change_id, _, change):
+            return f"ChangeRequest {change_id}: {describe_change(change)}"
+        case replica.ChangeReply(change_id, outcome):
+            return f"ChangeReply {change_id}: {describe_change_outcome(outcome)}"
         case replica.LeaseTtl(request, renew, lease_ids):
             return f"LeaseTtl {request}: {'renew' if renew else 'query'} {' '.join(map(str, lease_ids))}"
         case replica.LeaseTtlReply(request, left_s):
@@ -155,7 +160,8 @@ def describe_value(value: Value) -> str:
         case Noop():
             return "no-op"
         case Configuration():
-            return f"configuration {value.epoch} of voters {' '.join(map(str, value.voters))}"
+            learners = f"; learners {membership.format_nodes(value.learners)}" if value.learners else ""
+            return f"configuration {value.epoch} (voters {membership.format_nodes(value.voters)}{learners})"
         case Payload(data):
             try:
                 batch = CommandBatch.FromString(data)
@@ -166,6 +172,30 @@ def describe_value(value: Value) -> str:
             return f"batch {origin.node_id}.{origin.incarnation}.{origin.number} [{entries}]"
         case _:
             assert_never(value)
+
+
+def describe_change(change: membership.Change) -> str:
+    """Format a membership request."""
+    match change:
+        case membership.AddMember():
+            return f"add {change.address}"
+        case membership.Join():
+            return f"{'replace' if change.replace or change.was_member else 'join as'} node {change.number}"
+        case membership.PromoteMember(number):
+            return f"promote node {number}"
+        case membership.RemoveMember(number):
+            return f"remove node {number}"
+        case membership.UpdateMember(number, address):
+            return f"move node {number} to {address}"
+        case membership.ListMembers():
+            return "list the members"
+        case _:
+            assert_never(change)
+
+
+def describe_change_outcome(outcome: membership.ChangeOutcome) -> str:
+    """Format the reply to a membership request."""
+    return f"refused: {outcome.refusal.message}" if outcome.refusal else f"OK, {describe_value(outcome.configuration)}"
 
 
 def describe_action(action: Action | events.LeaseOrLockRequest) -> str:
@@ -235,8 +265,6 @@ def _record(record: Record) -> str:
             return f"accept slot {slot} {ballot}"
         case LearnRecord(slot, ballot):
             return f"learn slot {slot} {ballot}"
-        case RecoveryDoneRecord(ballot):
-            return f"recovery complete {ballot}"
         case _:
             assert_never(record)
 

@@ -1,7 +1,6 @@
 """Subclasses of the production consensus core and store that report their activity to the checkers."""
 
 from collections.abc import Callable
-from dataclasses import replace
 from random import Random
 
 from kvproto.command_pb2 import CommandBatch
@@ -9,8 +8,9 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import DurableState
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import Configuration, PaxosConfig, ProposalId, ReadId, Value
+from kvstore.paxos.types import PaxosConfig, ProposalId, ReadId, Value
 from kvstore.sim.engine.state_file import StateFile
+from kvstore.state.cluster import MemberSet
 from kvstore.state.results import Result
 from kvstore.state.store import Store
 from kvstore.state.validation import Limits
@@ -33,19 +33,12 @@ class InstrumentedPaxos(Paxos):
         super().__init__(config, recovered, rng=rng, now=now)
         self._on_confirm = on_confirm
         self._on_effects = on_effects
-        self._configurations_proposed: dict[ProposalId, None] = {}
         self._unresolved: dict[ProposalId, Value] = {}
 
     def _propose(self, value: Value, now: float) -> ProposalId:
         proposal_id = super()._propose(value, now)
         assert proposal_id not in self._unresolved, f"proposal id {proposal_id} is reused"
         self._unresolved[proposal_id] = value
-        return proposal_id
-
-    def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
-        """Propose a configuration on the simulator's behalf, bypassing the replica."""
-        proposal_id = super().propose_configuration(configuration, now)
-        self._configurations_proposed[proposal_id] = None
         return proposal_id
 
     def confirm_leadership(self, now: float) -> ReadId:
@@ -59,11 +52,7 @@ class InstrumentedPaxos(Paxos):
         effects = super().take_effects()
         self._on_effects(effects)
         self._check_proposals(effects)
-        if not self._configurations_proposed:
-            return effects
-        # Hide the simulator's own proposals, whose ids the replica does not know.
-        lost = tuple(p for p in effects.proposals_lost if p not in self._configurations_proposed)
-        return replace(effects, proposals_lost=lost)
+        return effects
 
     def _check_proposals(self, effects: Effects) -> None:
         """Check that each proposal is resolved once, and is reported as decided only with its own value."""
@@ -96,10 +85,15 @@ class InstrumentedStore(Store):
         super().__init__(file.connection, limits)
 
     def apply_in_steps(
-        self, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None
+        self,
+        slot: int,
+        batch: CommandBatch | None,
+        *,
+        configuration: bytes | None = None,
+        members: MemberSet | None = None,
     ) -> Work[list[Result]]:
         """Apply a slot and report its results."""
-        results = yield from super().apply_in_steps(slot, batch, configuration=configuration)
+        results = yield from super().apply_in_steps(slot, batch, configuration=configuration, members=members)
         self._on_apply(slot, batch, results)
         self._after_slot()
         return results

@@ -20,6 +20,7 @@ from kvstore.replica.steps import (
     Commit,
     FetchSnapshot,
     LeadershipStep,
+    MembershipChanged,
     ReadLog,
     Respond,
     Send,
@@ -286,6 +287,8 @@ class Incarnation:
                 self._disk.truncate(first_slot)
             case FetchSnapshot(source):
                 self._fetch_snapshot(source)
+            case MembershipChanged(configuration):
+                self.log.store_configuration(configuration)
             case StateQuarantined(reason):
                 raise AssertionError(f"state quarantined although no fault corrupts it: {reason}")
             case _:

@@ -1,0 +1,239 @@
+"""A deterministic cluster whose nodes come and go. Every message passes the real handshake check and codec."""
+
+import sqlite3
+from collections import deque
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import PutRequest
+
+from kvstore.bootstrap import SnapshotNeeded, recover_replica
+from kvstore.membership.join import Joiner, join_reply, parse_join
+from kvstore.paxos.effects import Role
+from kvstore.paxos.membership import Change, ChangeOutcome, Join, exit_reason
+from kvstore.paxos.types import VERSION, Configuration, NodeId, PaxosConfig, node_number
+from kvstore.replica import steps
+from kvstore.replica.config import ReplicaConfig
+from kvstore.state import Store
+from kvstore.state.results import Result
+from kvstore.storage.interface import ClusterInfo
+from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
+from kvstore.transport.codec import PeerMessage, decode, encode
+from kvstore.transport.handshake import Channel, Handshake, HandshakeContext, verify_handshake
+
+CLUSTER_ID = b"cluster1"
+
+
+class VolatileStore(Store):
+    """Starts from the database image `durable`, and updates the image only at checkpoints."""
+
+    def __init__(self, durable: bytes = b"") -> None:
+        self.durable = durable
+        self.blocks_checkpoints = False
+        self.connection = sqlite3.connect(":memory:")
+        if durable:
+            self.connection.deserialize(durable)
+        super().__init__(self.connection)
+
+    def checkpoint(self) -> None:
+        if not self.blocks_checkpoints:
+            super().checkpoint()
+            self.durable = self.connection.serialize()
+
+
+class Node:
+    def __init__(self, number: int, rng: Random) -> None:
+        self.number = NodeId(number)
+        self.disk = MemoryDisk()
+        self.log = MemoryAcceptorLog.open(self.disk, node_id=self.number, rng=rng)
+        self.store = VolatileStore()
+        self.exit_reason: str | None = None
+        self.version = VERSION
+
+    @property
+    def configuration(self) -> Configuration:
+        return self.log.cluster_info.configuration
+
+    def load_state(self, image: bytes) -> None:
+        self.store.close()
+        self.store = VolatileStore(image)
+
+    def recover(self, rng: Random, now: float) -> None:
+        self.outcomes: dict[int, ChangeOutcome] = {}
+        self.results: dict[int, Result] = {}
+        self.replica = recover_replica(
+            self.log,
+            self.store,
+            paxos_config=PaxosConfig(node_id=self.number, inflight_slots_max=4, version=self.version),
+            replica_config=ReplicaConfig(node_id=self.number, incarnation=1),
+            rng=rng,
+            now=now,
+        )
+
+
+class Cluster:
+    """Starts nodes 1 to `size`, with node 1 as the leader. `drop` selects messages to lose, by node numbers."""
+
+    def __init__(self, size: int = 3, *, lease_ms: int = 0) -> None:
+        self.rng = Random(0)
+        self.now = 0.0
+        self.drop: Callable[[int, int, PeerMessage], bool] = lambda *_: False
+        self.running: dict[NodeId, Node] = {}
+        self._network: deque[tuple[Node, NodeId, PeerMessage]] = deque()
+        self.nodes = {number: Node(number, self.rng) for number in range(1, size + 1)}
+        founders = ClusterInfo(
+            cluster_id=CLUSTER_ID,
+            storage_ids={node.number: node.log.identity.storage_id for node in self.nodes.values()},
+            peers={node.number: f"node{node.number}:1" for node in self.nodes.values()},
+            alpha=8,
+            lease_ms=lease_ms,
+        )
+        for node in self.nodes.values():
+            node.log.store_cluster_info(founders)
+            self.start(node)
+        self.elect(1)
+
+    def __getitem__(self, number: int) -> Node:
+        return self.nodes[number]
+
+    # Nodes
+
+    def start(self, node: Node) -> None:
+        """Start or restart a node as after a power failure."""
+        node.log = MemoryAcceptorLog.open(node.disk, node_id=node.number, rng=self.rng)
+        node.load_state(node.store.durable)
+        try:
+            node.recover(self.rng, self.now)
+        except SnapshotNeeded:
+            source = self.leader().store
+            source.commit()
+            node.load_state(source.connection.serialize())
+            node.recover(self.rng, self.now)
+        for other in self.running.values():
+            other.replica.link_up(node.log.acceptor_id)
+            node.replica.link_up(other.log.acceptor_id)
+        self.running[node.log.acceptor_id] = node
+
+    def stop(self, number: int) -> Node:
+        return self.running.pop(self[number].log.acceptor_id)
+
+    def admit(self, node: Node, **options: Any) -> None:
+        """Run the join protocol without starting the node."""
+        joiner = Joiner(node.log, address=f"node{node.number}:1", seeds=["seed:1"], **options)
+        cluster = self.leader().log.cluster_info
+        step = parse_join(joiner.request, cluster)
+        assert joiner.on_reply(join_reply(cluster, self.change(step)) if isinstance(step, Join) else step)
+        self.nodes[node.number] = node
+
+    def join(self, number: int, **options: Any) -> Node:
+        node = Node(number, self.rng)
+        self.admit(node, **options)
+        self.start(node)
+        self.run(1.0)
+        return node
+
+    def leader(self) -> Node:
+        def leaders() -> list[Node]:
+            return [node for node in self.running.values() if node.replica.status().role is Role.LEADER]
+
+        self.run_until(lambda: len(leaders()) == 1)
+        return leaders()[0]
+
+    def elect(self, number: int) -> None:
+        if (leader := self.leader()) is not self[number]:
+            leader.replica.transfer_leadership(self.now, to=self[number].log.acceptor_id)
+        self.run(0.3)
+        assert self.leader() is self[number]
+
+    def voters(self) -> list[int]:
+        """Return the numbers of the voters in effect."""
+        return sorted(map(node_number, self.leader().replica.configurations()[0].configuration.voters))
+
+    # Requests
+
+    def change(self, change: Change, *, via: int | None = None) -> ChangeOutcome:
+        node = self[via] if via else self.leader()
+        return self.outcome(node, node.replica.membership.request(change))
+
+    def outcome(self, node: Node, request_id: int) -> ChangeOutcome:
+        self.run_until(lambda: request_id in node.outcomes)
+        return node.outcomes[request_id]
+
+    def write(self, entry: Entry) -> Result:
+        node = self.leader()
+        request_id = node.replica.write(entry)
+        self.run_until(lambda: request_id in node.results)
+        return node.results[request_id]
+
+    def put(self, key: bytes = b"key") -> Result:
+        return self.write(Entry(put=PutRequest(key=key, value=b"value")))
+
+    # Time
+
+    def run(self, seconds: float) -> None:
+        end = self.now + seconds
+        self.run_until(lambda: self.now >= end)
+
+    def run_until(self, done: Callable[[], object]) -> None:
+        for _ in range(2000):
+            if done():
+                return
+            self.now += 0.001 if self._network else 0.05
+            while self._network:
+                self._deliver(*self._network.popleft())
+            for node in list(self.running.values()):
+                for step in node.replica.run_iteration(self.now):
+                    self._perform(node, step)
+        raise AssertionError("the condition never became true")
+
+    def _deliver(self, sender: Node, to: NodeId, message: PeerMessage) -> None:
+        receiver = self.running.get(to)
+        if not receiver or to not in sender.configuration.members or self.drop(sender.number, receiver.number, message):
+            return
+        handshake = Handshake(
+            cluster_id=CLUSTER_ID,
+            node_id=sender.log.acceptor_id,
+            storage_id=sender.log.identity.storage_id,
+            incarnation=1,
+            configuration=sender.configuration,
+            log_sequence=0,
+            to_node_id=to,
+            channel=Channel.PROTOCOL,
+            version=sender.version,
+        )
+        context = HandshakeContext(
+            node_id=to,
+            cluster_id=CLUSTER_ID,
+            configuration=receiver.configuration,
+            incarnation_seen=0,
+            log_sequence_seen=0,
+            version=receiver.version,
+        )
+        if rejection := verify_handshake(handshake, context):
+            sender.replica.membership.learn(rejection.configuration)
+        else:
+            receiver.replica.membership.learn(handshake.configuration)
+            receiver.replica.receive(handshake.node_id, decode(encode(message)), self.now)
+
+    def _perform(self, node: Node, step: steps.Step) -> None:
+        match step:
+            case steps.Send(messages):
+                self._network += [(node, envelope.to, envelope.message) for envelope in messages]
+            case steps.Commit(write):
+                node.log.append(write)
+                node.replica.on_persisted(write.write_id, self.now)
+            case steps.ReadLog(read):
+                page = node.replica.log_page(read, node.log.read_decided(read.start, read.end, bytes_max=1 << 20))
+                self._network.append((node, page.to, page.message))
+            case steps.Respond(responses):
+                node.outcomes |= {r.request_id: r.outcome for r in responses if isinstance(r, steps.MembershipResult)}
+                node.results |= {r.request_id: r.result for r in responses if isinstance(r, steps.WriteApplied)}
+            case steps.MembershipChanged(configuration):
+                node.log.store_configuration(configuration)
+                node.exit_reason = exit_reason(configuration, node.log.acceptor_id, version=node.version)
+                if node.exit_reason:
+                    del self.running[node.log.acceptor_id]
+            case steps.StateQuarantined(reason):
+                raise reason

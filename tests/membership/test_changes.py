@@ -1,0 +1,256 @@
+"""Adding, promoting, moving and removing members, and raising the cluster version."""
+
+import pytest
+from kvproto.command_pb2 import Entry, PublishMember
+from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, PutResponse
+from kvproto.paxos_pb2 import Configuration as WireConfiguration
+from kvproto.paxos_pb2 import PeerMessage
+
+from kvstore.membership.join import JoinFailed
+from kvstore.paxos.membership import (
+    CHANGE_IDS_MAX,
+    AddMember,
+    Change,
+    ListMembers,
+    PromoteMember,
+    Reason,
+    RemoveMember,
+    UpdateMember,
+)
+from kvstore.paxos.messages import Accept, Decided
+from kvstore.paxos.types import VERSION, Configuration, Noop, Slot
+from kvstore.replica.messages import ChangeReply, ChangeRequest
+from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
+from kvstore.state.results import Rejection
+from kvstore.state.schema import FORMAT_VERSION
+from kvstore.state.validation import LIMITS_VERSION
+from tests.membership.cluster import Cluster
+
+
+def is_padding(_sender: int, _to: int, message: object) -> bool:
+    return isinstance(message, Accept) and message.value == Noop()
+
+
+def raise_alarm(cluster: Cluster, number: int, alarm: int) -> None:
+    cluster.write(Entry(publish_member=PublishMember(node_id=number)))
+    cluster.write(Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=number, alarm=alarm)))
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_change_is_in_effect_when_an_idle_cluster_acknowledges_it(size: int) -> None:
+    cluster = Cluster(size)
+    outcome = cluster.change(UpdateMember(1, "moved:1"), via=size)
+    assert outcome.configuration.addresses[1] == "moved:1"
+    assert cluster[1].replica.status().configuration_epoch == outcome.configuration.epoch == 2
+
+
+def test_next_leader_finishes_a_removal() -> None:
+    cluster = Cluster(5)
+    cluster.drop = is_padding
+    request = cluster[2].replica.membership.request(RemoveMember(5))
+    cluster.run(0.5)
+    assert cluster[2].configuration.leaving == (5,)
+    assert not cluster[2].outcomes
+    cluster.stop(1)
+    cluster.drop = lambda *_: False
+    outcome = cluster.outcome(cluster[2], request)
+    assert (outcome.refusal, outcome.configuration.members) == (None, (1, 2, 3, 4))
+
+
+def test_member_that_never_starts_does_not_count_towards_the_quorum() -> None:
+    cluster = Cluster(1)
+    cluster.change(AddMember("typo:1"))
+    cluster.run(3.0)
+    assert isinstance(cluster.put(), PutResponse)
+    assert cluster.change(PromoteMember(2)).refusal.reason is Reason.LEARNER_NOT_READY
+    assert cluster.change(RemoveMember(2)).configuration.members == (1,)
+
+
+def test_cluster_assigns_numbers_that_were_never_used() -> None:
+    cluster = Cluster()
+    cluster.change(RemoveMember(3))
+    assert cluster.change(AddMember("new:1")).configuration.find_address("new:1") == 4
+
+
+@pytest.mark.parametrize(
+    ("size", "change", "reason"),
+    [
+        (3, AddMember("new:1", number=2), Reason.ID_EXISTS),
+        (3, AddMember("node2:1"), Reason.ADDRESS_EXISTS),
+        (3, AddMember(""), Reason.INVALID),
+        (3, AddMember("new:1", number=2**40), Reason.INVALID),
+        (3, UpdateMember(1, "node2:1"), Reason.ADDRESS_EXISTS),
+        (3, UpdateMember(9, "new:1"), Reason.NOT_FOUND),
+        (3, RemoveMember(2**64 - 1), Reason.NOT_FOUND),
+        (3, PromoteMember(2), Reason.NOT_LEARNER),
+        (1, RemoveMember(1), Reason.LAST_VOTER),
+    ],
+)
+def test_invalid_change_is_refused(size: int, change: Change, reason: Reason) -> None:
+    cluster = Cluster(size)
+    assert cluster.change(change, via=size).refusal.reason is reason
+    cluster.run(0.5)
+    assert cluster[1].configuration.epoch == 1
+
+
+def test_change_that_relies_on_a_node_stopped_just_before_is_refused() -> None:
+    cluster = Cluster()
+    cluster.stop(3)
+    assert cluster.change(RemoveMember(2)).refusal.reason is Reason.NO_QUORUM
+    assert cluster.change(RemoveMember(3)).refusal is None
+
+
+def test_second_change_in_flight_is_refused() -> None:
+    cluster = Cluster()
+    cluster.drop = is_padding
+    cluster[1].replica.membership.request(AddMember("first:1"))
+    assert cluster.change(AddMember("second:1"), via=2).refusal.reason is Reason.IN_PROGRESS
+
+
+def test_lagging_learner_is_listed_as_such_and_not_promoted() -> None:
+    cluster = Cluster()
+    cluster.join(4, is_learner=True)
+    cluster.stop(3)
+    cluster.drop = lambda _sender, to, message: to == 4 and isinstance(message, Accept | Decided)
+    for _ in range(PROMOTION_LAG_SLOTS_MAX + 1):
+        cluster.put()
+    assert cluster.change(PromoteMember(4)).refusal.reason is Reason.LEARNER_NOT_READY
+    progress = cluster.change(ListMembers(), via=2).progress
+    assert [member.is_reachable for member in progress] == [True, True, False, True]
+    assert [member.lag_slots > 0 for member in progress] == [False, False, True, True]
+    cluster.drop = lambda *_: False
+    cluster.run(1.0)
+    assert cluster.change(PromoteMember(4)).configuration.voters == (1, 2, 3, 4)
+
+
+def test_retry_after_a_lost_reply_succeeds_without_a_second_change() -> None:
+    cluster = Cluster()
+    cluster.drop = lambda sender, _to, message: sender == 1 and isinstance(message, ChangeReply)
+    request = cluster[3].replica.membership.request(AddMember("new:1"))
+    cluster.run(1.0)
+    cluster.elect(2)
+    outcome = cluster.outcome(cluster[3], request)
+    assert (outcome.refusal, outcome.configuration.epoch) == (None, 2)
+
+
+@pytest.mark.parametrize("later_changes", [1, CHANGE_IDS_MAX - 1, CHANGE_IDS_MAX])
+def test_delayed_duplicate_does_not_undo_later_changes(later_changes: int) -> None:
+    cluster = Cluster(2)
+    request = ChangeRequest("delayed", 1, UpdateMember(2, "old:1"))
+    cluster[1].replica.receive(2, request, cluster.now)
+    cluster.run(0.5)
+    for port in range(later_changes):
+        cluster.change(UpdateMember(2, f"new:{port}"))
+    cluster[1].replica.receive(2, request, cluster.now)
+    cluster.run(0.5)
+    assert cluster[1].configuration.epoch == 2 + later_changes
+
+
+def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None:
+    cluster = Cluster()
+    cluster.put()
+    # Node 1 alone accepts a write and, in the next slot, a configuration.
+    cluster.drop = lambda _sender, _to, message: isinstance(message, Accept)
+    cluster[1].replica.write(Entry(publish_member=PublishMember(node_id=1)))
+    cluster[1].replica.membership.request(AddMember("lost:1"))
+    cluster.run(0.3)
+    cluster.stop(1)
+    # The others decide another configuration in the write's slot, and nothing after it.
+    cluster.drop = is_padding
+    leader = cluster.leader()
+    leader.replica.membership.request(AddMember("kept:1"))
+    cluster.run(0.5)
+    cluster.stop(leader.number)
+    cluster.drop = lambda *_: False
+    cluster.start(cluster[1])
+    cluster.put()
+    cluster.run(1.0)
+    for node in cluster.running.values():
+        values = [entry.value for entry in node.log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
+        assert [value.addresses[4] for value in values if isinstance(value, Configuration)] == ["kept:1", "lost:1"]
+        assert node.replica.configurations()[-1].configuration.addresses[4] == "kept:1"
+        assert b"kept:1" in node.store.configurations()[-1][1]
+
+
+@pytest.mark.parametrize("via", [1, 2])
+def test_removed_leader_hands_over_without_an_election_timeout_and_exits(via: int) -> None:
+    cluster = Cluster()
+    started_at = cluster.now
+    assert cluster.change(RemoveMember(1), via=via).refusal is None
+    assert cluster.leader() is not cluster[1]
+    assert cluster.now - started_at < 1.0
+    cluster.run_until(lambda: cluster[1].exit_reason)
+
+
+def test_node_removed_while_offline_exits_when_it_returns() -> None:
+    cluster = Cluster()
+    node = cluster.stop(3)
+    cluster.change(RemoveMember(3))
+    cluster.start(node)
+    cluster.run_until(lambda: node.exit_reason)
+    assert "removed" in node.exit_reason
+
+
+def test_voter_stays_until_the_others_can_restart_without_it() -> None:
+    cluster = Cluster(2)
+    cluster.put()
+    cluster[1].store.blocks_checkpoints = True
+    request = cluster[1].replica.membership.request(RemoveMember(2))
+    cluster.run(3.0)
+    assert (cluster[1].outcomes, cluster[2].exit_reason) == ({}, None)
+    cluster[1].store.blocks_checkpoints = False
+    cluster.outcome(cluster[1], request)
+    cluster.run_until(lambda: cluster[2].exit_reason)
+    cluster.start(cluster.stop(1))
+    assert cluster.put().header.revision == 3
+
+
+def test_last_voter_rebuilds_its_state_from_the_log() -> None:
+    cluster = Cluster(2)
+    cluster.put()
+    cluster.change(RemoveMember(2))
+    cluster.stop(1).load_state(b"")
+    cluster.start(cluster[1])
+    assert cluster.put().header.revision == 3
+
+
+def test_removal_deletes_the_published_member_and_its_alarms() -> None:
+    cluster = Cluster()
+    raise_alarm(cluster, 3, NOSPACE)
+    assert isinstance(cluster.put(), Rejection)
+    cluster.change(RemoveMember(3))
+    raise_alarm(cluster, 3, NOSPACE)  # delayed commands of the removed node
+    assert isinstance(cluster.put(), PutResponse)
+    assert cluster[1].store.members() == cluster[1].store.alarms() == []
+
+
+def test_replacement_does_not_inherit_alarms() -> None:
+    cluster = Cluster()
+    raise_alarm(cluster, 3, NOSPACE)
+    cluster.stop(3)
+    assert cluster.join(3, replace=True).store.alarms() == []
+
+
+def test_only_corrupt_voters_block_writes() -> None:
+    cluster = Cluster(1)
+    cluster.change(AddMember("learner:1", is_learner=True))
+    raise_alarm(cluster, 2, CORRUPT)
+    assert isinstance(cluster.put(), PutResponse)
+
+
+def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() -> None:
+    cluster = Cluster()
+    for number in (1, 2, 3):
+        assert cluster.leader().configuration.version == VERSION
+        cluster.stop(number).version = VERSION + 1
+        cluster.start(cluster[number])
+        cluster.run(3.0)
+    assert [node.configuration.version for node in cluster.running.values()] == [VERSION + 1] * 3
+    with pytest.raises(JoinFailed, match=f"version {VERSION}, .* version {VERSION + 1}"):
+        cluster.join(4)
+
+
+def test_formats_change_only_with_the_cluster_version() -> None:
+    """If this fails, raise `VERSION` and use the new format only once `Configuration.version` has reached it."""
+    field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
+    assert (VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (3, 1, 8, [15, 22, 11])

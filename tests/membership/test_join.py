@@ -1,0 +1,161 @@
+"""Joining a running cluster, and replacing a member's lost or corrupt disk."""
+
+from copy import deepcopy
+from dataclasses import replace
+
+import pytest
+from kvproto import paxos_pb2 as pb
+
+from kvstore.bootstrap import SnapshotNeeded
+from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, parse_join, refresh_membership
+from kvstore.paxos.membership import AddMember, Reason, RemoveMember, UpdateMember
+from kvstore.storage.memory_log import MemoryAcceptorLog
+from tests.membership.cluster import Cluster, Node
+
+
+def reset_log(cluster: Cluster, node: Node) -> Node:
+    node.disk.reset_log(node.number, rng=cluster.rng)
+    node.log = MemoryAcceptorLog.open(node.disk, node_id=node.number, rng=cluster.rng)
+    return node
+
+
+def assert_refused(cluster: Cluster, node: Node, reason: Reason, **options: object) -> None:
+    epoch = cluster.leader().configuration.epoch
+    with pytest.raises(JoinFailed) as caught:
+        cluster.admit(node, **options)
+    assert (caught.value.reason, cluster.leader().configuration.epoch) == (reason, epoch)
+
+
+@pytest.mark.parametrize("lease_ms", [0, 500])
+def test_data_and_settings_outlive_the_founder(lease_ms: int) -> None:
+    cluster = Cluster(1, lease_ms=lease_ms)
+    cluster.put()
+    cluster.join(2)
+    cluster.join(3)
+    cluster.change(RemoveMember(1), via=2)
+    node = cluster.join(4)
+    assert cluster.voters() == [2, 3, 4]
+    assert node.store.get(b"key")[0] == b"value"
+    assert node.store.state_hash == cluster[2].store.state_hash
+    assert (node.configuration.lease_ms, node.log.cluster_info.alpha) == (lease_ms, 8)
+
+
+def test_joiner_starts_from_a_snapshot() -> None:
+    cluster = Cluster()
+    node = Node(4, cluster.rng)
+    cluster.admit(node)
+    with pytest.raises(SnapshotNeeded):
+        node.recover(cluster.rng, cluster.now)
+
+
+@pytest.mark.parametrize(("is_learner", "voters"), [(False, [1, 2]), (True, [1])])
+def test_added_member_joins_in_the_requested_role(is_learner: bool, voters: list[int]) -> None:
+    cluster = Cluster(1)
+    cluster.change(AddMember("node2:1", is_learner=is_learner))
+    cluster.join(2)
+    assert cluster.voters() == voters
+
+
+def test_join_is_repeatable_until_the_node_has_voted() -> None:
+    cluster = Cluster()
+    cluster.stop(3)
+    first, retry, old_copy = (Node(3, deepcopy(cluster.rng)) for _ in range(3))
+    cluster.admit(first, replace=True)
+    cluster.admit(retry, replace=True)
+    assert retry.log.cluster_info == first.log.cluster_info
+    cluster.start(retry)
+    cluster.run_until(lambda: cluster.voters() == [1, 2, 3])
+    cluster.stop(3)
+    assert_refused(cluster, old_copy, Reason.ID_EXISTS, replace=True)
+
+
+def test_replacement_is_a_new_acceptor_and_the_old_disk_is_rejected() -> None:
+    cluster = Cluster()
+    old = cluster.stop(3)
+    new = cluster.join(3, replace=True)
+    assert cluster.voters() == [1, 2, 3]
+    assert new.log.acceptor_id != old.log.acceptor_id
+    cluster.elect(3)
+    cluster.put()
+    cluster.start(old)
+    cluster.run_until(lambda: old.exit_reason)
+    assert "replaced" in old.exit_reason
+    cluster.stop(3)
+    assert_refused(cluster, reset_log(cluster, old), Reason.ID_EXISTS, replace=True)
+
+
+def test_reused_number_gets_a_new_acceptor_id() -> None:
+    cluster = Cluster()
+    ids = {cluster[3].log.acceptor_id}
+    for _ in range(2):
+        cluster.change(RemoveMember(3))
+        ids.add(cluster.join(3).log.acceptor_id)
+    assert len(ids) == 3
+
+
+@pytest.mark.parametrize(
+    ("number", "options", "reason"),
+    [
+        (3, {}, Reason.ID_EXISTS),
+        (3, {"replace": True}, Reason.STILL_ALIVE),
+        (1, {"replace": True}, Reason.STILL_ALIVE),
+        (4, {"replace": True}, Reason.NOT_FOUND),
+        (4, {"has_data": True}, Reason.WRONG_CLUSTER),
+    ],
+)
+def test_invalid_join_is_refused(number: int, options: dict[str, bool], reason: Reason) -> None:
+    cluster = Cluster()
+    assert_refused(cluster, Node(number, cluster.rng), reason, **options)
+
+
+@pytest.mark.parametrize("resets", [1, 2])
+def test_reset_node_replaces_itself_after_a_change_without_deposing_the_leader(resets: int) -> None:
+    cluster = Cluster()
+    cluster.change(UpdateMember(2, "moved:1"))
+    ballot, node = cluster[1].replica.promised, cluster.stop(3)
+    for _ in range(resets):
+        assert must_rejoin(reset_log(cluster, node).log)
+    joiner = Joiner(node.log, address="node3:1")
+    assert {joiner.next_address(), joiner.next_address()} == {"node1:1", "moved:1"}
+    cluster.admit(node, has_data=True)
+    cluster.start(node)
+    cluster.run_until(lambda: cluster.voters() == [1, 2, 3])
+    assert cluster[1].replica.promised == ballot
+
+
+def test_reset_does_not_bring_back_a_removed_node() -> None:
+    cluster = Cluster()
+    node = cluster.stop(3)
+    cluster.change(RemoveMember(3))
+    assert_refused(cluster, reset_log(cluster, node), Reason.NOT_FOUND)
+
+
+def test_directory_of_another_cluster_is_refused() -> None:
+    cluster = Cluster()
+    other = replace(cluster[1].log.cluster_info, cluster_id=b"cluster2")
+    with pytest.raises(JoinFailed, match="another cluster"):
+        refresh_membership(cluster[3].log, parse_join(pb.JoinRequest(), other))
+    joiner = Joiner(reset_log(cluster, cluster.stop(3)).log, address="node3:1")
+    assert parse_join(joiner.request, other).refusal.reason == Reason.WRONG_CLUSTER.value
+
+
+def test_lagging_node_follows_a_leader_that_it_has_never_heard_of() -> None:
+    cluster = Cluster()
+    node = cluster.stop(3)
+    cluster.join(4)
+    cluster.elect(4)
+    cluster.put()
+    cluster.start(node)
+    cluster.run_until(lambda: node.store.get(b"key")[0])
+    assert node.replica.status().leader == 4
+
+
+def test_membership_survives_the_loss_of_the_state() -> None:
+    cluster = Cluster(1)
+    cluster.join(2)
+    cluster.put()
+    cluster.stop(1).load_state(b"")
+    cluster.start(cluster[1])
+    assert cluster[1].replica.membership.configuration.voters == (1, 2)
+    cluster.run(3.0)
+    assert cluster.put().header.revision == 3

@@ -14,6 +14,7 @@ from kvstore.bootstrap import (
     open_store,
     recover_replica,
 )
+from kvstore.paxos.membership import Join, PromoteMember, next_configuration
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
@@ -21,20 +22,22 @@ from kvstore.state import Store
 from kvstore.state.errors import StateFailed
 from kvstore.state.schema import mark_installed
 from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.errors import UnrecoverableLog
 from kvstore.storage.interface import ClusterInfo
 from tests.storage.helpers import accept, open_sqlite, write
 
-PEERS = {NodeId(1): "127.0.0.1:1", NodeId(2): "127.0.0.1:2"}
 GARBAGE = b"this is no database" * 100
+
+
+def found_cluster(log: SqliteAcceptorLog, size: int) -> None:
+    peers = {NodeId(number): f"127.0.0.1:{number}" for number in range(1, size + 1)}
+    storage_ids = dict.fromkeys(peers, log.identity.storage_id)
+    log.store_cluster_info(ClusterInfo(cluster_id=b"cluster1", storage_ids=storage_ids, peers=peers, alpha=64))
 
 
 def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
     node_id = log.identity.node_id
-    log.store_cluster_info(
-        ClusterInfo(
-            cluster_id=b"cluster1", storage_ids=dict.fromkeys(PEERS, log.identity.storage_id), peers=PEERS, alpha=64
-        )
-    )
+    found_cluster(log, 2)
     return recover_replica(
         log,
         store,
@@ -55,7 +58,7 @@ def apply_no_ops(store: Store, count: int) -> None:
 def test_invalid_state_is_rebuilt(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     log.directory.state.write_bytes(GARBAGE)
-    connection, store = open_store(log, has_peers=False)
+    connection, store = open_store(log)
     assert store.applied_end == 0
     assert (tmp_path / "data" / "state.db.damaged").read_bytes() == GARBAGE
     connection.close()
@@ -64,12 +67,12 @@ def test_invalid_state_is_rebuilt(tmp_path: Path) -> None:
 
 def test_quarantined_state_is_not_reused(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    connection, store = open_store(log, has_peers=True)
+    connection, store = open_store(log)
     apply_no_ops(store, 1)
     connection.close()
     mark_state_corrupt(tmp_path / "data")
     for _ in range(2):  # the second start opens the rebuilt database
-        connection, store = open_store(log, has_peers=True)
+        connection, store = open_store(log)
         assert store.applied_end == 0
         connection.close()
     log.close()
@@ -78,22 +81,50 @@ def test_quarantined_state_is_not_reused(tmp_path: Path) -> None:
 def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     open_sqlite(tmp_path / "data").close()
     mark_log_rolled_back(tmp_path / "data", "node 2 saw a higher sequence")
-    sequences = []
+    storage_ids = []
     for _ in range(2):
-        log = open_log(tmp_path / "data", node_id=NodeId(1), peers=PEERS, lease_ms=0)
-        assert log.recover(from_slot=Slot(0)).is_recovering
-        sequences.append(log.sequence)
+        log = open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, lease_ms=0)
+        assert log.predecessor is not None
+        storage_ids.append(log.identity.storage_id)
         log.close()
-    assert sequences[0] == sequences[1] > 0
+    assert storage_ids[0] == storage_ids[1]
+
+
+@pytest.mark.parametrize(("size", "remedy"), [(1, "restore a backup"), (2, "quorum loss")])
+def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, size: int, remedy: str) -> None:
+    with closing(open_sqlite(tmp_path / "data")) as log:
+        found_cluster(log, size)
+    (tmp_path / "data" / "high-water").unlink()
+    with pytest.raises(UnrecoverableLog, match=remedy):
+        open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, lease_ms=0)
+
+
+def test_founder_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
+    with closing(open_sqlite(tmp_path / "data")) as log:
+        found_cluster(log, 1)
+        grown = log.cluster_info.configuration
+        for number in (2, 3):
+            grown = next_configuration(grown, Join(number, f"node{number}:1", bytes([number]) * 16))
+            grown = next_configuration(grown, PromoteMember(number))
+        log.store_configuration(grown)
+        log.store_configuration(log.cluster_info.initial_configuration)
+        log.truncate(first_slot=Slot(1))
+        log.directory.state.write_bytes(GARBAGE)
+    with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log)[1]):
+        assert log.cluster_info.configuration == grown
+    (tmp_path / "data" / "high-water").unlink()
+    with closing(open_log(tmp_path / "data", node_id=NodeId(1), has_peers=False, lease_ms=0)) as log:
+        assert "node3:1" in log.predecessor.addresses
 
 
 def test_only_copy_of_state_is_preserved(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
+    found_cluster(log, 1)
     log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"one")))
     log.truncate(first_slot=Slot(1))
     log.directory.state.write_bytes(GARBAGE)
     with pytest.raises(StateFailed, match="restore a backup"):
-        open_store(log, has_peers=False)
+        open_store(log)
     assert log.directory.state.read_bytes() == GARBAGE
     log.close()
 
@@ -104,7 +135,7 @@ def test_log_is_truncated_after_crash_during_snapshot_install(
     """The Agreement invariant: the value accepted in slot 1 was never chosen, and must not be served as decided."""
     log = open_sqlite(tmp_path / "data")
     log.append(write(accept(1, 1, b"never chosen"), accept(4, 2, b"accepted later")))
-    connection, store = open_store(log, has_peers=True)
+    connection, store = open_store(log)
     apply_no_ops(store, 3)
     mark_installed(connection)
     recover(log, store)
@@ -117,7 +148,7 @@ def test_log_is_truncated_after_crash_during_snapshot_install(
 
 @pytest.mark.parametrize(("slots", "first_slot"), [((0,), 3), ((0, 2, 3), 3), ((0, 1, 2), 0)])
 def test_log_is_truncated_if_it_lacks_an_applied_slot(tmp_path: Path, slots: tuple[int, ...], first_slot: int) -> None:
-    with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log, has_peers=True)[1]) as store:
+    with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log)[1]) as store:
         log.append(write(*(accept(slot, 1, b"value") for slot in slots)))
         apply_no_ops(store, 3)
         status = recover(log, store).status()
@@ -128,7 +159,7 @@ def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_
     with closing(open_sqlite(tmp_path / "data")) as log:
         log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"never chosen"), accept(4, 2, b"accepted later")))
         log.truncate(first_slot=Slot(1))
-        connection, store = open_store(log, has_peers=True)
+        connection, store = open_store(log)
         with closing(store):
             with pytest.raises(SnapshotNeeded):
                 recover(log, store)
@@ -139,9 +170,9 @@ def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_
 
 def test_state_with_a_corrupt_membership_row_is_rebuilt(tmp_path: Path) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
-        connection, store = open_store(log, has_peers=True)
+        connection, store = open_store(log)
         recover(log, store)
         connection.execute("UPDATE configurations SET from_slot = 1")
         store.close()
-        with closing(open_store(log, has_peers=True)[1]) as store:
+        with closing(open_store(log)[1]) as store:
             assert recover(log, store).configurations()[0].from_slot == 0

@@ -9,7 +9,7 @@ Encoding fills protobufs in place, because constructors copy submessages and an 
 import itertools
 import math
 from collections.abc import Callable
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Any, Final, assert_never, get_args
 
 from google.protobuf.message import DecodeError
@@ -408,7 +408,7 @@ def join_to_wire(join: Join) -> pb.JoinMember:
 
 def join_from_wire(wire: pb.JoinMember) -> Join:
     """Convert a `Join` from its protobuf form, without validating it."""
-    return Join(**_fields_of(wire, Join) | {"predecessors": tuple(wire.predecessors)})
+    return replace(Join(**_fields_of(wire, Join)), predecessors=tuple(wire.predecessors))
 
 
 def refusal_to_wire(refusal: Refusal) -> pb.Refusal:

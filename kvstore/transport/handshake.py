@@ -172,7 +172,7 @@ def rejection_to_wire(rejection: HandshakeRejection) -> pb.HandshakeReply:
         log_sequence_seen=rejection.log_sequence_seen,
         incarnation_seen=rejection.incarnation_seen,
         cluster_id=rejection.cluster_id,
-        configuration=rejection.configuration and configuration_to_wire(rejection.configuration),
+        configuration=configuration_to_wire(rejection.configuration) if rejection.configuration else None,
     )
 
 
@@ -195,7 +195,7 @@ def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
         node_id=handshake.node_id,
         storage_id=handshake.storage_id,
         incarnation=handshake.incarnation,
-        configuration=handshake.configuration and configuration_to_wire(handshake.configuration),
+        configuration=configuration_to_wire(handshake.configuration) if handshake.configuration else None,
         address=handshake.address,
         log_sequence=handshake.log_sequence,
         to_node_id=handshake.to_node_id,

@@ -19,18 +19,18 @@ def make_digest(digest: bytes, *, version: int = 1, start_slot: int = 0) -> Stat
     return StateDigest(END, digest, version, Slot(start_slot))
 
 
-def make_table(**digests: bytes) -> DigestTable:
+def make_table(voters: tuple[int, ...] = VOTERS, **digests: bytes) -> DigestTable:
     """Return the table of node 1, given each node's hash."""
-    table = DigestTable()
+    table = DigestTable(NodeId(1))
     for name, node_id in (("two", 2), ("three", 3), ("four", 4)):
         if name in digests:
             table.add_remote(NodeId(node_id), make_digest(digests[name]))
-    table.add_local(make_digest(digests["one"]))
+    table.add_local(make_digest(digests["one"]), voters)
     return table
 
 
 def test_majority_with_another_hash_is_a_mismatch() -> None:
-    mismatch = make_table(one=b"\1", two=b"\2", three=b"\2").find_mismatch(VOTERS)
+    mismatch = make_table(one=b"\1", two=b"\2", three=b"\2").find_mismatch()
     assert mismatch == "state hash mismatch at slot 1000: local 01, majority 02"
 
 
@@ -45,24 +45,36 @@ def test_majority_with_another_hash_is_a_mismatch() -> None:
     ids=["in the majority", "one peer differs", "all differ", "non-voter"],
 )
 def test_no_mismatch_without_opposing_majority(digests: dict[str, bytes]) -> None:
-    assert make_table(**digests).find_mismatch(VOTERS) is None
+    assert make_table(**digests).find_mismatch() is None
 
 
 def test_split_needs_hashes_from_all_voters() -> None:
-    assert make_table(one=b"\1", two=b"\2", three=b"\3").find_split(VOTERS) == END
-    assert make_table(one=b"\1", two=b"\2").find_split(VOTERS) is None
-    assert make_table(one=b"\1", two=b"\1", three=b"\3").find_split(VOTERS) is None
-    assert make_table(one=b"\1", two=b"\2").find_split(VOTERS[:2]) == END
+    assert make_table(one=b"\1", two=b"\2", three=b"\3").find_split() == END
+    assert make_table(one=b"\1", two=b"\2").find_split() is None
+    assert make_table(one=b"\1", two=b"\1", three=b"\3").find_split() is None
+    assert make_table(VOTERS[:2], one=b"\1", two=b"\2").find_split() == END
 
 
 @pytest.mark.parametrize("others", [{"version": 2}, {"start_slot": 500}], ids=["version", "start slot"])
 def test_incomparable_hashes_are_ignored(others: dict[str, int]) -> None:
-    table = DigestTable()
-    table.add_local(make_digest(b"\1"))
+    table = DigestTable(NodeId(1))
+    table.add_local(make_digest(b"\1"), VOTERS)
     for voter in VOTERS[1:]:
         table.add_remote(voter, make_digest(b"\2", **others))
-    assert table.find_mismatch(VOTERS) is None
-    assert table.find_split(VOTERS) is None
+    assert table.find_mismatch() is None
+    assert table.find_split() is None
+
+
+def test_learner_does_not_count_its_own_hash() -> None:
+    assert make_table((2, 3, 4), one=b"a", two=b"a").find_majority_match(since=END) is None
+    assert make_table((2, 3, 4), one=b"a", two=b"b", three=b"c").find_split() is None
+    assert make_table((2, 3, 4), one=b"a", two=b"a", three=b"a").find_majority_match(since=END) == END
+
+
+def test_hashes_are_counted_among_the_voters_of_their_slot() -> None:
+    table = make_table(one=b"a", two=b"b")
+    table.add_local(StateDigest(Slot(2 * END), b"c", 1, Slot(0)), (NodeId(2),))
+    assert table.find_mismatch() is None
 
 
 @pytest.fixture

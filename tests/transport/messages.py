@@ -6,6 +6,18 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import CommandBatch
 
+from kvstore.paxos.membership import (
+    AddMember,
+    ChangeOutcome,
+    Join,
+    ListMembers,
+    MemberProgress,
+    PromoteMember,
+    Reason,
+    Refusal,
+    RemoveMember,
+    UpdateMember,
+)
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -25,6 +37,8 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot
 from kvstore.replica.messages import (
+    ChangeReply,
+    ChangeRequest,
     Forward,
     ForwardRejected,
     LeaseTtl,
@@ -40,7 +54,8 @@ EXAMPLES = settings(max_examples=60, deadline=None, suppress_health_check=[Healt
 
 NUMBERS = st.integers(0, 2**64 - 1)
 SLOTS = st.integers(0, NUMBER_MAX).map(Slot)
-NODE_IDS = st.integers(1, 2**32 - 1).map(NodeId)
+NODE_IDS = st.integers(1, NUMBER_MAX).map(NodeId)
+VERSIONS = st.integers(0, 2**32 - 1)
 LEASE_IDS = st.integers(-(2**63), 2**63 - 1)
 SECONDS = st.floats(allow_nan=False, allow_infinity=False)
 ADDRESSES = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)
@@ -58,10 +73,31 @@ def _configurations(draw: st.DrawFn) -> Configuration:
         tuple(members[voters:]),
         addresses,
         lease_ms=draw(st.integers(0, 2**32 - 1)),
+        storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
+        promoting=tuple(members[voters::2]),
+        leaving=tuple(members[voters + 1 :: 2]),
+        removed=tuple(draw(st.lists(NODE_IDS, max_size=2))),
+        version=draw(VERSIONS),
+        change_ids=tuple(draw(st.lists(ADDRESSES, max_size=2))),
     )
 
 
-VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), _configurations())
+CONFIGURATIONS = _configurations()
+CHANGES = st.one_of(
+    st.builds(AddMember, ADDRESSES, st.booleans(), NUMBERS),
+    st.builds(Join, NUMBERS, ADDRESSES, st.binary(), replace=st.booleans(), predecessors=st.tuples(st.binary())),
+    st.builds(PromoteMember, NUMBERS),
+    st.builds(RemoveMember, NUMBERS),
+    st.builds(UpdateMember, NUMBERS, ADDRESSES),
+    st.just(ListMembers()),
+)
+OUTCOMES = st.builds(
+    ChangeOutcome,
+    CONFIGURATIONS,
+    st.none() | st.builds(Refusal, st.sampled_from(Reason), ADDRESSES),
+    st.tuples(st.builds(MemberProgress, NODE_IDS, st.booleans(), NUMBERS)),
+)
+VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIGURATIONS)
 
 
 @st.composite
@@ -112,7 +148,7 @@ BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
     Accepted: _accepted(),
     Nack: st.builds(Nack, BALLOTS),
     Heartbeat: st.builds(Heartbeat, BALLOTS, SLOTS, NUMBERS, SECONDS, SECONDS),
-    HeartbeatReply: st.builds(HeartbeatReply, BALLOTS, NUMBERS, SECONDS, SLOTS, SECONDS),
+    HeartbeatReply: st.builds(HeartbeatReply, BALLOTS, NUMBERS, SECONDS, SLOTS, SECONDS, NUMBERS, VERSIONS),
     CatchUp: st.builds(CatchUp, SLOTS),
     Decided: _decided(),
     SnapshotOffer: st.builds(SnapshotOffer, SLOTS, SLOTS),
@@ -124,6 +160,8 @@ BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
     ReadIndexReply: st.builds(ReadIndexReply, NUMBERS, st.booleans(), SLOTS),
     LeaseTtl: st.builds(LeaseTtl, NUMBERS, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
     LeaseTtlReply: st.builds(LeaseTtlReply, NUMBERS, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
+    ChangeRequest: st.builds(ChangeRequest, st.just("1.2.3"), NUMBERS, CHANGES),
+    ChangeReply: st.builds(ChangeReply, st.just("1.2.3"), OUTCOMES),
 }
 
 MESSAGES = st.one_of(*BY_TYPE.values())

@@ -7,9 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import Configuration, NodeId, node_number
 from kvstore.transport.handshake import (
-    PROTOCOL_VERSION,
     Channel,
     Handshake,
     HandshakeContext,
@@ -19,25 +18,26 @@ from kvstore.transport.handshake import (
     verify_handshake,
 )
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
-from tests.transport.messages import EXAMPLES, NODE_IDS
+from tests.transport.messages import CONFIGURATIONS, EXAMPLES, NODE_IDS
 from tests.transport.peers import CLUSTER, DIALER, LISTENER, STORAGE_IDS, make_handshake
 
-HANDSHAKE = make_handshake(incarnation=4, log_sequence=1_000)
+MEMBERS = Configuration(1, (LISTENER, DIALER), storage_ids=STORAGE_IDS)
+HANDSHAKE = make_handshake(configuration=MEMBERS, incarnation=4, log_sequence=1_000)
 CONTEXT = HandshakeContext(
     node_id=LISTENER,
     cluster_id=CLUSTER,
-    members=(LISTENER, DIALER),
-    storage_ids=STORAGE_IDS,
+    configuration=MEMBERS,
     incarnation_seen=4,
     log_sequence_seen=1_000,
 )
 
 MISMATCHES = [
-    ({"protocol_version": 99}, f"protocol version 99, this node {PROTOCOL_VERSION}"),
+    ({"version": 2, "configuration": None}, "node 2 supports version 2, but the cluster is at version 3"),
+    ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER.hex()}"),
     ({"cluster_id": b""}, "belongs to cluster none"),
     ({"to_node_id": NodeId(3)}, "dialed node 3, but reached node 1"),
-    ({"node_id": LISTENER}, "two nodes are running with node id 1"),
+    ({"node_id": LISTENER, "storage_id": STORAGE_IDS[LISTENER]}, "two nodes are running with node id 1"),
     ({"node_id": NodeId(9)}, "node 9 is not a member"),
     ({"storage_id": b"\xee" * 16}, f"storage id {'ee' * 16}, but the cluster expects {'02' * 16}"),
     ({"incarnation": 3}, "incarnation 3, below the last seen, 4"),
@@ -63,8 +63,8 @@ def test_mismatched_field_is_rejected(changes: dict[str, object], error: str, ch
         {},
         {"incarnation": 5},
         {"incarnation": 5, "log_sequence": 1_000_000},
-        {"configuration_epoch": 0},
-        {"configuration_epoch": 7},
+        {"version": 99},
+        {"configuration": dataclasses.replace(MEMBERS, epoch=7)},
     ],
 )
 def test_restart_log_growth_and_epoch_change_are_accepted(changes: dict[str, object], channel: Channel) -> None:
@@ -78,10 +78,10 @@ def test_first_contact_with_empty_log_is_accepted() -> None:
 
 
 def test_member_without_known_storage_id_is_rejected() -> None:
-    context = dataclasses.replace(CONTEXT, storage_ids={LISTENER: b"\xb1" * 16})
+    context = dataclasses.replace(CONTEXT, configuration=dataclasses.replace(MEMBERS, storage_ids={}))
 
     assert verify_handshake(HANDSHAKE, context) == HandshakeRejection(
-        "node 2 is not a member: the configuration has nodes 1, 2"
+        "node 2 is not a member: the configuration has nodes 1, 2", configuration=context.configuration
     )
 
 
@@ -93,18 +93,18 @@ def test_member_without_known_storage_id_is_rejected() -> None:
         node_id=NODE_IDS,
         storage_id=st.binary(max_size=20),
         incarnation=st.integers(0, NUMBER_MAX),
-        configuration_epoch=st.integers(0, NUMBER_MAX),
+        configuration=st.none() | CONFIGURATIONS,
         log_sequence=st.integers(0, NUMBER_MAX),
         to_node_id=st.just(NodeId(0)) | NODE_IDS,
         channel=st.sampled_from(Channel),
-        protocol_version=st.integers(0, 2**32 - 1),
+        version=st.integers(0, 2**32 - 1),
     )
 )
 def test_handshake_round_trip_and_verification_never_raise(handshake: Handshake) -> None:
     decoded = handshake_from_wire(parse_frame(encode_frame((), handshake=handshake_to_wire(handshake))))
 
     assert decoded == handshake
-    assert verify_handshake(decoded, CONTEXT) is None or str(handshake.node_id) in str(
+    assert verify_handshake(decoded, CONTEXT) is None or str(node_number(handshake.node_id)) in str(
         verify_handshake(decoded, CONTEXT)
     )
 
@@ -118,7 +118,6 @@ def test_handshake_round_trip_and_verification_never_raise(handshake: Handshake)
         (pb.Handshake(channel=pb.CHANNEL_BULK), "invalid node id 0"),
         (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, incarnation=2**63), f"node 2 has incarnation {2**63}, above"),
         (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, log_sequence=2**64 - 1), f"log_sequence {2**64 - 1}, above"),
-        (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, configuration_epoch=2**63), f"epoch {2**63}, above"),
     ],
 )
 def test_malformed_handshake_is_rejected(wire: pb.Handshake | None, error: str) -> None:

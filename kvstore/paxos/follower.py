@@ -128,6 +128,8 @@ class Follower:
         if lease_s and not self._lease_grants.grant(message.ballot, now=now, until=now + lease_s):
             lease_s = 0.0
         epoch, version = self._learner.durable_epoch, self._config.version
+        if self._lease_grants.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
+            epoch = 0  # Not ready for promotion: writes would stall while this node ignores the leader's Prepare.
         reply = HeartbeatReply(
             message.ballot, message.read_round, message.sent_at, decided_end, lease_s, epoch, version
         )

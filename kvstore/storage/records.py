@@ -62,7 +62,7 @@ def decode_value(encoded: bytes) -> Value:
 
 
 def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
-    """Return the stored form of a configuration."""
+    """Return the stored form of a configuration. It is hashed, so it must never change within a cluster version."""
     return {
         "epoch": configuration.epoch,
         "voters": configuration.voters,

@@ -40,6 +40,16 @@ def test_data_and_settings_outlive_the_founder(lease_ms: int) -> None:
     assert (node.configuration.lease_ms, node.log.cluster_info.alpha) == (lease_ms, 8)
 
 
+def test_promotion_does_not_stall_writes_for_a_read_lease() -> None:
+    cluster = Cluster(1, lease_ms=900)
+    cluster.admit(Node(2, cluster.rng))
+    cluster.start(cluster[2])
+    cluster.run_until(lambda: cluster.voters() == [1, 2])
+    started_at = cluster.now
+    cluster.put()
+    assert cluster.now - started_at < 0.3
+
+
 def test_joiner_starts_from_a_snapshot() -> None:
     cluster = Cluster()
     node = Node(4, cluster.rng)

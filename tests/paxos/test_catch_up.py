@@ -214,3 +214,20 @@ def test_probes_are_round_robin() -> None:
     scheduler = lagging_scheduler(known_end=0)
     assert {scheduler.next_probe_target(PEERS) for _ in range(3)} == set(PEERS)
     assert scheduler.next_probe_target(()) is None
+
+
+def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> None:
+    cluster = start_cluster()
+    cluster.isolate(3)
+    cluster.propose(1, b"chosen")
+    cluster.run(0.2)
+    cluster.heal()
+    cluster.core(1).transfer_leadership(NodeId(3), cluster.clock(NodeId(1)))
+    cluster.drain(NodeId(1))
+    while cluster.leaders() != [3]:
+        assert cluster.persist_everywhere() or cluster.network
+        if cluster.network:
+            cluster.deliver()
+    cluster.propose(3, b"next")
+    cluster.run(0.5)
+    assert cluster.log(3) == [Payload(b"chosen"), Payload(b"next")]

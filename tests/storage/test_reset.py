@@ -157,6 +157,7 @@ def test_identity_survives_failure_of_each_rename(
             failures += 1
         assert_corrupt(directory)
     assert failures >= 2
+    monkeypatch.undo()
     log = open_sqlite(directory)
     assert log.predecessor.storage_ids == (before.storage_id,)
     log.close()

@@ -41,11 +41,13 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
     def set_field(message: typing.Any, field: typing.Any) -> None:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             for key in draw(st.lists(st.integers(0, 3), max_size=3)):
-                getattr(message, field.name)[key] = draw(ADDRESSES)
+                getattr(message, field.name)[key] = scalar(field.message_type.fields_by_name["value"])
         elif field.label == field.LABEL_REPEATED:
             for _ in range(draw(st.integers(0, 3))):
                 if field.message_type is None:
-                    getattr(message, field.name).append(draw(st.integers(0, 4)))
+                    getattr(message, field.name).append(
+                        scalar(field) if field.cpp_type == field.CPPTYPE_STRING else draw(st.integers(0, 4))
+                    )
                 else:
                     fill(getattr(message, field.name).add())
         elif field.message_type == CommandBatch.DESCRIPTOR:
@@ -53,16 +55,19 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
         elif field.message_type is not None:
             getattr(message, field.name).SetInParent()
             fill(getattr(message, field.name))
-        elif field.cpp_type == field.CPPTYPE_UINT64:
-            setattr(message, field.name, draw(numbers))
-        elif field.cpp_type == field.CPPTYPE_UINT32:
-            setattr(message, field.name, draw(st.integers(0, 3)))
-        elif field.cpp_type == field.CPPTYPE_DOUBLE:
-            setattr(message, field.name, draw(st.floats()))
-        elif field.cpp_type == field.CPPTYPE_BOOL:
-            setattr(message, field.name, draw(st.booleans()))
         else:
-            setattr(message, field.name, draw(st.binary(max_size=5)))
+            setattr(message, field.name, scalar(field))
+
+    def scalar(field: typing.Any) -> object:
+        strategies = {
+            field.TYPE_UINT64: numbers,
+            field.TYPE_UINT32: st.integers(0, 3),
+            field.TYPE_DOUBLE: st.floats(),
+            field.TYPE_BOOL: st.booleans(),
+            field.TYPE_STRING: ADDRESSES,
+            field.TYPE_BYTES: st.binary(max_size=5),
+        }
+        return draw(strategies[field.type])
 
     wire = pb.PeerMessage()
     set_field(wire, draw(st.sampled_from(list(wire.DESCRIPTOR.fields))))

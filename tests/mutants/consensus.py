@@ -43,7 +43,7 @@ MUTANTS: Final = (
     Mutant(
         "omits the decided end from a promise",
         Edit(Follower.on_prepare, "decided_end=self._learner.decided_end", "decided_end=message.from_slot"),
-        test="tests/paxos/test_acceptor_recovery.py::test_voting_resumes_only_after_catch_up",
+        test="tests/paxos/test_catch_up.py::test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided",
     ),
     Mutant(
         "skips a slot between promise pages",

@@ -121,11 +121,6 @@ class Cluster:
     def down(self) -> list[NodeId]:
         return [node_id for node_id, node in self.nodes.items() if node.paxos is None]
 
-    @property
-    def recovering(self) -> list[NodeId]:
-        """Nodes that lost their log and cannot vote yet."""
-        return sorted(self.checker.recovery.recovering)
-
     def leaders(self) -> list[NodeId]:
         return [n for n in self.up if self.core(n).status().role is Role.LEADER]
 
@@ -146,8 +141,6 @@ class Cluster:
         assert node.paxos is None
         node.log = MemoryAcceptorLog.open(node.disk, node_id=node_id, rng=Random(node_id))
         end = node.applied_end = node.checkpoint_end
-        if node_id in self.recovering:
-            node.log.truncate(first_slot=end)
         recovered = node.log.recover(from_slot=end)
         state = DurableState(
             configurations=self._stored_configurations(node),
@@ -155,7 +148,6 @@ class Cluster:
             accepted=recovered.accepted,
             first_slot=recovered.first_slot,
             decided_end=end,
-            is_recovering=recovered.is_recovering,
         )
         node.reads_ready, node.reads_failed, node.log_reads = {}, [], []
         self.checker.on_start(node_id, promised=recovered.promised, decided_end=end)
@@ -176,14 +168,6 @@ class Cluster:
             self._sync(node_id)
         node.pending.clear()
         node.paxos = None
-
-    def lose_log(self, node_id: NodeId) -> None:
-        """Reset the acceptor log of a stopped node, keeping its state machine."""
-        node = self.nodes[node_id]
-        assert node.paxos is None
-        node.disk.reset_log(node_id, now_s=int(self.now))
-        self.checker.recovery.on_corruption(node_id)
-        self.checker.on_log_reset(node_id)
 
     def checkpoint(self, node_id: NodeId, *, applied_end: int | None = None) -> None:
         """Make the state machine durable up to `applied_end`, by default entirely."""

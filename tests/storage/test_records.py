@@ -87,8 +87,10 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
         (Payload(b"\x00\xff"), b"\x01\x01\x00\xff"),
         (
             CONFIGURATION,
-            (b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"change_ids":[],"epoch":7,"learners":[3],"lease_ms":500,'
-            b'"leaving":[],"promoting":[],"removed":[],"storage_ids":{},"version":3,"voters":[1,12]}'),
+            (
+                b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"change_ids":[],"epoch":7,"learners":[3],"lease_ms":500,'
+                b'"leaving":[],"promoting":[],"removed":[],"storage_ids":{},"version":3,"voters":[1,12]}'
+            ),
         ),
     ],
 )

@@ -8,7 +8,7 @@ server, the simulator and the tests all run the same recovery.
 import logging
 import sqlite3
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -20,9 +20,10 @@ from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_n
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
+from kvstore.state.checksums import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.directory import DataDirectory, sync_directory, translate_os_errors
+from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
 from kvstore.storage.errors import LogRollbackDetected, StorageError, UnfinishedReset, UnrecoverableLog
 from kvstore.storage.interface import AcceptorLog, RecoveredLog
 from kvstore.storage.records import decode_value, encode_value
@@ -87,9 +88,17 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
         if has_peers and len(others) < configuration.quorum_size:
             reason, remedy = "the other node is no quorum", "recover from quorum loss on the other node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+    elif not has_peers:  # a cluster that grew from one node keeps that node's flags
+        has_peers = _state_has_peers(DataDirectory(directory).state)
     if not has_peers and not isinstance(error, UnfinishedReset):
         reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
+
+
+def _state_has_peers(state: Path) -> bool:
+    with suppress(sqlite3.Error, StateCorrupt), closing(open_state_read_only(state)) as connection:
+        return len(list(MEMBERS.read(connection, "ORDER BY node_id"))) > 1
+    return False
 
 
 def mark_log_rolled_back(directory: Path, reason: str) -> None:

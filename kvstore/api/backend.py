@@ -37,6 +37,8 @@ class NodeStatus:
     leader: int | None
     decided_end: int
     is_learner: bool
+    pending_voters: tuple[int, ...] = ()
+    """Acceptors whose promotion is decided but not yet in effect. They cannot make up for a stopped voter."""
     election_grace_s: float = 0.0
     """While there is no leader: seconds left until that counts as an outage rather than an ordinary election."""
 

@@ -26,6 +26,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
+from kvstore.api.backend import NodeStatus
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
 from kvstore.paxos.membership import (
@@ -130,7 +131,7 @@ class ClusterService(Service):
         published = {member.node_id: member for member in self._backend.store.members()}
         members = []
         for node_id in sorted(configuration.members, key=node_number):
-            role = _role(configuration, node_id, leader=self._backend.status().leader)
+            role = _role(configuration, node_id, self._backend.status())
             member = Member(
                 ID=node_number(node_id),
                 isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
@@ -148,9 +149,11 @@ class ClusterService(Service):
         return members
 
 
-def _role(configuration: Configuration, node_id: NodeId, *, leader: int | None) -> "MemberDetails.Role":
+def _role(configuration: Configuration, node_id: NodeId, status: NodeStatus) -> "MemberDetails.Role":
+    if node_id in status.pending_voters:
+        return MemberDetails.JOINING
     if node_id in configuration.voters:
-        return MemberDetails.LEADER if node_number(node_id) == leader else MemberDetails.VOTER
+        return MemberDetails.LEADER if node_number(node_id) == status.leader else MemberDetails.VOTER
     if node_id in configuration.leaving:
         return MemberDetails.LEAVING
     return MemberDetails.JOINING if node_id in configuration.promoting else MemberDetails.LEARNER

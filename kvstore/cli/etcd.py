@@ -260,18 +260,18 @@ def command(context: click.Context, /, *, log_level: str, version: bool, **setti
     if version:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('kvstore')}")
         context.exit()
-    config = build_config(**settings)
     level = {"warn": "warning", "panic": "error", "fatal": "error"}.get(log_level, log_level)
-    configure(level=level, log_format="text", node_id=config.node_id)
-    if ignored_flags:
-        logger.info("ignoring unsupported flags", extra={"flags": ignored_flags})
     try:
+        config = build_config(**settings)
+        configure(level=level, log_format="text", node_id=config.node_id)
+        if ignored_flags:
+            logger.info("ignoring unsupported flags", extra={"flags": ignored_flags})
         run_node(serve(config))
     except ReplacementNeeded as error:
         raise ClusterMismatch(
-            f"member {config.node_id:x} has already been bootstrapped with another data directory. To replace it, run "
-            f"'etcdctl member remove {config.node_id:x}' and 'etcdctl member add', then start it with "
-            "an empty directory and --initial-cluster-state existing"
+            f"member {settings['name']} has already been bootstrapped with another data directory. To replace it, run "
+            "'etcdctl member remove' and 'etcdctl member add', then start it with an empty directory and "
+            "--initial-cluster-state existing"
         ) from error
 
 

@@ -190,6 +190,7 @@ class Node:
         self._changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._sinks: dict[int, SessionSink] = {}
         self._request_count = 0
+        self._awaits_promotion = self.status().is_learner
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline = math.inf
         self._applied_end = replica.store.applied_end
@@ -381,11 +382,13 @@ class Node:
     def status(self) -> NodeStatus:
         """Return this node's view of the cluster."""
         status = self.replica.status()
+        newest, in_effect = self.configuration().voters, self.replica.configurations()[0].configuration.voters
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
             leader=status.leader and node_number(status.leader),
             decided_end=status.decided_end,
-            is_learner=status.node_id not in self.configuration().voters,
+            is_learner=status.node_id not in newest or status.node_id not in in_effect,
+            pending_voters=() if newest == in_effect else tuple(voter for voter in newest if voter not in in_effect),
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
         )
 
@@ -479,6 +482,9 @@ class Node:
                 await self._perform(step)
             if not self.replica.is_quarantined:
                 self._notify_applied()
+            if self._awaits_promotion and not self.status().is_learner:
+                self._awaits_promotion = False
+                logger.info("promoted to voter")
 
     def stop(self) -> None:
         """Make `run` return after the current iteration."""
@@ -674,8 +680,6 @@ class Node:
                 assert_never(response)
 
     def _handle_membership_change(self, configuration: Configuration) -> None:
-        assert self._log.cluster_info is not None
-        was_voter = self._log.acceptor_id in self._log.cluster_info.configuration.voters
         self._log.store_configuration(configuration)
         self._transport.set_members(configuration)
         fields = {
@@ -685,8 +689,6 @@ class Node:
             "cluster_version": configuration.version,
         }
         logger.info("membership changed", extra=fields)
-        if self._log.acceptor_id in configuration.voters and not was_voter:
-            logger.info("promoted to voter")
         self._on_membership.notify()
 
     def _handle_leadership_change(self, change: LeadershipChanged) -> None:

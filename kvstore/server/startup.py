@@ -145,14 +145,18 @@ class Startup:
             raise failure
 
     async def _check_cluster(self, cluster: ClusterInfo) -> None:
-        """Check a restarting member. Its `--join` endpoints need not answer: those nodes may be long gone."""
+        """Check a restarting member. The nodes that its flags name need not answer: they may be long gone."""
         if (reason := exit_reason(cluster.configuration, self._log.acceptor_id)) is not None:
             raise ClusterMismatch(reason)
         found = [f"{response.header.cluster_id:016x}" for response in await _list_members(self._config.join)]
+        known = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
+        unknown = [address for address in self._other_peers() if address not in known]
+        found += [reply.cluster_id.hex() for reply in await _describe_cluster(unknown)]
         if found and cluster.cluster_id.hex() not in found:
             raise ClusterMismatch(
                 f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
-                f"{cluster.cluster_id.hex()}, but --join leads to cluster {found[0]}; join with an empty directory"
+                f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {found[0]}; "
+                "correct the flags, or join with an empty directory"
             )
 
     async def _join(self) -> None:
@@ -178,11 +182,14 @@ class Startup:
             await asyncio.sleep(_JOIN_RETRY_S)
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
 
+    def _other_peers(self) -> list[str]:
+        addresses = self._config.peers | self._config.peer_addresses
+        return [str(address) for number, address in addresses.items() if number != self._config.node_id]
+
     async def _find_seeds(self) -> list[str]:
         """Return peer addresses of other members, from the settings and from the `--join` endpoints."""
         config = self._config
-        known = config.peers | config.peer_addresses
-        seeds = [str(address) for number, address in known.items() if number != config.node_id]
+        seeds = self._other_peers()
         while not (responses := await _list_members(config.join)):
             if seeds or not config.join or must_rejoin(self._log):
                 break
@@ -208,6 +215,7 @@ async def find_member_number(address: Address, peers: Sequence[Address]) -> Node
 
     Raises:
         ClusterMismatch: If none of `peers` answers, or the cluster has no such member.
+        ReplacementNeeded: If the member has started before.
     """
     replies = await _describe_cluster([str(peer) for peer in peers])
     if not replies:
@@ -218,6 +226,8 @@ async def find_member_number(address: Address, peers: Sequence[Address]) -> Node
         raise ClusterMismatch(
             f"no member has the peer URL http://{address}; first run: etcdctl member add NAME --peer-urls=http://{address}"
         )
+    if node_id in newest.storage_ids:
+        raise ReplacementNeeded(f"node {node_number(node_id)} is already a member, with another data directory")
     return node_number(node_id)
 
 

@@ -213,7 +213,7 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
         assert not reply.accepted
         return reply.reason
 
-    assert reason(protocol_version=99) == f"node {other} speaks protocol version 99, this node {PROTOCOL_VERSION}"
+    assert f"supports version 1, but the cluster is at version {PROTOCOL_VERSION}" in reason(protocol_version=1)
     assert reason(to_node_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
     assert reason(node_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
     assert reason(node_id=node_id) == f"two nodes are running with node id {node_id}"
@@ -223,13 +223,14 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
     assert reason(incarnation=0).startswith(f"node {other} has incarnation 0, below the last seen")
 
 
-def test_malformed_hello(peer_channel: tuple[int, grpc.Channel]) -> None:
+@pytest.mark.parametrize("method", ["Hello", "Join"])
+def test_malformed_peer_request(peer_channel: tuple[int, grpc.Channel], method: str) -> None:
     _, channel = peer_channel
 
     with pytest.raises(grpc.RpcError) as caught:
-        channel.unary_unary("/kvstore.paxos.v1.Peer/Hello")(b"\xff" * 10, timeout=30)
+        channel.unary_unary(f"/kvstore.paxos.v1.Peer/{method}")(b"\xff" * 10, timeout=30)
 
-    assert (caught.value.code(), caught.value.details()) == (INVALID, "malformed HelloRequest")
+    assert (caught.value.code(), caught.value.details()) == (INVALID, f"malformed {method}Request")
 
 
 def test_health_service(channel: grpc.Channel) -> None:

@@ -1,4 +1,4 @@
-"""A node whose acceptor log is corrupt, missing or rolled back recovers and votes again without data loss."""
+"""A node whose acceptor log is corrupt, missing or rolled back replaces itself and votes again without data loss."""
 
 import shutil
 import time
@@ -129,7 +129,7 @@ def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_pat
     put_keys(cluster, leader, value=2)
 
 
-def test_recovery_waits_for_all_peers(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_replacement_waits_for_a_quorum(cluster: LocalCluster, tmp_path: Path) -> None:
     put_keys(cluster, 1, value=0)
     leader = leader_of(cluster)
     victim, offline = peers_of(cluster, leader)
@@ -139,10 +139,7 @@ def test_recovery_waits_for_all_peers(cluster: LocalCluster, tmp_path: Path) -> 
     delete_log(cluster.node_dir(victim), tmp_path)
     cluster.terminate(offline)
     cluster.restart(victim)
-    wait_for_log(cluster, victim, "does not vote until all peers have responded")
-    assert f"peers={min(leader, offline)},{max(leader, offline)} " in read_log(cluster, victim)
-    with connect(cluster, victim) as client:
-        assert retry(client.get, "key/0", serializable=True) is not None
+    wait_for_log(cluster, victim, "waiting to join the cluster")
     assert RECOVERY_COMPLETE not in read_log(cluster, victim)
     cluster.restart(offline)
     wait_for_log(cluster, victim, RECOVERY_COMPLETE)

@@ -78,8 +78,6 @@ def check_maintenance(etcdctl: Etcdctl) -> None:
     assert etcdctl("endpoint", "hashkv").startswith("127.0.0.1:")
     assert etcdctl("alarm", "list") == etcdctl("alarm", "disarm") == ""
     assert etcdctl("member", "list").count("started") == 3
-    for change in (["add", "four", "--peer-urls=http://127.0.0.1:1"], ["remove", "1"], ["promote", "1"]):
-        assert "members cannot be changed yet" in etcdctl("member", *change, fails=True)
 
 
 @pytest.mark.needs("etcdctl")

@@ -111,15 +111,10 @@ def test_files_of_two_nodes(stopped_cluster: LocalCluster, data_dir: Path, file:
     assert f"{data_dir} has files of two nodes: acceptor.db belongs to node {log_owner} " in line
 
 
-def test_peers_differ_from_stored_peers(stopped_cluster: LocalCluster, data_dir: Path) -> None:
-    base = free_base_port(nodes=3)
-    other_peers = ",".join(f"{i}=127.0.0.1:{base + 10 * (i - 1) + 1}" for i in (1, 2, 3))
-
-    line = data_dir_error(data_dir, other_peers)
-
-    assert "data directory of another cluster" in line
-    assert peers_flag(stopped_cluster) in line
-    assert other_peers in line
+def test_peers_of_another_cluster(cluster: LocalCluster, data_dir: Path) -> None:
+    cluster.terminate(1)
+    line = startup_error("--id", "1", "--peers", peers_flag(cluster), "--data-dir", str(data_dir))
+    assert line.startswith("data directory of another cluster")
 
 
 def test_world_readable_data_dir(stopped_cluster: LocalCluster, data_dir: Path) -> None:
@@ -168,7 +163,7 @@ def test_corrupt_log_of_single_node(tmp_path: Path) -> None:
 
 
 def test_lost_node_identity(stopped_cluster: LocalCluster, data_dir: Path) -> None:
-    """Acceptor recovery needs the node's identity from at least one of these files."""
+    """Automatic replacement needs the node's identity from at least one of these files."""
     for file in ("acceptor.db", "high-water"):
         (data_dir / file).write_bytes(b"garbage" * 1500)
 
@@ -251,11 +246,11 @@ def test_signal_stops_bootstrapping_node(tmp_path: Path, number: signal.Signals)
     peers = f"1=127.0.0.1:{base + 1},2=127.0.0.1:{base + 11}"
     flags = ("--id", "1", "--peers", peers, "--data-dir", str(tmp_path / "data"), "--log-level", "debug")
     with start_server(*flags, log=log) as process:
-        until_blocking(lambda: "peer did not answer hello" in log.read_text())
+        until_blocking(lambda: "peer did not answer" in log.read_text())
         process.send_signal(number)
 
         assert process.wait(timeout=WAIT_S) == 0
-        assert re.search(f"peer did not answer hello.*127.0.0.1:{base + 11}", log.read_text())
+        assert re.search(f"peer did not answer.*127.0.0.1:{base + 11}", log.read_text())
 
 
 def test_open_file_limit_too_low(tmp_path: Path) -> None:

@@ -59,6 +59,13 @@ def test_explicit_settings_override_defaults() -> None:
     ("settings", "values"),
     [
         ({"node_id": 2}, ["--id 2", "--peers"]),
+        ({"join": "a:1"}, ["--join", "--id"]),
+        ({"node_id": 4, "join": "a:1"}, ["--listen-peer"]),
+        ({"node_id": 4, "join": "a", "listen_peer": "d:2"}, ["--join", "'a'"]),
+        ({"replace": True}, ["--replace", "--join"]),
+        ({"learner": True}, ["--learner", "--join"]),
+        ({"advertise_peer": "a:2", "peer_addresses": "1=b:2"}, ["a:2", "b:2"]),
+        ({"peer_addresses": "1=a:2,2=a:2"}, ["--peer-addresses", "same address"]),
         ({"peers": PEERS}, ["1, 2, 3", "--id"]),
         ({"node_id": 4, "peers": PEERS}, ["--id 4", "1, 2, 3"]),
         ({"node_id": 1, "peers": ""}, ["--peers", "no node"]),

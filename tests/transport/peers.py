@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import grpc.aio
@@ -15,7 +16,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos.messages import CatchUp
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import Configuration, NodeId, Slot
 from kvstore.replica.messages import Forward
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.handshake import (
@@ -33,6 +34,7 @@ from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_fr
 LISTENER, DIALER, OTHER_PEER = NodeId(1), NodeId(2), NodeId(3)
 CLUSTER = b"\xc1" * 8
 STORAGE_IDS = {node_id: bytes([node_id]) * 16 for node_id in (LISTENER, DIALER, OTHER_PEER)}
+CONFIGURATION = Configuration(epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS)
 DEADLINE_S = 20.0
 
 
@@ -59,7 +61,7 @@ def make_handshake(**changes: Any) -> Handshake:
         node_id=DIALER,
         storage_id=STORAGE_IDS[DIALER],
         incarnation=1,
-        configuration_epoch=1,
+        configuration=CONFIGURATION,
         log_sequence=0,
         to_node_id=LISTENER,
         channel=Channel.PROTOCOL,
@@ -85,8 +87,7 @@ class Receiver:
             HandshakeContext(
                 node_id=LISTENER,
                 cluster_id=CLUSTER,
-                members=tuple(STORAGE_IDS),
-                storage_ids=STORAGE_IDS,
+                configuration=CONFIGURATION,
                 incarnation_seen=self.incarnations.get(handshake.node_id, 0),
                 log_sequence_seen=self.sequences.get(handshake.node_id, 0),
             ),
@@ -121,6 +122,7 @@ async def listening(*, port: int = 0, member: bool = True, **options: Any) -> As
         address=f"127.0.0.1:{port}",
         verify=receiver.verify,
         handle_hello=options.pop("handle_hello", lambda _request: pb.HelloReply(node_id=LISTENER)),
+        handle_join=options.pop("handle_join", AsyncMock()),
         on_handshake=receiver.on_handshake,
         on_messages=receiver.on_messages,
         on_lost=receiver.lost.append,

@@ -114,9 +114,9 @@ async def test_rejection_is_reported_once_and_dialing_continues() -> None:
         (reason,) = dialer.rejections
         assert "belongs to cluster dddddddddddddddd" in reason
 
-        dialer.handshake = make_handshake(protocol_version=7)
+        dialer.handshake = make_handshake(version=1)
         await until(lambda: len(dialer.rejections) == 2)
-        assert dialer.rejections[1] == f"node 2 speaks protocol version 7, this node {PROTOCOL_VERSION}"
+        assert f"supports version 1, but the cluster is at version {PROTOCOL_VERSION}" in dialer.rejections[1]
         assert (dialer.events, receiver.messages, dialer.link.up) == ([], [], False)
 
         dialer.handshake = make_handshake()

@@ -2,11 +2,12 @@
 
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import Configuration, NodeId
 from kvstore.transport.handshake import PeerHistory
 from kvstore.transport.transport import PeerTransport
 from tests.transport.peers import (
@@ -37,10 +38,13 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             node_id=DIALER,
             incarnation=1,
             listen="127.0.0.1:0",
+            addresses={},
             rng=Random(7),
             history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
             make_handshake=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
             handle_hello=lambda _request: pb.HelloReply(),
+            handle_join=AsyncMock(),
+            on_configuration=lambda _configuration: events.append("configuration"),
             on_messages=lambda _sender, _messages: None,
             on_up=lambda _peer: None,
             on_lost=lambda _peer: None,
@@ -50,7 +54,8 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             open_snapshot=no_snapshot,
         )
         addresses = {NodeId(n): address if n == LISTENER else "127.0.0.1:1" for n in range(1, nodes + 1)}
-        transport.join(cluster_id=CLUSTER, storage_ids=STORAGE_IDS, addresses=addresses)
+        storage_ids = {node_id: STORAGE_IDS[node_id] for node_id in addresses}
+        transport.connect(CLUSTER, Configuration(1, tuple(addresses), addresses=addresses, storage_ids=storage_ids))
         await until(lambda: min(attempts.values()) >= 3)
         await transport.close(0)
     return events

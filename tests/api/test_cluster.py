@@ -1,0 +1,73 @@
+"""Membership changes through etcd's Cluster service: validation, errors and the member list."""
+
+from dataclasses import replace
+from unittest.mock import AsyncMock
+
+import pytest
+from kvproto.command_pb2 import Entry, PublishMember
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.status import Code
+
+from kvstore.api import ApiError, Context
+from kvstore.api.cluster import ClusterService
+from kvstore.paxos.membership import ChangeOutcome, Reason, Refusal
+from tests.api.fake_replica import FakeReplica, members
+
+DETAILED = rpc.MemberListRequest(with_details=True)
+
+
+@pytest.mark.parametrize(
+    "urls",
+    [
+        [],
+        ["a:1"],
+        ["http://a"],
+        ["http://a:0"],
+        ["http://a:65536"],
+        ["https://a:1"],
+        ["http://a:1/path"],
+        ["http://0.0.0.0:1"],
+        ["http://a:1", "http://b:1"],
+        [f"http://{'a' * 1000}:1"],
+    ],
+)
+async def test_invalid_peer_urls_are_rejected(urls):
+    with pytest.raises(ApiError, match=r"^etcdserver: given member URLs are invalid$"):
+        await ClusterService(FakeReplica()).member_add(rpc.MemberAddRequest(peerURLs=urls), Context())
+
+
+@pytest.mark.parametrize("member_id", [0, 3, 2**32 + 1, 2**64 - 1])
+async def test_unknown_member_is_not_found(member_id):
+    with pytest.raises(ApiError) as caught:
+        await ClusterService(FakeReplica()).member_remove(rpc.MemberRemoveRequest(ID=member_id), Context())
+    assert (caught.value.code, caught.value.message) == (Code.NOT_FOUND, "etcdserver: member not found")
+
+
+@pytest.mark.parametrize("reason", Reason)
+async def test_every_refusal_is_explained_on_request(reason):
+    replica = FakeReplica()
+    replica.change_members = AsyncMock(return_value=ChangeOutcome(replica.members, Refusal(reason, "because")))
+    context = Context(metadata=[("kvstore-error-details", "true")])
+    with pytest.raises(ApiError, match=r": because$"):
+        await ClusterService(replica).member_promote(rpc.MemberPromoteRequest(ID=1), context)
+
+
+async def test_joining_member_is_an_unstarted_voter_to_etcd_clients():
+    replica = FakeReplica()
+    replica.members = replace(members(1, learners=(2,)), promoting=(2,))
+    replica.apply(Entry(publish_member=PublishMember(node_id=2, name="two", client_urls=["http://c:1"])))
+    service = ClusterService(replica)
+
+    _, plain = (await service.member_list(rpc.MemberListRequest(), Context())).members
+    _, detailed = (await service.member_list(DETAILED, Context())).members
+
+    assert plain == rpc.Member(ID=2, peerURLs=["http://127.0.0.1:2390"])
+    assert detailed.name == "two"
+    assert detailed.details == rpc.MemberDetails(role="JOINING", is_reachable=True, lag_slots=0)
+
+
+async def test_details_have_only_roles_if_the_leader_does_not_answer():
+    replica = FakeReplica()
+    replica.quorum.clear()
+    (member,) = (await ClusterService(replica).member_list(DETAILED, Context(timeout_s=0.02))).members
+    assert member.details == rpc.MemberDetails(role="LEADER")

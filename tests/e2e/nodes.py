@@ -1,0 +1,116 @@
+"""Nodes that a test starts one by one with their own command lines, as an operator would."""
+
+import shutil
+import subprocess
+import urllib.error
+import urllib.request
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from tests.e2e.clusters import KV_SERVER, call, clean_environment
+from tests.waiting import WAIT_S, until_blocking
+
+
+class Node:
+    """One machine: a data directory, a client and a peer address, and at most one process."""
+
+    def __init__(self, directory: Path, port: int) -> None:
+        self.directory = directory
+        self.client, self.peer = f"{HOST}:{port}", f"{HOST}:{port + 1}"
+        self.process: subprocess.Popen[bytes] | None = None
+        self.command: Sequence[str] = ()
+        self._log = directory.with_suffix(".log")
+
+    def start(self, *flags: object, **environment: str) -> "Node":
+        return self.run((*KV_SERVER, f"--data-dir={self.directory}", *map(str, flags)), **environment)
+
+    def join(self, node_id: int, member: "Node", *flags: str, **environment: str) -> "Node":
+        return self.start("--id", node_id, "--listen-peer", self.peer, "--join", member.client, *flags, **environment)
+
+    def run(self, command: Sequence[str], **environment: str) -> "Node":
+        """Kill the current process, and start `command` with an empty log."""
+        self.kill()
+        self.command = command
+        with self._log.open("wb") as log:
+            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=clean_environment() | environment)
+        return self
+
+    def restart(self, *more_flags: str, **environment: str) -> "Node":
+        return self.run((*self.command, *more_flags), **environment)
+
+    def kill(self) -> None:
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+
+    def wipe(self) -> None:
+        self.kill()
+        shutil.rmtree(self.directory)
+
+    @property
+    def log(self) -> str:
+        return self._log.read_text()
+
+    def wait_exit(self, status: int) -> str:
+        assert self.process.wait(WAIT_S) == status
+        assert "Traceback" not in self.log
+        return self.log
+
+    def wait_probe(self, text: str, path: str = "/readyz") -> None:
+        def has_text() -> bool:
+            assert self.process.poll() is None, "the node has exited"
+            return text in self.http(path)
+
+        until_blocking(has_text)
+
+    def wait_voting(self) -> "Node":
+        self.wait_probe("200 ok")
+        return self
+
+    def http(self, path: str, body: str | None = None) -> str:
+        """Return the status code and the body of an HTTP request, or an empty string if nothing listens."""
+        try:
+            response = urllib.request.urlopen(f"http://{self.client}{path}", body and body.encode(), WAIT_S)
+        except urllib.error.HTTPError as error:
+            response = error
+        except OSError:
+            return ""
+        with response:
+            return f"{response.status} {response.read().decode()}"
+
+    def call(self, method: str, request: Any) -> Any:
+        with grpc.insecure_channel(self.client, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
+            return call(channel, method, request, timeout_s=WAIT_S)
+
+    def member(self, verb: str, **fields: Any) -> Any:
+        """Call a method of the Cluster service, such as MemberAdd for the verb `Add`."""
+        return self.call(f"Cluster/Member{verb}", getattr(rpc, f"Member{verb}Request")(**fields))
+
+    def peers(self) -> dict[int, str]:
+        return {m.ID: m.peerURLs[0].removeprefix("http://") for m in self.member("List").members}
+
+    def put(self, value: str) -> None:
+        self.call("KV/Put", rpc.PutRequest(key=b"key", value=value.encode()))
+
+    def get(self) -> str:
+        return self.call("KV/Range", rpc.RangeRequest(key=b"key")).kvs[0].value.decode()
+
+
+@contextmanager
+def machines(directory: Path, count: int = 6) -> Iterator[dict[int, Node]]:
+    """Yield unstarted nodes, numbered from 1. On exit, print the end of their logs for pytest's failure report."""
+    port = free_base_port(nodes=count)
+    nodes = {n + 1: Node(directory / str(n + 1), port + n * PORTS_PER_NODE) for n in range(count)}
+    try:
+        yield nodes
+    finally:
+        for number, node in nodes.items():
+            node.kill()
+            if node.process is not None:
+                print(f"--- machine {number}", *node.log.splitlines()[-20:], sep="\n")

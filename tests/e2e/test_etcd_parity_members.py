@@ -1,0 +1,151 @@
+"""The same membership procedures give the same responses and errors with `kvstore-etcd` as with etcd."""
+
+import json
+import re
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from tests.e2e.etcdctl import Etcdctl
+from tests.e2e.nodes import Node, machines
+from tests.waiting import until_blocking
+
+pytestmark = pytest.mark.e2e
+
+KVSTORE_ETCD = (sys.executable, "-m", "kvstore.cli.etcd")
+
+
+def start(program: Sequence[str], node: Node, **environment: str) -> Node:
+    flags = (f"--listen-client-urls=http://{node.client}", f"--advertise-client-urls=http://{node.client}")
+    return node.run(
+        (*program, f"--data-dir={node.directory}", f"--listen-peer-urls=http://{node.peer}", *flags), **environment
+    )
+
+
+def start_founder(program: Sequence[str], node: Node) -> None:
+    url = f"http://{node.peer}"
+    start(program, node, ETCD_NAME="b", ETCD_INITIAL_CLUSTER=f"b={url}", ETCD_INITIAL_ADVERTISE_PEER_URLS=url)
+    wait_started(node, "b")
+
+
+def wait_started(node: Node, *names: str) -> None:
+    node.wait_probe('"health":"true"', "/health")
+    until_blocking(lambda: {member.name for member in node.member("List").members} == set(names))
+
+
+def add_member(member: Node, name: str, node: Node) -> dict[str, str]:
+    """Run `etcdctl member add`, and return the environment that it prints for the new member."""
+    output = Etcdctl(member.client)("member", "add", name, f"--peer-urls=http://{node.peer}")
+    return dict(re.findall(r'(ETCD_\w+)="(.*)"', output))
+
+
+def normalize(value: Any) -> Any:
+    """Mask the values that differ between clusters, and sort lists, which are ordered by member id.
+
+    etcd has no revision in the header of a member list.
+    """
+    if isinstance(value, list):
+        return sorted(map(normalize, value), key=str)
+    if isinstance(value, dict):
+        masked = ("ID", "cluster_id", "member_id", "raft_term")
+        return {
+            key: "set" if key in masked else normalize(item) for key, item in sorted(value.items()) if key != "revision"
+        }
+    return value
+
+
+def run_requests(node: Node, protocol: str) -> list[Any]:
+    """Send valid and invalid changes to a single-node cluster, and return the outcomes."""
+    outcomes = []
+
+    def send(verb: str, **fields: Any) -> Any:
+        if protocol == "json":
+            status, _, body = node.http(f"/v3/cluster/member/{verb.lower()}", json.dumps(fields)).partition(" ")
+            response = json.loads(body)
+        else:
+            try:
+                status, response = "OK", MessageToDict(node.member(verb, **fields), preserving_proto_field_name=True)
+            except grpc.RpcError as error:
+                status, response = error.code().name, error.details()
+        outcomes.append((protocol, verb, status, normalize(response)))
+        return response
+
+    own, taken, free, other = (f"http://{a}" for a in (node.peer, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"))
+    founder = int(send("List")["members"][0]["ID"])
+    for urls in ([], ["no scheme"], ["http://no-port"], [f"{free}/path"], [own]):
+        send("Add", peerURLs=urls, isLearner=True)
+    learner = int(send("Add", peerURLs=[taken], isLearner=True)["member"]["ID"])
+    for member in (founder, learner, 99):
+        send("Promote", ID=member)
+    # No learner is updated, because etcd then lists it as a voter.
+    for member, url in ((founder, taken), (founder, free), (founder, own), (99, other)):
+        send("Update", ID=member, peerURLs=[url])
+    send("Remove", ID=learner)
+    error = send("Remove", ID=founder)
+    outcomes[-1] = error["message"] if protocol == "json" else error  # etcd's code is UNKNOWN
+    return outcomes
+
+
+@pytest.mark.needs("etcd")
+def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
+    outcomes = []
+    with machines(tmp_path, 1) as nodes:
+        for program in (("etcd",), KVSTORE_ETCD):
+            start_founder(program, nodes[1])
+            outcomes.append(run_requests(nodes[1], "grpc") + run_requests(nodes[1], "json"))
+            nodes[1].wipe()
+    for expected, actual in zip(*outcomes, strict=True):
+        assert actual == expected
+
+
+@pytest.mark.needs("etcdctl")
+@pytest.mark.parametrize(
+    "program", [KVSTORE_ETCD, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))], ids=["kvstore", "etcd"]
+)
+def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> None:
+    """The new member's name sorts first, which must not renumber the founder."""
+    with machines(tmp_path, 2) as nodes:
+        one, two = nodes.values()
+        start_founder(program, one)
+        one.put("value")
+        (founder,) = one.peers()
+
+        environment = add_member(one, "a", two)
+        assert environment["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
+        assert f"unstarted, , http://{two.peer}, , false" in Etcdctl(one.client)("member", "list")
+        wait_started(start(program, two, **environment), "a", "b")
+        assert two.get() == "value"
+
+        one.restart(**environment | {"ETCD_NAME": "b", "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{one.peer}"})
+        wait_started(one, "a", "b")
+        # etcd refuses changes during the first seconds of a connection.
+        until_blocking(lambda: Etcdctl(two.client).run("member", "remove", f"{founder:x}").returncode == 0)
+        one.wait_exit(0)
+        # A write also makes the removal durable in etcd.
+        until_blocking(lambda: Etcdctl(two.client).run("put", "other", "value").returncode == 0)
+        wait_started(two.restart(**environment), "a")
+        assert two.get() == "value"
+
+
+@pytest.mark.needs("etcdctl")
+def test_mistyped_url_and_wiped_member(tmp_path: Path) -> None:
+    """The mistyped URL would cost etcd its quorum."""
+    with machines(tmp_path, 3) as nodes:
+        one, two, mistyped = nodes.values()
+        start_founder(KVSTORE_ETCD, one)
+        environment = {
+            key: text.replace(mistyped.peer, two.peer) for key, text in add_member(one, "a", mistyped).items()
+        }
+        assert f"no member has the peer URL http://{two.peer}" in start(KVSTORE_ETCD, two, **environment).wait_exit(2)
+        one.put("value")
+
+        Etcdctl(one.client)("member", "update", "2", f"--peer-urls=http://{two.peer}")
+        assert two.restart(**environment).wait_voting().get() == "value"
+
+        two.wipe()
+        assert "has already been bootstrapped" in two.restart(**environment).wait_exit(2)

@@ -1,0 +1,233 @@
+"""Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes."""
+
+import shlex
+import shutil
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import grpc
+import pytest
+from kvproto.etcd import rpc_pb2 as rpc
+
+import kvstore
+from kvstore.paxos.types import VERSION
+from tests.e2e.clusters import KV_SERVER
+from tests.e2e.nodes import Node, machines
+from tests.waiting import until_blocking
+
+pytestmark = pytest.mark.e2e
+
+Nodes = dict[int, Node]
+
+
+@pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[Nodes]:
+    with machines(tmp_path) as nodes:
+        yield nodes
+
+
+def peer_list(*members: Node) -> str:
+    return ",".join(f"{number}={node.peer}" for number, node in enumerate(members, 1))
+
+
+def bootstrap(*members: Node) -> None:
+    for number, node in enumerate(members, 1):
+        node.start("--id", number, "--peers", peer_list(*members))
+    for node in members:
+        node.wait_voting()
+    members[0].put("first")
+
+
+def leader_of(node: Node) -> int:
+    return node.wait_voting().call("Maintenance/Status", rpc.StatusRequest()).leader
+
+
+def details_of(node: Node, member_id: int) -> rpc.MemberDetails:
+    return next(m.details for m in node.member("List", with_details=True).members if member_id == m.ID)
+
+
+def refusal(node: Node, verb: str, **fields: object) -> str:
+    """Return the error of a change, which must leave the members as they were."""
+    before = node.peers()
+    with pytest.raises(grpc.RpcError) as caught:
+        node.member(verb, **fields)
+    assert node.peers() == before
+    return caught.value.details()
+
+
+@pytest.mark.slow
+def test_joined_node_outlives_the_founder(nodes: Nodes) -> None:
+    one, two = nodes[1], nodes[2]
+    bootstrap(one)
+    two.join(2, one).wait_voting()
+    assert "receiving snapshot percent=100" in two.log
+
+    assert [member.ID for member in one.member("Remove", ID=1).members] == [2]
+    assert "node 1 was removed" in one.wait_exit(0)
+    assert two.restart().wait_voting().get() == "first"
+
+
+@pytest.mark.slow
+def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
+    one, two = nodes[1], nodes[2]
+    two.join(2, one, KV_FAILPOINTS="join.replied=1").wait_probe(f"--join to answer: {one.client}")
+    bootstrap(one)
+    two.wait_exit(-signal.SIGKILL)
+    for point in ("snapshot.fetched", "install.before", "install.after"):
+        two.restart(KV_FAILPOINTS=f"{point}=1").wait_exit(-signal.SIGKILL)
+        one.put(point)  # an unfinished join does not count towards the quorum
+
+    assert two.restart().wait_voting().get() == "install.after"
+    assert one.restart().wait_voting().peers() == {1: one.peer, 2: two.peer}
+    assert two.start("--id=2", "--listen-peer", two.peer).wait_voting().get() == "install.after"
+
+
+@pytest.mark.slow
+def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None:
+    one, two = nodes[1], nodes[2]
+    one.start("--listen-peer", one.peer, "--listen-client", one.client, "--read-mode=lease").wait_voting().put("first")
+    two.join(2, one, "--learner").wait_probe("200 ok", "/readyz?exclude=non_learner")
+    assert two.get() == "first"
+    assert details_of(two, 2).role == rpc.MemberDetails.LEARNER
+
+    two.kill()
+    one.put("second")
+    until_blocking(lambda: not details_of(one, 2).is_reachable)
+    assert details_of(one, 2).lag_slots > 0
+    assert "in sync with leader" in refusal(one, "Promote", ID=2)
+
+    two.restart().wait_probe("200 ok", "/readyz?exclude=non_learner")
+    assert not any(member.isLearner for member in two.member("Promote", ID=2).members)
+    assert two.wait_voting().get() == "second"
+
+
+@pytest.mark.slow
+def test_wiped_node_prints_the_command_that_replaces_it(nodes: Nodes) -> None:
+    one, two, three, spare, *_ = nodes.values()
+    bootstrap(one, two, three)
+    assert "stop it before you replace it" in spare.join(3, one, "--replace").wait_exit(2)
+    spare.wipe()
+
+    three.kill()
+    shutil.move(three.directory, spare.directory)
+    advice = three.restart().wait_exit(2).rpartition("run: kv-server ")[2]
+    assert three.run((*KV_SERVER, *shlex.split(advice))).wait_voting().get() == "first"
+    assert "node 3 was replaced" in spare.start("--id=3", "--listen-peer", spare.peer).wait_exit(0)
+    assert one.peers() == {1: one.peer, 2: two.peer, 3: three.peer}
+
+    # Clients see the same id, and --replace does nothing on a restart.
+    assert "joined" not in three.restart().wait_voting().log
+    nodes[leader_of(one)].call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=3))
+    assert leader_of(three) == 3
+    one.kill()
+    three.put("second")
+
+
+@pytest.mark.slow
+def test_founder_with_a_corrupt_log_replaces_itself_after_the_cluster_grew(nodes: Nodes) -> None:
+    one, two, three, *_ = nodes.values()
+    bootstrap(one)
+    for node in (two.join(2, one), three.join(3, one)):  # at the same time, so one has to wait for the other
+        node.wait_voting()
+    one.put("second")
+    one.process.terminate()
+    one.wait_exit(0)
+    (one.directory / "acceptor.db").write_bytes(b"garbage" * 1000)
+
+    assert "joined the cluster" in one.restart().wait_voting().log
+    two.kill()
+    assert one.wait_voting().get() == "second"
+
+
+@pytest.mark.slow
+def test_node_removed_while_offline_exits_when_it_returns(nodes: Nodes) -> None:
+    one, two, three, *_ = nodes.values()
+    bootstrap(one, two, three)
+    three.kill()
+    assert refusal(one.wait_voting(), "Remove", ID=2) == "etcdserver: unhealthy cluster"
+    one.member("Remove", ID=3)
+
+    assert "node 3 was removed" in three.restart().wait_exit(0)
+    assert "node 3 was removed" in three.restart().wait_exit(2)
+
+    one.member("Remove", ID=2)
+    two.kill()  # an acknowledged change is in effect
+    one.put("second")
+
+
+@pytest.mark.slow
+def test_bad_joins_change_nothing(nodes: Nodes) -> None:
+    one, stranger, same_id, same_address, unknown, unstarted = nodes.values()
+    bootstrap(one)
+    stranger.start("--id=2", f"--peers=2={stranger.peer}").wait_voting()
+    one.member("Add", peerURLs=[f"http://{unstarted.peer}"], ID=6)
+
+    for node, message in {
+        stranger.join(2, one): "data directory of another cluster",
+        same_id.join(1, one): "node 1 is already a member",
+        same_address.join(4, one, "--advertise-peer", unstarted.peer): "already the peer address of node 6",
+        unknown.join(5, one, "--replace"): "node 5 is not a member",
+    }.items():
+        assert message in node.wait_exit(2)
+    assert one.peers() == {1: one.peer, 6: unstarted.peer}
+    one.put("second")
+
+
+@pytest.mark.slow
+def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
+    """Client addresses stay the same. Only the peer addresses of the other machines are used."""
+    one, two = nodes[1], nodes[2]
+    bootstrap(one)
+    first = (*one.command, "--listen-client", one.client)
+    one.run((*first, "--advertise-peer", nodes[3].peer)).wait_voting()
+    until_blocking(lambda: one.peers() == {1: nodes[3].peer})
+
+    second = two.join(2, one, "--listen-client", two.client).wait_voting().command
+    two.run((*second, "--listen-peer", nodes[4].peer)).wait_voting()  # the update needs the moved node's own vote
+    until_blocking(lambda: one.peers() == {1: nodes[3].peer, 2: nodes[4].peer})
+
+    one.kill()
+    moved = ("--peer-addresses", peer_list(nodes[5], nodes[6]))
+    two.run((*second, "--listen-peer", nodes[6].peer, *moved))
+    one.run((*first, *moved)).wait_voting()
+    until_blocking(lambda: one.peers() == {1: nodes[5].peer, 2: nodes[6].peer})
+
+    two.wait_voting().member("Update", ID=1, peerURLs=[f"http://{one.peer}"])  # etcd's procedure
+    two.put("second")
+    assert one.run(first).wait_voting().get() == "second"
+
+
+@pytest.mark.slow
+def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path) -> None:
+    """The next release is a copy of this one with a higher version."""
+    types = shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "paxos" / "types.py"
+    types.write_text(types.read_text().replace(f"\nVERSION: Final = {VERSION}", f"\nVERSION: Final = {VERSION + 1}"))
+    upgraded = {"PYTHONPATH": str(tmp_path / "next"), "PYTHONSAFEPATH": "1"}
+    one, two, three, *_ = nodes.values()
+    bootstrap(one, two)
+
+    one.restart(**upgraded).wait_voting().put("mixed")
+    assert f"cluster_version={VERSION + 1}" not in one.log
+    assert two.restart(**upgraded).wait_voting().get() == "mixed"
+    until_blocking(lambda: f"cluster_version={VERSION + 1}" in two.log)
+
+    both_versions = f"supports version {VERSION}, but the cluster is at version {VERSION + 1}"
+    assert both_versions in three.join(3, one).wait_exit(2)
+    assert both_versions in two.restart().wait_exit(2)
+
+
+def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:
+    one, two, three, *_ = nodes.values()
+    peers = peer_list(one, two, three)
+    only_three = f"waiting for initial members 3={three.peer}"
+    for node in (one.start("--id=1", "--peers", peers), two.start("--id=2", "--peers", peers)):
+        node.wait_probe(only_three)
+        assert only_three in node.log
+    assert one.http("/livez") == "200 ok\n"
+    assert one.http("/v3/kv/put", '{"key": "YQ=="}').startswith("503")
+    with pytest.raises(grpc.RpcError, match="not proposed: waiting for initial members"):
+        one.put("early")
+
+    two.kill()
+    one.wait_probe(f"waiting for initial members 2={two.peer},3={three.peer}")

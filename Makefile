@@ -116,20 +116,8 @@ protos: setup ## Regenerate the protobuf modules after editing a .proto file
 	$(BIN)/python protos/generate.py
 
 .PHONY: bench
-bench: setup ## Benchmark the store; writes docs/performance.md. Short run: make bench ARGS=--quick
+bench: setup ## List the benchmark suites, or run one: make bench ARGS="scaling --quick"
 	$(BIN)/python -m benchmarks $(ARGS)
-
-.PHONY: bench-api
-bench-api: setup ## Benchmark watches, leases and compaction; writes docs/performance.md
-	$(BIN)/python -m benchmarks.api $(ARGS)
-
-.PHONY: bench-disks
-bench-disks: setup ## Measure file growth and snapshot cost; writes docs/performance.md
-	$(BIN)/python -m benchmarks.disks $(ARGS)
-
-.PHONY: bench-compare
-bench-compare: setup ## Compare with etcd, ZooKeeper and PySyncObj, if installed
-	$(BIN)/python -m benchmarks.compare $(ARGS)
 
 .PHONY: check
 check: lint types test ## Run lint, types and test; CI also runs docs and test-slow

@@ -1,148 +1,95 @@
-"""The loops that put load on a store, run on a store that is a dictionary, and the processes that run them."""
+"""Request loops against fake clients, and error reporting by the load generator subprocess."""
 
 import asyncio
-import threading
-from collections import Counter
+import math
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.drivers import Driver
-from benchmarks.drivers.load import Load, Probe, async_load, fill, thread_load
-from benchmarks.errors import BenchmarkError
+from benchmarks import BenchmarkError
+from benchmarks.load.clients import AsyncAdapter
+from benchmarks.load.generator import LoadGenerator
+from benchmarks.load.loops import ClosedLoop, Workload, fill, percentile, probe
 
-LOAD = Load(kind="put", in_flight=4, seconds=0.05, warmup_s=0.02, keys=10, value_bytes=3)
+WORKLOAD = Workload(operation="put", in_flight=4, seconds=0.2, warmup_s=0.1, keys=10, value_bytes=3)
 
 
-class Dictionary:
-    """Answers in the next turn; refuses the next so many calls, and every call after ``refuse_after``."""
+class FakeClient(AsyncAdapter):
+    """Fails its first `failures` puts and records the others."""
 
-    def __init__(self, *, refuse_after: int = 10**9) -> None:
-        self.values: dict[int, bytes] = {}
-        self.calls: Counter[str] = Counter()
-        self.refuse_next = 0
-        self.at_once = 0
-        self.at_once_most = 0
-        self._refuse_after = refuse_after
+    def __init__(self, failures: int = 0) -> None:
+        self.failures = failures
+        self.keys: list[int] = []
+        self.in_flight = self.max_in_flight = 0
 
     async def put(self, key: int, value: bytes) -> None:
-        await self._call("put")
-        self.values[key] = value
-
-    async def get(self, key: int) -> None:
-        await self._call("get")
-
-    async def put_many(self, first: int, count: int, value: bytes) -> None:
-        await self._call("put_many")
-        for key in range(first, first + count):
-            assert key not in self.values, "each key once"
-            self.values[key] = value
-
-    async def close(self) -> None: ...
-
-    async def _call(self, name: str) -> None:
-        self.calls[name] += 1
-        refused = self.calls.total() > self._refuse_after
-        self.at_once += 1
-        self.at_once_most = max(self.at_once_most, self.at_once)
-        answered = asyncio.Event()
-        asyncio.get_running_loop().call_soon(answered.set)  # with the next turn, as a quick server does
-        await answered.wait()
-        self.at_once -= 1
-        if refused or self.refuse_next:
-            self.refuse_next -= not refused
+        self.in_flight += 1
+        self.max_in_flight = max(self.max_in_flight, self.in_flight)
+        await asyncio.sleep(0)
+        self.in_flight -= 1
+        if self.failures:
+            self.failures -= 1
             raise ConnectionError("refused")
+        self.keys.append(key)
 
 
-class Locked:
-    def __init__(self) -> None:
-        self.lock = threading.Lock()
-        self.calls: Counter[str] = Counter()
-
-    def put(self, key: int, value: bytes) -> None:
-        self._count("put")
-
-    def get(self, key: int) -> None:
-        self._count("get")
-
-    def close(self) -> None: ...
-
-    def _count(self, name: str) -> None:
-        with self.lock:
-            self.calls[name] += 1
+def test_percentile_uses_nearest_rank() -> None:
+    assert [percentile([1, 2, 3, 4], percent) for percent in (0, 25, 50, 75, 99, 100)] == [1, 1, 2, 3, 4, 4]
+    assert math.isnan(percentile([], 50))
 
 
-def test_a_closed_loop_has_exactly_so_many_calls_in_flight() -> None:
-    """Of each client; all answered calls are counted, and those between warm-up and end make the rate."""
-    clients = [Dictionary(), Dictionary()]
-    outcome = asyncio.run(async_load(clients, LOAD))
-    assert [client.at_once_most for client in clients] == [4, 4]
-    assert outcome.done == sum(client.calls["put"] for client in clients)
-    assert 0 < outcome.per_second * LOAD.seconds < outcome.done
-    assert 0 <= outcome.p50_ms <= outcome.p99_ms <= outcome.worst_ms
-    assert outcome.errors == {}
-    assert set(clients[0].values) <= set(range(LOAD.keys))
-    assert set(clients[0].values.values()) == {b"vvv"}
+async def test_closed_loop_limits_concurrency_and_excludes_warmup() -> None:
+    clients = [FakeClient(), FakeClient()]
+    result = await ClosedLoop(WORKLOAD).run_tasks(clients)
+    assert [client.max_in_flight for client in clients] == [4, 4]
+    assert result["completed"] == sum(len(client.keys) for client in clients)
+    assert 0 < result["per_second"] * WORKLOAD.seconds < result["completed"]
+    assert 0 <= result["p50_ms"] <= result["p99_ms"] <= result["max_ms"]
+    assert set(clients[0].keys) <= set(range(WORKLOAD.keys))
 
 
-def test_errors_are_counted_and_are_no_answers() -> None:
-    client = Dictionary(refuse_after=20)
-    outcome = asyncio.run(async_load([client], LOAD))
-    assert outcome.done == 20
-    assert outcome.errors == {"ConnectionError": client.calls["put"] - 20}
-    assert outcome.error_examples == {"ConnectionError": "refused"}
+async def test_errors_do_not_count_as_completed() -> None:
+    client = FakeClient(failures=3)
+    result = await ClosedLoop(WORKLOAD).run_tasks([client])
+    assert result["completed"] == len(client.keys)
+    assert result["errors"] == {"ConnectionError": 3}
+    assert result["error_examples"] == {"ConnectionError": "refused"}
 
 
-def test_threads_are_callers_too() -> None:
-    client = Locked()
-    outcome = thread_load(client, Load(kind="get", in_flight=3, seconds=0.05, warmup_s=0.0, keys=10, value_bytes=3))
-    assert client.calls == {"get": outcome.done}
-    assert outcome.per_second > 0
+def test_threads_share_a_blocking_client() -> None:
+    keys: list[bytes] = []
+    result = ClosedLoop(replace(WORKLOAD, operation="get")).run_threads(SimpleNamespace(get=keys.append))
+    assert result["completed"] == len(keys) > 0
 
 
 @pytest.mark.parametrize("keys", [1, 100, 250])
-def test_filling_puts_every_key_once(keys: int) -> None:
-    clients = [Dictionary(), Dictionary()]
-    assert asyncio.run(fill(clients, keys=keys, value_bytes=1, in_flight=5)) > 0
-    assert sorted([*clients[0].values, *clients[1].values]) == list(range(keys))
+async def test_fill_writes_each_key_once(keys: int) -> None:
+    clients = [FakeClient(), FakeClient()]
+    await fill(clients, keys=keys, value_bytes=1)
+    assert sorted(clients[0].keys + clients[1].keys) == list(range(keys))
 
 
-def test_filling_survives_a_refusal() -> None:
-    """Ten in a row it does not."""
-    client = Dictionary()
-    client.refuse_next = 9
-    assert asyncio.run(fill([client], keys=1, value_bytes=1, in_flight=1)) > 0
-    client.refuse_next = 10
+async def test_fill_retries_are_bounded() -> None:
+    assert await fill([FakeClient(failures=3)], keys=1, value_bytes=1, backoff_s=0) > 0
     with pytest.raises(ConnectionError):
-        asyncio.run(fill([client], keys=1, value_bytes=1, in_flight=1))
+        await fill([FakeClient(failures=1000)], keys=1, value_bytes=1, backoff_s=0)
 
 
-def test_a_probe_goes_on_where_nobody_answers() -> None:
-    """An open loop: a call that hangs keeps no other from beginning."""
+async def test_probe_continues_while_requests_hang() -> None:
+    stop, healthy = asyncio.Event(), FakeClient()
 
-    async def story() -> None:
-        hung, prompt = Hung(), Dictionary()
-        probe = Probe([hung, prompt], every_s=0.001, value_bytes=1)
-        await hung.called_thrice.wait()
-        answered = await probe.stop()
-        assert answered == sorted(answered)
-        assert 2 <= len(answered) <= prompt.calls["put"]
+    class HungClient(AsyncAdapter):
+        async def put(self, key: int, value: bytes) -> None:
+            if len(healthy.keys) >= 2:
+                stop.set()
+            await asyncio.Future()
 
-    asyncio.run(story())
-
-
-class Hung(Dictionary):
-    def __init__(self) -> None:
-        super().__init__()
-        self.called_thrice = asyncio.Event()
-
-    async def put(self, key: int, value: bytes) -> None:
-        self.calls["put"] += 1
-        if self.calls["put"] == 3:
-            self.called_thrice.set()
-        await asyncio.get_running_loop().create_future()
+    ack_times = await probe([HungClient(), healthy], stop, value_bytes=1)
+    assert len(ack_times) == len(healthy.keys) >= 2
 
 
-def test_a_load_generator_that_dies_says_what_it_wrote(tmp_path: Path) -> None:
-    with pytest.raises(BenchmarkError, match="no-such-kind"):
-        Driver("no-such-kind", [], log=tmp_path / "driver.log")
+def test_generator_crash_reports_its_log(tmp_path: Path) -> None:
+    with pytest.raises(BenchmarkError, match="KeyError: 'no-such-client'"):
+        LoadGenerator("no-such-client", [], log_path=tmp_path / "generator.log")

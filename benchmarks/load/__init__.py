@@ -1,0 +1,1 @@
+"""Load generation, through Python client libraries (`generator`) or with unary RPCs from C (`h2load`)."""

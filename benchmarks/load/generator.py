@@ -1,0 +1,84 @@
+"""Control of load generator subprocesses. Each client library gets its own, so that none competes for a GIL."""
+
+import json
+import select
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final
+
+from benchmarks import ROOT, BenchmarkError, Json
+from benchmarks.load.loops import Workload
+
+_RESPONSE_TIMEOUT_S: Final = 120.0
+_EXIT_TIMEOUT_S: Final = 20.0
+
+
+class LoadGenerator:
+    """A handle to a worker in `benchmarks.load.__main__`. Calls raise `BenchmarkError` if it exits or times out.
+
+    Args:
+        client: A client name from `benchmarks.load.clients`, or "watchers".
+        endpoints: The cluster's client addresses.
+        log_path: File for the subprocess's standard error.
+    """
+
+    def __init__(self, client: str, endpoints: Sequence[str], *, log_path: Path) -> None:
+        self._client = client
+        self._log_path = log_path
+        command = [sys.executable, "-m", "benchmarks.load", client, *endpoints]
+        with log_path.open("ab") as log:
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, cwd=ROOT
+            )
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        self._requests, self._responses = self._process.stdin, self._process.stdout
+        try:
+            self.receive()
+        except BaseException:
+            self.close()
+            raise
+
+    def run(self, workload: Workload) -> Json:
+        """Run a workload and return its throughput, latencies and errors."""
+        timeout_s = workload.warmup_s + workload.seconds + _RESPONSE_TIMEOUT_S
+        return dict(self.call("run", timeout_s=timeout_s, **asdict(workload)))
+
+    def call(self, method: str, *, timeout_s: float = _RESPONSE_TIMEOUT_S, **arguments: object) -> Any:
+        """Call a method of the worker and return its result."""
+        self.send(method, **arguments)
+        return self.receive(timeout_s)
+
+    def send(self, method: str, **arguments: object) -> None:
+        """Start a call without waiting. Use `receive` to collect the result before the next call."""
+        try:
+            print(json.dumps([method, arguments]), file=self._requests, flush=True)
+        except BrokenPipeError:
+            raise self._make_error("exited") from None
+
+    def receive(self, timeout_s: float = _RESPONSE_TIMEOUT_S) -> Any:
+        """Wait for the result of the pending call."""
+        if not select.select([self._responses], [], [], timeout_s)[0]:
+            raise self._make_error(f"did not respond within {timeout_s:g} s")
+        if not (line := self._responses.readline()):
+            raise self._make_error("exited")
+        return json.loads(line)
+
+    def close(self) -> None:
+        """Stop the subprocess. Safe to call more than once."""
+        with suppress(BrokenPipeError):
+            self._requests.close()
+        try:
+            self._process.wait(_EXIT_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()
+        self._responses.close()
+
+    def _make_error(self, problem: str) -> BenchmarkError:
+        tail = self._log_path.read_text(errors="replace")[-2000:]
+        return BenchmarkError(f"load generator {self._client} {problem}; end of its log:\n{tail}")

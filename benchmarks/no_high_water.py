@@ -1,0 +1,13 @@
+"""A `kv-server` that never updates its high-water file, to measure the file's cost. Unsafe for any other use."""
+
+from kvstore.cli.server import main
+from kvstore.storage.high_water import HighWaterFile, HighWaterMark
+
+
+def _skip_write(file: HighWaterFile, mark: HighWaterMark) -> None:
+    file.durable_sequence = mark.sequence  # Log truncation waits for this to advance.
+
+
+if __name__ == "__main__":
+    HighWaterFile.write = _skip_write  # type: ignore[assignment]
+    main()

@@ -1,0 +1,7 @@
+"""The benchmark suites. Each is a subcommand of `python -m benchmarks` and a table in docs/performance.md."""
+
+from typing import Final
+
+from benchmarks.suites import api, compare, scaling, storage
+
+SUITES: Final = (compare.SUITE, scaling.SUITE, api.SUITE, storage.SUITE)

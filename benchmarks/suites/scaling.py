@@ -1,0 +1,161 @@
+"""Benchmarks of kvstore's resource usage, and of its throughput with more nodes, keys and clients."""
+
+import re
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from http.client import HTTPConnection
+from statistics import median
+from typing import Final
+
+from benchmarks import BenchmarkError, Json
+from benchmarks.clusters import Cluster
+from benchmarks.harness import MB, Benchmark, Harness, Row, Settings, Suite, compare_rates, compare_samples
+
+_OVERLOAD_IN_FLIGHT_PER_CLIENT: Final = 32
+_COMMITS_METRIC: Final = "kvstore_log_commits_total"
+
+
+def _measure_nodes(harness: Harness) -> Json:
+    generators = {str(nodes): harness.start_generator(harness.start_cluster(nodes=nodes)) for nodes in (3, 5)}
+    return harness.compare(generators, harness.settings.make_workload("put"))
+
+
+def _summarize_nodes(data: Json) -> Iterator[Row]:
+    yield compare_rates("Puts, 5 vs 3 nodes", data["5"], data["3"], at_least=0.55)
+
+
+def _measure_keys(harness: Harness) -> Json:
+    variants = {}
+    for keys in (harness.settings.keys, harness.settings.large_keys):
+        generator = harness.start_generator(harness.start_cluster())
+        harness.fill(generator, keys)
+        variants[str(keys)] = partial(generator.run, harness.settings.make_workload("put", keys=keys))
+    time.sleep(3 * harness.settings.settle_s)
+    return harness.alternate(variants)
+
+
+def _summarize_keys(data: Json) -> Iterator[Row]:
+    small, large = sorted(data, key=int)
+    yield compare_rates(f"Puts, {int(large):,} vs {int(small):,} keys", data[large], data[small], at_least=0.8)
+
+
+def _measure_overload(harness: Harness) -> Json:
+    """Find the concurrency that saturates the cluster, then measure goodput and peak memory at a multiple of it."""
+    settings, cluster = harness.settings, harness.start_cluster()
+    generator = harness.start_generator(cluster)
+    workload = settings.make_workload("put", in_flight=_OVERLOAD_IN_FLIGHT_PER_CLIENT)
+
+    def run(in_flight: int) -> Json:
+        harness.show_progress(f"{in_flight} puts in flight")
+        return generator.run(replace(workload, clients=max(1, in_flight // workload.in_flight)))
+
+    ramp = [{"in_flight": level, "per_second": run(level)["per_second"]} for level in settings.overload_in_flight]
+    saturation = find_saturation(ramp)
+    data: Json = {"ramp": ramp, "in_flight": saturation, "factor": settings.overload_factor}
+    for phase, in_flight in (("saturated", saturation), ("overloaded", saturation * settings.overload_factor)):
+        peak = cluster.rss_bytes()
+        with ThreadPoolExecutor(max_workers=1) as pool:
+            rounds = [pool.submit(run, in_flight) for _ in range(settings.rounds)]
+            while wait(rounds, timeout=0.1).not_done:
+                peak = {node: max(peak[node], rss) for node, rss in cluster.rss_bytes().items()}
+        data[phase] = [future.result() for future in rounds]
+        data[f"peak_rss_bytes_{phase}"] = peak
+    return data
+
+
+def find_saturation(ramp: Sequence[Json]) -> int:
+    """Return the lowest concurrency that reaches 95% of the highest throughput."""
+    threshold = 0.95 * max(step["per_second"] for step in ramp)
+    return min(int(step["in_flight"]) for step in ramp if step["per_second"] >= threshold)
+
+
+def _summarize_overload(data: Json) -> Iterator[Row]:
+    levels = f"{data['factor'] * data['in_flight']:,} vs {data['in_flight']:,} in flight"
+    yield compare_rates(f"Successful puts, {levels}", data["overloaded"], data["saturated"], at_least=0.7)
+    peak, baseline = (max(data[f"peak_rss_bytes_{phase}"].values()) / MB for phase in ("overloaded", "saturated"))
+    yield compare_samples(f"Peak memory, {levels}", [peak], [baseline], " MB", at_most=2)
+
+
+def _measure_cpu(harness: Harness) -> Json:
+    cluster, workload = harness.start_cluster(), harness.settings.make_workload("put")
+    generator = harness.start_generator(cluster)
+    leader, rounds = cluster.find_leader(), []
+    for _ in range(harness.settings.rounds):
+        before = cluster.cpu_seconds()
+        result = generator.run(workload)
+        puts = max(1, result["completed"])
+        cpu_us = {node: (after - before[node]) / puts * 1e6 for node, after in cluster.cpu_seconds().items()}
+        rounds.append({"leader": leader, "cpu_us": cpu_us, "client_cpu_us": result["client_cpu_us"]})
+    return {"in_flight": workload.in_flight, "rounds": rounds}
+
+
+def _summarize_cpu(data: Json) -> Iterator[Row]:
+    rounds = data["rounds"]
+    leader = str(rounds[0]["leader"])
+    leader_us = median(result["cpu_us"][leader] for result in rounds)
+    follower_us = median(us for result in rounds for node, us in result["cpu_us"].items() if node != leader)
+    client_us = median(result["client_cpu_us"] for result in rounds)
+    value = f"leader {leader_us:.0f} µs, follower {follower_us:.0f} µs, client {client_us:.0f} µs"
+    yield Row(f"CPU time per put, {data['in_flight']} in flight", value)
+
+
+def _measure_commits(harness: Harness) -> Json:
+    """Count the acceptor log's synced commits, including those of start-up, to show the effect of batching."""
+    cluster, workload = harness.start_cluster(), harness.settings.make_workload("put")
+    harness.start_generator(cluster).run(workload)
+    return {
+        "in_flight": workload.in_flight,
+        "puts": cluster.read_revision(cluster.find_leader()) - 1,
+        "commits": {str(i): _read_commit_count(cluster.endpoint(i)) for i in cluster.node_ids},
+    }
+
+
+def _read_commit_count(endpoint: str) -> float:
+    with closing(HTTPConnection(endpoint, timeout=10)) as connection:
+        connection.request("GET", "/metrics")
+        sample = re.search(rf"^{_COMMITS_METRIC} (\S+)", connection.getresponse().read().decode(), re.MULTILINE)
+    if sample is None:
+        raise BenchmarkError(f"{endpoint} does not export {_COMMITS_METRIC}")
+    return float(sample[1])
+
+
+def _summarize_commits(data: Json) -> Iterator[Row]:
+    per_put = max(data["commits"].values()) / data["puts"]
+    yield Row(f"Log commits per put, {data['in_flight']} in flight", f"{per_put:.4f}", "< 0.1", per_put < 0.1)
+
+
+def sample_idle_cpu(cluster: Cluster, settings: Settings) -> dict[str, float]:
+    """Return each node's CPU usage without client requests, in percent of one core."""
+    time.sleep(2 * settings.settle_s)
+    before, start = cluster.cpu_seconds(), time.monotonic()
+    time.sleep(settings.idle_s)
+    elapsed_s = time.monotonic() - start
+    return {node: (after - before[node]) / elapsed_s * 100 for node, after in cluster.cpu_seconds().items()}
+
+
+def _measure_idle(harness: Harness) -> Json:
+    cluster = harness.start_cluster()
+    return {"leader": cluster.find_leader(), "percent": sample_idle_cpu(cluster, harness.settings)}
+
+
+def _summarize_idle(data: Json) -> Iterator[Row]:
+    percent = max(data["percent"].values())
+    yield Row("Idle CPU usage of the busiest node", f"{percent:.1f}% of a core", "≤ 3%", percent <= 3)
+
+
+SUITE: Final = Suite(
+    "scaling",
+    "Measure CPU cost and scaling with nodes, keys and load.",
+    {
+        "nodes": Benchmark(_measure_nodes, _summarize_nodes),
+        "keys": Benchmark(_measure_keys, _summarize_keys),
+        "overload": Benchmark(_measure_overload, _summarize_overload),
+        "cpu": Benchmark(_measure_cpu, _summarize_cpu),
+        "commits": Benchmark(_measure_commits, _summarize_commits),
+        "idle": Benchmark(_measure_idle, _summarize_idle),
+    },
+)

@@ -1,0 +1,163 @@
+"""Benchmarks of file growth, snapshots and the cost of integrity checks."""
+
+import math
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from typing import Final
+
+from kvclient import Client, KvError
+
+from benchmarks import Json
+from benchmarks.clusters import Cluster, wait_until
+from benchmarks.harness import MB, Benchmark, Harness, Row, Settings, Suite, compare_put_p99, compare_rates
+from benchmarks.load.generator import LoadGenerator
+from benchmarks.suites.scaling import sample_idle_cpu
+
+_TIMEOUT_S: Final = 600.0
+_VACUUM_QUIET_S: Final = 15.0
+"""Vacuuming is incremental. It counts as finished once the file sizes have been stable for this long."""
+_CATCH_UP_VALUE_BYTES: Final = 1_000
+
+
+def _measure_file_sizes(harness: Harness) -> Json:
+    """Overwrite a small key space many times, compact it, and measure the files."""
+    settings, cluster = harness.settings, harness.start_cluster()
+    generator = harness.start_generator(cluster)
+    passes = settings.large_keys // settings.keys
+    for _ in range(passes):
+        harness.fill(generator, settings.keys)
+    harness.show_progress("compacting and vacuuming")
+    # A physical compaction waits only for the node that receives the request.
+    for endpoint in cluster.endpoints_leader_first():
+        with Client(endpoint) as client:
+            client.maintenance.compact(client.put("compacted", endpoint).revision, physical=True, timeout=_TIMEOUT_S)
+
+    def is_stable() -> bool:
+        before = _read_sizes(cluster, "state.db")
+        time.sleep(_VACUUM_QUIET_S)
+        return _read_sizes(cluster, "state.db") == before
+
+    wait_until(is_stable, "state.db to stop shrinking", timeout_s=_TIMEOUT_S)
+    return {
+        "puts": passes * settings.keys,
+        "keys": settings.keys,
+        "live_bytes": settings.keys * settings.value_bytes,
+        "log_bytes": _read_sizes(cluster, "acceptor.db"),
+        "state_bytes": _read_sizes(cluster, "state.db"),
+    }
+
+
+def _read_sizes(cluster: Cluster, database: str) -> dict[str, int]:
+    """Return the size in bytes of a SQLite database on each node, including its WAL."""
+    return {str(i): sum(p.stat().st_size for p in cluster.node_dir(i).glob(f"{database}*")) for i in cluster.node_ids}
+
+
+def _summarize_file_sizes(data: Json) -> Iterator[Row]:
+    state_limit_mb = 4 * data["live_bytes"] / MB + 16
+    for database, field, limit_mb in (("acceptor.db", "log_bytes", 64), ("state.db", "state_bytes", state_limit_mb)):
+        size_mb = max(data[field].values()) / MB
+        label = f"`{database}` after {data['puts']:,} puts to {data['keys']:,} keys and compaction"
+        yield Row(label, f"{size_mb:.1f} MB", f"≤ {limit_mb:.0f} MB", size_mb <= limit_mb)
+
+
+@contextmanager
+def _record_put_p99(generator: LoadGenerator, settings: Settings, data: Json) -> Iterator[None]:
+    """Run a light put load before and during the block, and add both p99 latencies to `data`."""
+    workload = settings.make_workload("put", in_flight=4, keys=settings.large_keys)
+    data["before_p99_ms"] = generator.run(replace(workload, seconds=4 * settings.seconds))["p99_ms"]
+    generator.call("start", **asdict(replace(workload, seconds=math.inf, warmup_s=0.0)))
+    yield
+    data["during_p99_ms"] = generator.call("stop")["p99_ms"]
+
+
+def _measure_snapshot(harness: Harness) -> Json:
+    """Save a snapshot from the leader while a client writes."""
+    settings, cluster = harness.settings, harness.start_cluster()
+    generator = harness.start_generator(cluster)
+    harness.fill(generator, settings.large_keys)
+    data = {"keys": settings.large_keys}
+    with Client(cluster.endpoint(cluster.find_leader())) as client, _record_put_p99(generator, settings, data):
+        data["snapshot_bytes"] = client.maintenance.snapshot(harness.scratch / "snapshot.db")
+    return data
+
+
+def _summarize_snapshot(data: Json) -> Iterator[Row]:
+    yield compare_put_p99(f"a snapshot of {data['keys']:,} keys ({data['snapshot_bytes'] / MB:,.0f} MB)", data)
+
+
+def _measure_catch_up(harness: Harness) -> Json:
+    """Restart a follower that has missed many writes, while a client keeps writing."""
+    settings, cluster = harness.settings, harness.start_cluster()
+    generator = harness.start_generator(cluster)
+    leader, follower = cluster.find_leader(), cluster.find_follower()
+    cluster.kill(follower)
+    harness.fill(generator, settings.large_keys, value_bytes=_CATCH_UP_VALUE_BYTES)
+
+    def has_reached(revision: int) -> bool:
+        cluster.check_alive(follower)
+        with suppress(KvError):
+            return cluster.read_revision(follower, timeout_s=1.0) >= revision
+        return False
+
+    data: Json = {"lag_bytes": settings.large_keys * _CATCH_UP_VALUE_BYTES}
+    with _record_put_p99(generator, settings, data):
+        target_revision, start = cluster.read_revision(leader), time.monotonic()
+        cluster.restart(follower)
+        wait_until(lambda: has_reached(target_revision), f"node {follower} to catch up", timeout_s=_TIMEOUT_S)
+        data["catch_up_s"] = time.monotonic() - start
+    return data
+
+
+def _summarize_catch_up(data: Json) -> Iterator[Row]:
+    label = f"Catch-up of a follower that is {data['lag_bytes'] / MB:,.0f} MB behind"
+    yield Row(label, f"{data['catch_up_s']:.1f} s", "≤ 60 s", data["catch_up_s"] <= 60)
+    yield compare_put_p99("the catch-up", data)
+
+
+def _measure_scrub(harness: Harness) -> Json:
+    """Compare idle CPU usage with and without a running scrub (background checksum verification)."""
+    settings, cluster = harness.settings, harness.start_cluster()
+    keys = settings.large_keys // 10  # Enough for the scrub to outlast the sampling period.
+    idle_percent = sample_idle_cpu(cluster, settings)
+    generator = harness.start_generator(cluster)
+    harness.fill(generator, keys)
+    generator.close()
+    for node_id in cluster.node_ids:
+        cluster.restart(node_id)  # Every start triggers a scrub.
+        cluster.wait_serving()
+    return {"keys": keys, "idle_percent": idle_percent, "scrubbing_percent": sample_idle_cpu(cluster, settings)}
+
+
+def _summarize_scrub(data: Json) -> Iterator[Row]:
+    percent = max(data["scrubbing_percent"][node] - idle for node, idle in data["idle_percent"].items())
+    yield Row(f"CPU usage of scrubbing {data['keys']:,} keys", f"{percent:.1f}% of a core", "≤ 2%", percent <= 2)
+
+
+def _measure_high_water(harness: Harness) -> Json:
+    """Measure the cost of the high-water file, which detects a rollback of the acceptor log."""
+    generators = {
+        "with": harness.start_generator(harness.start_cluster()),
+        "without": harness.start_generator(harness.start_cluster(module="benchmarks.no_high_water")),
+    }
+    # The effect is smaller than the noise of a single round.
+    return harness.compare(generators, harness.settings.make_workload("put"), rounds=3 * harness.settings.rounds)
+
+
+def _summarize_high_water(data: Json) -> Iterator[Row]:
+    label = "Puts with vs without log rollback detection"
+    yield compare_rates(label, data["with"], data["without"], at_least=0.9)
+
+
+SUITE: Final = Suite(
+    "storage",
+    "Measure file growth, snapshots and integrity checks.",
+    {
+        "file-sizes": Benchmark(_measure_file_sizes, _summarize_file_sizes),
+        "snapshot": Benchmark(_measure_snapshot, _summarize_snapshot),
+        "catch-up": Benchmark(_measure_catch_up, _summarize_catch_up),
+        "scrub": Benchmark(_measure_scrub, _summarize_scrub),
+        "high-water": Benchmark(_measure_high_water, _summarize_high_water),
+    },
+)

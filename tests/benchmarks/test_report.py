@@ -1,0 +1,61 @@
+"""Result rows, the generated page and charts, and the command line that updates them."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks import BenchmarkError, report
+from benchmarks.__main__ import main
+from benchmarks.harness import Benchmark, Row, compare_samples
+from benchmarks.suites import scaling
+
+
+def test_targets_apply_to_the_ratio_of_medians() -> None:
+    arguments = ("Puts", [20, 30, 90], [10, 10, 20], "/s")
+    assert compare_samples(*arguments).value == "30.0/s vs 10.0/s: 3.00× (2.00–4.50)"
+    assert [compare_samples(*arguments, at_least=target).meets_target for target in (3, 3.1)] == [True, False]
+    assert [compare_samples(*arguments, at_most=target).meets_target for target in (3, 2.9)] == [True, False]
+
+
+def test_page_matches_the_saved_results() -> None:
+    page = report.PAGE.read_text(encoding="utf-8")
+    empty_page = report.render_page(page, {})
+    assert empty_page != page
+    assert report.render_page(empty_page, report.load_results()) == page, "run `make bench ARGS=render`"
+
+
+def test_page_without_markers_is_rejected() -> None:
+    with pytest.raises(BenchmarkError, match="exactly one"):
+        report.render_page("# Performance", {})
+
+
+def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
+    monkeypatch.setattr(report, "PAGE", Path(shutil.copy(report.PAGE, tmp_path)))
+    monkeypatch.setattr(report, "draw_charts", lambda *_: None)
+    fake = Benchmark(lambda harness: {"n": harness.settings.rounds}, lambda data: [Row("Fake", data["n"], "9", False)])
+    monkeypatch.setitem(scaling.SUITE.benchmarks, "idle", fake)
+
+    assert CliRunner().invoke(main, "scaling --only=idle --quick").exit_code == 0
+    assert report.load_results() == {}
+    assert CliRunner().invoke(main, "scaling --only=idle --rounds=7").exit_code == 0
+    assert "| Fake | 7 | 9, **missed** |" in report.PAGE.read_text(encoding="utf-8")
+
+
+def test_missing_programs_are_reported() -> None:
+    result = CliRunner().invoke(main, "compare --only=unary --quick", env={"PATH": ""})
+    assert result.exit_code == 1
+    assert "install etcd, h2load" in result.output
+
+
+@pytest.mark.slow
+def test_charts_are_deterministic(tmp_path: Path) -> None:
+    def draw() -> dict[str, bytes]:
+        report.draw_charts(report.load_results(), tmp_path)
+        return {path.name: path.read_bytes() for path in tmp_path.iterdir()}
+
+    charts = draw()
+    assert set(charts) == {"throughput.svg", "failover.svg"}
+    assert draw() == charts

@@ -1,14 +1,12 @@
-"""A distributed Fibonacci: several processes compute one sequence together, and survive the deaths of each other.
+"""Compute one Fibonacci sequence with several worker processes, while workers and a node are killed.
 
     python examples/fibonacci.py --terms 300
 
-Term n is the key ``fibonacci/n``, and its value says the number and who found it. A worker takes up where the sequence
-ends: it adds the last two terms and puts the sum with a compare-and-swap that expects the key to be absent. So of all
-workers that computed a term, the store takes exactly one's, whoever dies meanwhile. Where a worker cannot know whether
-its write was done, it need not: it reads the key like everybody else.
+Term n is stored under `fibonacci/n`, with the name of the worker that computed it. A worker adds the last two terms and
+writes the sum with a compare-and-swap that requires the key to be absent, so exactly one worker wins each term. It then
+reads the key back, which also resolves a write whose outcome is unknown.
 
-On the way a worker is killed, then the node that leads, then another worker, and a new worker joins. At the end the
-sequence is read from every node and checked: each number, that each term was written once, and by whom.
+The scenario kills a worker, the leader and another worker, adds a new worker, and verifies the sequence on every node.
 """
 
 import argparse
@@ -17,10 +15,11 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Self, TypeVar
 
 from kvclient import Client, KeyValue, KvError
 
@@ -28,235 +27,184 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 
 PREFIX = "fibonacci/"
-THINKING_S = 0.01
-"""Adding is too quick to show anything: a term takes this long."""
-PATIENCE_S = 60.0
+COMPUTE_DELAY_S = 0.01  # Slows the workers down, so that the faults happen while they run.
+TIMEOUT_S = 60.0
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class Term:
+    """A Fibonacci number and the worker that computed it, stored as `NUMBER by WORKER`."""
+
     number: int
-    by: str
+    worker: str
 
     @classmethod
-    def parse(cls, stored: bytes) -> "Term":
-        number, _, by = stored.decode().partition(" by ")
-        return cls(int(number), by)
+    def parse(cls, value: bytes) -> Self:
+        """Decode a stored value."""
+        number, _, worker = value.decode().partition(" by ")
+        return cls(int(number), worker)
 
     def __str__(self) -> str:
-        return f"{self.number} by {self.by}"
+        return f"{self.number} by {self.worker}"
 
 
-def key_of(index: int) -> str:
+def run_worker(client: Client, *, name: str, terms: int) -> int:
+    """Extend the sequence to `terms` terms, and return how many of them this worker wrote."""
+    last_two: list[int] = []
+    own_count = 0
+    for index in range(terms):
+        term = read_term(client, index)
+        if term is None:
+            time.sleep(COMPUTE_DELAY_S)
+            write_if_absent(client, index, Term(sum(last_two) if index > 1 else index, name))
+            term = read_term(client, index)
+            assert term is not None, f"term {index} is missing after the compare-and-swap"
+        own_count += term.worker == name
+        last_two = [*last_two[-1:], term.number]
+    return own_count
+
+
+def term_key(index: int) -> str:
+    """Return a term's key, padded so that keys sort numerically."""
     return f"{PREFIX}{index:06}"
 
 
-# A worker
+def read_term(client: Client, index: int) -> Term | None:
+    """Return a term, or None if it has not been written yet."""
+    kv = retry(lambda: client.get(term_key(index)))
+    return None if kv is None else Term.parse(kv.value)
 
 
-def work(client: Client, *, name: str, terms: int) -> int:
-    """Until there are so many ``terms``. Returns how many this worker knows to be its own."""
-    last: list[int] = []  # at most two: all that the next term needs
-    own = 0
-    for index in range(terms):
-        found = find(client, index)
-        if found is None:
-            time.sleep(THINKING_S)
-            offer(client, index, Term(sum(last) if index > 1 else index, name))
-            found = certainly(client, index)
-        own += found.by == name
-        last = [*last[-1:], found.number]
-    return own
+def write_if_absent(client: Client, index: int, term: Term) -> None:
+    """Write a term unless it exists. Retrying is safe, because an existing term is never overwritten."""
+    retry(lambda: client.compare_and_swap(term_key(index), None, str(term)))
 
 
-def find(client: Client, index: int) -> Term | None:
-    deadline = time.monotonic() + PATIENCE_S
+def retry(request: Callable[[], T]) -> T:
+    """Repeat an idempotent request until it succeeds, for at most `TIMEOUT_S`."""
+    deadline = time.monotonic() + TIMEOUT_S
     while True:
         try:
-            stored = client.get(key_of(index))
-        except KvError:  # a read may be repeated at will
-            if time.monotonic() > deadline:
-                raise
-        else:
-            return None if stored is None else Term.parse(stored.value)
-
-
-def offer(client: Client, index: int, term: Term) -> None:
-    """Returns when somebody's term is there. Repeating is safe: once it is there, nobody's offer changes it."""
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            client.compare_and_swap(key_of(index), None, str(term))
+            return request()
         except KvError:
             if time.monotonic() > deadline:
                 raise
-        else:
-            return
 
 
-def certainly(client: Client, index: int) -> Term:
-    found = find(client, index)
-    assert found is not None, f"term {index} was there, and nobody deletes terms"
-    return found
-
-
-# The experiment
-
-
-class Workers:
-    """Worker processes, by name."""
-
-    def __init__(self, endpoints: list[str], *, terms: int) -> None:
-        self._endpoints = ",".join(endpoints)
-        self._terms = terms
-        self._living: dict[str, subprocess.Popen[str]] = {}
-
-    def start(self, name: str) -> None:
-        command = [sys.executable, __file__, "--terms", str(self._terms), "--worker", name, "--at", self._endpoints]
-        self._living[name] = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-
-    def kill(self, name: str) -> None:
-        process = self._living.pop(name)
-        process.kill()
-        process.communicate()
-
-    def results(self) -> dict[str, int]:
-        """Waits until all that live are done; how many terms each says it found."""
-        found = {}
-        for name, process in self._living.items():
-            output, _ = process.communicate(timeout=2 * PATIENCE_S)
-            require(process.returncode == 0, f"{name} ended with exit code {process.returncode}")
-            found[name] = int(output)
-        return found
-
-    def end(self) -> None:
-        for name in tuple(self._living):
-            self.kill(name)
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description="Several processes compute one Fibonacci sequence together.")
-    parser.add_argument("--terms", type=int, default=300, help="how many terms to compute (default: 300)")
-    parser.add_argument("--worker", metavar="NAME", help=argparse.SUPPRESS)
-    parser.add_argument("--at", metavar="ENDPOINTS", help=argparse.SUPPRESS)
+def main() -> None:
+    """Run the scenario or, in a subprocess, one worker."""
+    parser = argparse.ArgumentParser(description="Compute one Fibonacci sequence with several processes.")
+    parser.add_argument("--terms", type=int, default=300, help="number of terms to compute (default: 300)")
+    parser.add_argument("--worker", help=argparse.SUPPRESS)
+    parser.add_argument("--at", dest="endpoints", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.terms < 20:
-        parser.error("at least 20 terms, or the workers are done before anybody can be killed")
+        parser.error("use at least 20 terms, so that the workers are still running when the faults are injected")
     if options.worker:
-        with Client(options.at) as client:
-            print(work(client, name=options.worker, terms=options.terms))
-        return 0
-    with tempfile.TemporaryDirectory(prefix="kv-fibonacci-") as scratch:
-        cluster = LocalCluster(Path(scratch) / "data", nodes=3, base_port=free_base_port(nodes=3))
-        try:
-            with step("start three nodes"):
-                cluster.start()
-                cluster.wait_serving()
-            experiment(cluster, terms=options.terms)
-        finally:
-            cluster.stop()
-    print("done: every term is right, and was written exactly once")
-    return 0
+        with Client(options.endpoints) as client:
+            print(run_worker(client, name=options.worker, terms=options.terms))
+        return
+    print("starting three nodes")
+    with (
+        tempfile.TemporaryDirectory(prefix="kv-fibonacci-") as directory,
+        LocalCluster(Path(directory), nodes=3, base_port=free_base_port()) as cluster,
+    ):
+        reported_counts = run_scenario(cluster, options.terms)
+        verify_cluster(cluster, options.terms, reported_counts)
+    print("done: every term is correct and was written exactly once")
 
 
-def experiment(cluster: LocalCluster, *, terms: int) -> None:
-    workers = Workers(cluster.endpoints, terms=terms)
-    try:
-        with Client(cluster.endpoints) as client:
-            with step("start four workers: Ada, Bob, Cyd and Dan"):
-                for name in ("Ada", "Bob", "Cyd", "Dan"):
-                    workers.start(name)
-            wait_for(client, terms * 1 // 5)
-            with step("kill Ada with SIGKILL, wherever she is in her work"):
-                workers.kill("Ada")
-            wait_for(client, terms * 2 // 5)
-            leader = find_leader(client)
-            with step(
-                f"kill node {leader}, which leads, with SIGKILL: the other two elect a leader, the workers go on"
-            ):
-                cluster.kill(leader)
-            wait_for(client, terms * 3 // 5)
-            with step("kill Bob, and start Eve in his place: she reads what there is and takes up the work"):
-                workers.kill("Bob")
-                workers.start("Eve")
-            require(length(client) < terms, "the workers were done before the last of these deaths: take more --terms")
-            with step(f"restart node {leader}: it recovers from its disk and catches up"):
-                cluster.restart(leader)
-                cluster.wait_serving(leader)
-        with step("wait for Cyd, Dan and Eve"):
-            claims = workers.results()
-    finally:
-        workers.end()
+def run_scenario(cluster: LocalCluster, terms: int) -> dict[str, int]:
+    """Run the workers and inject faults. Return the number of terms that each surviving worker reports as its own."""
+    workers: dict[str, subprocess.Popen[bytes]] = {}
+    command = [sys.executable, __file__, "--terms", str(terms), "--at", ",".join(cluster.endpoints)]
+    with ExitStack() as cleanup, Client(cluster.endpoints) as client:
+
+        def start_worker(name: str) -> None:
+            print(f"starting worker {name}")
+            process = subprocess.Popen([*command, "--worker", name], stdout=subprocess.PIPE)
+            workers[name] = cleanup.enter_context(process)
+            cleanup.callback(process.kill)
+
+        for name in ("Ada", "Bob", "Cyd", "Dan"):
+            start_worker(name)
+        wait_for_terms(client, terms // 5)
+        print("killing worker Ada")
+        workers.pop("Ada").kill()
+
+        wait_for_terms(client, terms * 2 // 5)
+        leader = next(status.leader for status in client.status() if status.leader)
+        print(f"killing the leader, node {leader}")
+        cluster.kill(leader)
+
+        wait_for_terms(client, terms * 3 // 5)
+        print("killing worker Bob")
+        workers.pop("Bob").kill()
+        start_worker("Eve")
+        require(count_terms(client) < terms, "the workers finished before the last fault; increase --terms")
+        print(f"restarting node {leader}")
+        cluster.restart(leader)
+        cluster.wait_serving(leader)
+
+        reported_counts = {}
+        for name, process in workers.items():
+            output, _ = process.communicate(timeout=2 * TIMEOUT_S)
+            require(process.returncode == 0, f"worker {name} exited with code {process.returncode}")
+            reported_counts[name] = int(output)
+    return reported_counts
+
+
+def verify_cluster(cluster: LocalCluster, terms: int, reported_counts: dict[str, int]) -> None:
+    """Verify the sequence on every node, and compare its authors with the workers' reports."""
     for node_id in cluster.node_ids:
-        told = step(f"read all {terms} terms through node {node_id} and check them")
-        with told, Client(cluster.endpoint(node_id)) as client:
-            found = check(client.get_prefix(PREFIX).kvs, terms=terms)
-    print("          found by " + ", ".join(f"{name}: {count}" for name, count in sorted(found.items())))
-    print(f"          the last one is {sum_of(terms)}")
-    for name, claimed in claims.items():
-        require(found[name] == claimed, f"{name} knows of {claimed} terms of its own, the store of {found[name]}")
-    require(len(found) > 1, "one worker found everything: that was not together")
+        print(f"verifying {terms} terms through node {node_id}")
+        with Client(cluster.endpoint(node_id)) as client:
+            kvs = client.get_prefix(PREFIX).kvs
+        counts = verify_sequence(kvs, terms)
+    print("terms per worker: " + ", ".join(f"{name} {count}" for name, count in sorted(counts.items())))
+    print(f"last term: {Term.parse(kvs[-1].value).number}")
+    for name, count in reported_counts.items():
+        require(counts[name] == count, f"{name} reports {count} terms, but the store has {counts[name]}")
+    require(len(counts) > 1, "a single worker wrote every term")
 
 
-def check(stored: tuple[KeyValue, ...], *, terms: int) -> Counter[str]:
-    """Each term is there, right, written once and after the one before. Returns who found how many."""
-    require(len(stored) == terms, f"{len(stored)} terms are there, not {terms}")
-    by: Counter[str] = Counter()
-    before, last, revision = 1, 0, 0  # the terms -1 and 0
-    for index, kv in enumerate(stored):
+def verify_sequence(kvs: Sequence[KeyValue], terms: int) -> Counter[str]:
+    """Check that all terms are correct and were written once, in order. Return the number of terms per worker."""
+    require(len(kvs) == terms, f"found {len(kvs)} terms, expected {terms}")
+    counts: Counter[str] = Counter()
+    expected, next_expected, revision = 0, 1, 0
+    for index, kv in enumerate(kvs):
         term = Term.parse(kv.value)
-        require(kv.key.decode() == key_of(index), f"term {index} is missing: {kv.key!r} comes in its place")
-        require(term.number == last, f"term {index} is {last}, and not {term.number}")
+        require(kv.key.decode() == term_key(index), f"term {index} is missing; found {kv.key!r} instead")
+        require(term.number == expected, f"term {index} is {term.number}, expected {expected}")
         require(kv.version == 1, f"term {index} was written {kv.version} times")
-        require(kv.create_revision > revision, f"term {index} was written before the one that it needs")
-        by[term.by] += 1
-        before, last, revision = last, before + last, kv.create_revision
-    return by
+        require(kv.create_revision > revision, f"term {index} was written before its predecessor")
+        counts[term.worker] += 1
+        expected, next_expected, revision = next_expected, expected + next_expected, kv.create_revision
+    return counts
 
 
-def sum_of(terms: int) -> int:
-    """The last of so many terms, computed alone."""
-    before, last = 1, 0
-    for _ in range(terms - 1):
-        before, last = last, before + last
-    return last
+def count_terms(client: Client) -> int:
+    """Return the number of terms written so far."""
+    return retry(lambda: client.get_prefix(PREFIX, count_only=True).count)
 
 
-def length(client: Client) -> int:
-    return client.get_prefix(PREFIX, count_only=True).count
-
-
-def wait_for(client: Client, terms: int) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            now = length(client)
-        except KvError:
-            now = 0
-        if now >= terms:
-            print(f"          ({now} terms are there)")
-            return
-        require(time.monotonic() < deadline, f"after {PATIENCE_S:g} s there are not yet {terms} terms")
+def wait_for_terms(client: Client, terms: int) -> None:
+    """Wait until at least `terms` terms have been written."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while (count := count_terms(client)) < terms:
+        require(time.monotonic() < deadline, f"only {count} of {terms} terms were written in {TIMEOUT_S:g} s")
         time.sleep(0.02)
+    print(f"  {count} terms written")
 
 
-def find_leader(client: Client) -> int:
-    """Whom the nodes name as their leader."""
-    return next(status.leader for status in client.status() if status.leader)
-
-
-def require(condition: bool, complaint: str) -> None:
+def require(condition: bool, message: str) -> None:
+    """Exit with an error unless `condition` holds."""
     if not condition:
-        sys.exit(f"FAILED: {complaint}")
-
-
-@contextmanager
-def step(what: str) -> Iterator[None]:
-    """Say what is done and, afterwards, how long it took."""
-    began = time.perf_counter()
-    yield
-    print(f"{(time.perf_counter() - began) * 1000:6.0f} ms  {what}", flush=True)
+        sys.exit(f"FAILED: {message}")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,174 +1,146 @@
-"""Candidates elect a leader among them, and one that dies or falls silent is replaced.
+"""Elect a leader among application processes, and use fencing to keep a deposed leader from writing.
 
     python examples/leader_election.py
 
-``client.election`` does the electing: whoever campaigns waits until it is his turn, and leads for as long as his lease
-is kept alive. The leader's number, its fencing token, grows from leader to leader.
+`client.election(...).campaign(...)` blocks until the candidate is elected. The candidate then leads for as long as its
+lease is kept alive. Each new leader gets a higher fencing token.
 
-What that guarantees, and what not. A leader that is frozen, or cut off, loses its lease by the servers' clocks while it
-sleeps, and another one takes over. When it wakes it may be between two instructions: it has just asked whether it
-leads, and acts on the answer. No timeout prevents that. So believing must not be enough. Everything that a leader does
-(here: lines in ``journal/``) is one transaction on condition that its own key in the election is still there; a leader
-of yesterday is refused. Work outside of the store is given the fencing token, and refuses lower ones than it has seen.
+A leader that is paused or partitioned loses its lease without noticing. The pause can fall between a leadership check
+and the action that depends on it, so no client-side check is sufficient. Each write must therefore be a transaction
+that requires the leader's election key to still exist. An external system can do the same by rejecting fencing tokens
+below the highest one it has seen.
 
-The play: three candidates, of whom one is elected. It is killed; another takes over. That one is frozen; the third
-takes over. The frozen one thaws, finds its work refused, and campaigns again. At the end the journal is checked.
+The scenario kills the first leader and pauses the second. It then resumes the second, and verifies that no deposed
+leader added an entry under `journal/`.
 """
 
 import argparse
-import os
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 from kvclient import Client, Compare, KeyValue, KvError, Leadership, Put
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 
-ELECTION, JOURNAL = "scheduler", "journal/"
-TTL_S = 3
-"""So long may a leader be silent."""
-BEAT_S = 0.1
-PATIENCE_S = 60.0
+ELECTION = "scheduler"
+JOURNAL = "journal/"
+LEASE_TTL_S = 3
+WRITE_INTERVAL_S = 0.1
+TIMEOUT_S = 60.0
+
+T = TypeVar("T")
 
 
-# A candidate
-
-
-def campaign(client: Client, name: str) -> NoReturn:
-    """Lead, lose it, and campaign again."""
+def run_candidate(client: Client, name: str) -> NoReturn:
+    """Campaign, write journal entries while leading, and campaign again after losing leadership."""
     while True:
         try:
-            with client.election(ELECTION, TTL_S).campaign(name) as leadership:
-                while work(client, leadership, name):
-                    time.sleep(BEAT_S)
-        except KvError as error:  # the leadership is lost, or nobody could be asked
-            print(f"          {name}: {error}", flush=True)
+            with client.election(ELECTION, LEASE_TTL_S).campaign(name) as leadership:
+                while append_entry(client, leadership, name):
+                    time.sleep(WRITE_INTERVAL_S)
+        except KvError as error:  # The lease was lost, or the cluster is unavailable.
+            print(f"  {name}: {error}", flush=True)
 
 
-def work(client: Client, leadership: Leadership, name: str) -> bool:
-    """A line in the journal, if this leader's key is still there: both or neither. Whether it was."""
-    line = f"{JOURNAL}{leadership.fencing_token:08}/{time.monotonic_ns():020}"
-    still_leads = Compare.create(leadership.key) == leadership.fencing_token
-    return client.txn().when(still_leads).then(Put(line, name)).commit().succeeded
+def append_entry(client: Client, leadership: Leadership, name: str) -> bool:
+    """Write a journal entry if the leader's election key still exists. Return whether it was written."""
+    key = f"{JOURNAL}{leadership.fencing_token:08}/{time.monotonic_ns():020}"
+    is_leader = Compare.create(leadership.key) == leadership.fencing_token
+    return client.txn().when(is_leader).then(Put(key, name)).commit().succeeded
 
 
-# The play
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(description="Three candidates elect a leader, lose it, and elect another.")
-    parser.add_argument("--candidate", metavar="NAME", help=argparse.SUPPRESS)
-    parser.add_argument("--at", metavar="ENDPOINTS", help=argparse.SUPPRESS)
+def main() -> None:
+    """Run the scenario or, in a subprocess, one candidate."""
+    parser = argparse.ArgumentParser(description="Elect a leader among three processes, and replace it when it fails.")
+    parser.add_argument("--candidate", help=argparse.SUPPRESS)
+    parser.add_argument("--at", dest="endpoints", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.candidate:
-        with Client(options.at) as client:
-            campaign(client, options.candidate)
-    with tempfile.TemporaryDirectory(prefix="kv-election-") as scratch:
-        cluster = LocalCluster(Path(scratch) / "data", nodes=3, base_port=free_base_port(nodes=3))
-        try:
-            with step("start three nodes"):
-                cluster.start()
-                cluster.wait_serving()
-            play(cluster)
-        finally:
-            cluster.stop()
-    print("done: one leader at a time, and no leader of yesterday wrote anything")
-    return 0
+        with Client(options.endpoints) as client:
+            run_candidate(client, options.candidate)
+    print("starting three nodes")
+    with (
+        tempfile.TemporaryDirectory(prefix="kv-election-") as directory,
+        LocalCluster(Path(directory), nodes=3, base_port=free_base_port()) as cluster,
+    ):
+        run_scenario(cluster.endpoints)
+    print("done: no deposed leader wrote to the journal")
 
 
-def play(cluster: LocalCluster) -> None:
-    candidates: dict[str, subprocess.Popen[bytes]] = {}
-    try:
-        with Client(cluster.endpoints) as client:
-            with step("start three candidates: Ada, Bob and Cyd"):
-                for name in ("Ada", "Bob", "Cyd"):
-                    command = [sys.executable, __file__, "--candidate", name, "--at", ",".join(cluster.endpoints)]
-                    candidates[name] = subprocess.Popen(command)
-            with step("wait until one is elected and works"):
-                first = working_leader(client, others_than=set())
+def run_scenario(endpoints: list[str]) -> None:
+    """Start three candidates, make each leader fail, and verify the journal."""
+    with ExitStack() as cleanup, Client(endpoints) as client:
+        candidates = {}
+        for name in ("Ada", "Bob", "Cyd"):
+            print(f"starting candidate {name}")
+            command = [sys.executable, __file__, "--candidate", name, "--at", ",".join(endpoints)]
+            candidates[name] = cleanup.enter_context(subprocess.Popen(command))
+            cleanup.callback(candidates[name].kill)
+        first = wait_for_leader(client, exclude=set())
 
-            with step(f"kill {first} with SIGKILL"):
-                candidates[first].kill()
-                candidates[first].wait()
-            with step("wait until its lease is over and another works"):
-                second = working_leader(client, others_than={first})
+        print(f"killing {first}; its lease expires in about {LEASE_TTL_S} s")
+        candidates[first].kill()
+        second = wait_for_leader(client, exclude={first})
 
-            with step(f"freeze {second} with SIGSTOP, while it believes to lead"):
-                os.kill(candidates[second].pid, signal.SIGSTOP)
-            with step("wait until the third one works"):
-                third = working_leader(client, others_than={first, second})
+        print(f"pausing {second} with SIGSTOP")
+        candidates[second].send_signal(signal.SIGSTOP)
+        third = wait_for_leader(client, exclude={first, second})
 
-            with step(f"thaw {second}: it finds that it leads no more, and campaigns again"):
-                os.kill(candidates[second].pid, signal.SIGCONT)
-                wait_until(lambda: len(client.get_prefix(f"{ELECTION}/").kvs) == 2, f"{second} does not campaign")
-            with step(f"kill {third}: {second} leads again"):
-                candidates[third].kill()
-                working_leader(client, others_than={first, third})
-            with step("check the journal"):
-                check(client.get_prefix(JOURNAL).kvs)
-    finally:
-        for candidate in candidates.values():
-            candidate.kill()
-            candidate.wait()
+        print(f"resuming {second}, which has lost leadership and campaigns again")
+        candidates[second].send_signal(signal.SIGCONT)
+        wait_until(lambda: len(client.get_prefix(f"{ELECTION}/").kvs) == 2, f"{second} to campaign")
+
+        print(f"killing {third}")
+        candidates[third].kill()
+        wait_for_leader(client, exclude={first, third})
+        verify_journal(client.get_prefix(JOURNAL).kvs)
 
 
-def working_leader(client: Client, *, others_than: set[str]) -> str:
-    """Whoever leads and has written a line, as soon as that is none of these."""
-    found: list[str] = []
+def wait_for_leader(client: Client, *, exclude: set[str]) -> str:
+    """Wait until a candidate outside `exclude` leads and has written an entry. Return its name."""
 
-    def look() -> bool:
+    def poll() -> str | None:
         leader = client.election(ELECTION).leader()
-        if leader is None or leader.value.decode() in others_than:
-            return False
-        found.append(leader.value.decode())
-        return client.get_prefix(f"{JOURNAL}{leader.create_revision:08}/", count_only=True).count > 0
+        if leader is None or leader.value.decode() in exclude:
+            return None
+        entries = client.get_prefix(f"{JOURNAL}{leader.create_revision:08}/", count_only=True)
+        return leader.value.decode() if entries.count else None
 
-    wait_until(look, "nobody leads and works")
-    print(f"          {found[-1]} leads")
-    return found[-1]
+    name = wait_until(poll, "a new leader")
+    print(f"  {name} is the leader")
+    return name
 
 
-def wait_until(condition: Callable[[], bool], complaint: str) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        require(time.monotonic() < deadline, f"{complaint} after {PATIENCE_S:g} s")
+def wait_until(poll: Callable[[], T | None], description: str) -> T:
+    """Return the first true value of `poll`, or exit with an error after `TIMEOUT_S`."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while not (value := poll()):
+        if time.monotonic() > deadline:
+            sys.exit(f"FAILED: timed out waiting for {description}")
         time.sleep(0.05)
+    return value
 
 
-def check(lines: tuple[KeyValue, ...]) -> None:
-    """Each token's lines are one candidate's, and none was written after a line of a later token."""
-    authors: dict[int, bytes] = {}
-    newest = 0
-    for line in sorted(lines, key=lambda line: line.mod_revision):
-        token = int(line.key.decode().removeprefix(JOURNAL).partition("/")[0])
-        author = authors.setdefault(token, line.value)
-        require(author == line.value, f"both {author!r} and {line.value!r} wrote with token {token}")
-        require(token >= newest, f"token {token} went on after token {newest} had begun")
-        newest = token
-    told = ", then ".join(author.decode() for _, author in sorted(authors.items()))
-    print(f"          {len(lines)} lines: {told}")
-
-
-def require(condition: bool, complaint: str) -> None:
-    if not condition:
-        sys.exit(f"FAILED: {complaint}")
-
-
-@contextmanager
-def step(what: str) -> Iterator[None]:
-    """Say what is done and, afterwards, how long it took."""
-    began = time.perf_counter()
-    yield
-    print(f"{(time.perf_counter() - began) * 1000:6.0f} ms  {what}", flush=True)
+def verify_journal(entries: Sequence[KeyValue]) -> None:
+    """Check that each fencing token was used by one candidate, and that tokens never decrease."""
+    authors: dict[int, str] = {}
+    for entry in sorted(entries, key=lambda entry: entry.mod_revision):
+        token = int(entry.key.decode().removeprefix(JOURNAL).partition("/")[0])
+        author = entry.value.decode()
+        if authors.setdefault(token, author) != author:
+            sys.exit(f"FAILED: both {authors[token]} and {author} used token {token}")
+        if token < max(authors):
+            sys.exit(f"FAILED: token {token} was used after token {max(authors)}")
+    print(f"the journal has {len(entries)} entries, by {', then '.join(authors.values())}")
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

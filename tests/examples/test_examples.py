@@ -1,0 +1,115 @@
+"""The example programs run to completion, and their own checks detect incorrect results."""
+
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from types import ModuleType
+
+import pytest
+from kvclient import Client, KeyValue
+
+from examples import demo, fibonacci, leader_election
+from examples.leader_election import ELECTION, JOURNAL, append_entry, verify_journal
+from kvstore.testing.cluster import InProcessCluster
+
+
+def run_example(example: ModuleType, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-W", "error", example.__file__, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+
+
+def make_kv(key: str, value: str, revision: int) -> KeyValue:
+    return KeyValue(
+        key=key.encode(), value=value.encode(), create_revision=revision, mod_revision=revision, version=1, lease=0
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    ("example", "arguments", "expected_output"),
+    [
+        pytest.param(demo, [], "SIGKILL", id="demo"),
+        pytest.param(fibonacci, ["--terms", "100"], "218922995834555169026", id="fibonacci"),
+        pytest.param(leader_election, [], "was lost: ", id="leader_election"),
+    ],
+)
+def test_example_succeeds(example: ModuleType, arguments: list[str], expected_output: str) -> None:
+    process = run_example(example, *arguments)
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert expected_output in process.stdout
+    assert process.stdout.splitlines()[-1].startswith("done:")
+
+
+def test_fibonacci_rejects_too_few_terms() -> None:
+    process = run_example(fibonacci, "--terms", "19")
+    assert process.returncode == 2
+    assert "at least 20 terms" in process.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "partition"])
+def test_fibonacci_workers_agree_after_leader_failure(
+    kv_cluster: InProcessCluster, kv_client: Client, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fault_injected, write_if_absent = threading.Event(), fibonacci.write_if_absent
+
+    def delay_write(client: Client, index: int, term: fibonacci.Term) -> None:
+        assert index < 30 or fault_injected.wait(120)  # Keeps the workers from finishing before the fault.
+        write_if_absent(client, index, term)
+
+    def run_worker(name: str) -> int:
+        with Client(kv_cluster.endpoints, timeout=2.0) as client:
+            return fibonacci.run_worker(client, name=name, terms=60)
+
+    monkeypatch.setattr(fibonacci, "write_if_absent", delay_write)
+    with ThreadPoolExecutor() as pool:
+        workers = {name: pool.submit(run_worker, name) for name in ("Ada", "Bob", "Cyd")}
+        fibonacci.wait_for_terms(kv_client, 20)
+        leader = kv_cluster.leader()
+        if fault == "kill":
+            kv_cluster.kill(leader)
+        else:
+            kv_cluster.partition(leader, set(kv_cluster.node_ids) - {leader})
+        fault_injected.set()
+    kv_cluster.heal()
+    counts = fibonacci.verify_sequence(kv_client.get_prefix(fibonacci.PREFIX, timeout=30).kvs, terms=60)
+    assert {name: worker.result() for name, worker in workers.items() if worker.result()} == counts
+
+
+def test_fibonacci_verification_detects_errors() -> None:
+    *head, last = (make_kv(fibonacci.term_key(i), f"{term} by Ada", 2 + i) for i, term in enumerate([0, 1, 1, 2, 3]))
+    assert fibonacci.verify_sequence([*head, last], terms=5) == {"Ada": 5}
+    for tail, message in (
+        ([], "found 4 terms"),
+        ([replace(last, key=fibonacci.term_key(5).encode())], "term 4 is missing"),
+        ([replace(last, value=b"4 by Ada")], "expected 3"),
+        ([replace(last, version=2)], "written 2 times"),
+        ([replace(last, create_revision=3)], "before its predecessor"),
+    ):
+        with pytest.raises(SystemExit, match=message):
+            fibonacci.verify_sequence(head + tail, terms=5)
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_deposed_leader_cannot_write(kv_client: Client) -> None:
+    election = kv_client.election(ELECTION)
+    with election.campaign("Ada") as ada:
+        assert append_entry(kv_client, ada, "Ada")
+        kv_client.delete(ada.key)
+        with election.campaign("Bob") as bob:
+            assert ada.is_held  # The old leader has not noticed the deletion.
+            assert not append_entry(kv_client, ada, "Ada")
+            assert append_entry(kv_client, bob, "Bob")
+    assert [entry.value for entry in kv_client.get_prefix(JOURNAL)] == [b"Ada", b"Bob"]
+
+
+def test_journal_verification_detects_stale_and_shared_tokens() -> None:
+    entries = [make_kv(f"{JOURNAL}7/a", "Ada", revision=8), make_kv(f"{JOURNAL}9/a", "Bob", revision=10)]
+    verify_journal(entries)
+    with pytest.raises(SystemExit, match="token 7 was used after token 9"):
+        verify_journal([*entries, make_kv(f"{JOURNAL}7/b", "Ada", revision=11)])
+    with pytest.raises(SystemExit, match="both Bob and Cyd used token 9"):
+        verify_journal([*entries, make_kv(f"{JOURNAL}9/b", "Cyd", revision=11)])

@@ -13,7 +13,7 @@ from rich.markdown import Markdown
 from benchmarks import BenchmarkError, Json, report
 from benchmarks.harness import FULL, QUICK, Benchmark, Harness, Settings, Suite
 from benchmarks.suites import SUITES
-from kvstore.devcluster.cluster import ClusterError
+from kvstore.devcluster.state import ClusterError
 
 
 @click.group(invoke_without_command=True)

@@ -16,7 +16,7 @@ from typing import Final
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, DurableState, EffectiveConfiguration
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_number
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
@@ -83,10 +83,12 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
     meta = try_read_meta(DataDirectory(directory).database)
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
-        others = [member for member in configuration.members if node_number(member) != meta.identity.node_id]
-        has_peers = bool(others)
-        if has_peers and len(others) < configuration.quorum_size:
-            reason, remedy = "the other node is no quorum", "recover from quorum loss on the other node"
+        has_peers = len(configuration.storage_ids) > 1
+        # Promotions may have been decided without this node.
+        voters = len(configuration.voters + configuration.promoting)
+        is_needed = configuration.find(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
+        if has_peers and is_needed:
+            reason, remedy = "there is no quorum without it", "recover from quorum loss on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
     elif not has_peers:  # a cluster that grew from one node keeps that node's flags
         has_peers = _state_has_peers(DataDirectory(directory).state)

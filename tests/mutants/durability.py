@@ -123,7 +123,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not store configuration changes",
-        Edit(Applier._store_configuration, "self._store.set_configurations(stored)", "pass"),
+        Edit(Applier._apply_slot, "self._store.set_configurations(stored)", "pass"),
         test="tests/replica/test_lifecycle.py::test_decided_configuration_is_stored_in_state",
     ),
     # Log truncation

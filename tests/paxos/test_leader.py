@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.effects import ReadReady
+from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.leader import LeaderState, PhaseOne
 from kvstore.paxos.messages import AcceptedEntry, Promise
 from kvstore.paxos.types import Noop, ReadId, Slot
@@ -172,9 +172,9 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
 def test_last_quorum_contact_is_monotonic() -> None:
     leader = make_leader()
     assert leader.last_quorum_contact(slot(0), now=5.0) == 0.0
-    leader.record_heartbeat_reply(node(3), sent_at=4.0, read_round=1, decided_end=slot(0), lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), MemberReport(4.0, slot(0), 0, 0, 0), read_round=1, lease_until=0.0)
     assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
-    leader.record_heartbeat_reply(node(3), sent_at=3.0, read_round=1, decided_end=slot(0), lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), MemberReport(3.0, slot(0), 0, 0, 0), read_round=1, lease_until=0.0)
     assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
 
 
@@ -192,9 +192,9 @@ def test_best_successor_is_live_and_most_up_to_date() -> None:
     leader = make_leader()
     voters = (node(1), node(2), node(3))
     assert leader.best_successor(voters, now=0.5, timeout_s=1.0) == 2, "node 3 never replied"
-    leader.record_heartbeat_reply(node(2), sent_at=1.0, read_round=1, decided_end=slot(5), lease_until=0.0)
-    leader.record_heartbeat_reply(node(3), sent_at=1.0, read_round=1, decided_end=slot(6), lease_until=0.0)
+    leader.record_heartbeat_reply(node(2), MemberReport(1.0, slot(5), 0, 0, 0), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), MemberReport(1.0, slot(6), 0, 0, 0), read_round=1, lease_until=0.0)
     assert leader.best_successor(voters, now=1.5, timeout_s=1.0) == 3
-    leader.record_heartbeat_reply(node(2), sent_at=3.0, read_round=1, decided_end=slot(5), lease_until=0.0)
+    leader.record_heartbeat_reply(node(2), MemberReport(3.0, slot(5), 0, 0, 0), read_round=1, lease_until=0.0)
     assert leader.best_successor(voters, now=3.5, timeout_s=1.0) == 2
     assert leader.best_successor(voters, now=9.0, timeout_s=1.0) is None

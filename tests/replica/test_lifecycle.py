@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import LogRead
-from kvstore.paxos.messages import CatchUp, Decided
+from kvstore.paxos.messages import Accept, CatchUp, Decided
 from kvstore.paxos.types import Configuration, NodeId, Noop, Slot
 from kvstore.replica.steps import ReadLog
 from kvstore.state.store import Store
@@ -69,7 +69,7 @@ def test_decided_configuration_is_stored_in_state() -> None:
     ]
     for member in cluster.up:
         assert stored_configurations(member.store) == expected
-        assert list(member.replica.configurations()) == expected
+        assert list(member.replica.configurations()) == expected[1:]
     assert cluster.converged()
 
 
@@ -79,7 +79,7 @@ def test_state_hash_covers_configurations() -> None:
         cluster = Cluster(1)
         (node,) = cluster.elect()
         slot = reconfigure(cluster, node, Configuration(2, (NodeId(1),), (), {NodeId(1): address}))
-        assert node.store.applied_end == slot + 1
+        assert node.store.applied_end == slot + cluster.settings.paxos.alpha
         hashes.append(node.store.state_hash)
     assert hashes[0] != hashes[1]
 
@@ -88,7 +88,9 @@ def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
     cluster = Cluster(paxos={"alpha": 4, "inflight_slots_max": 4})
     leader, *_ = cluster.elect()
     second = Configuration(2, (NodeId(1), NodeId(2)), (NodeId(3),))
+    cluster.hold_if = lambda packet: isinstance(packet.message, Accept) and packet.message.value == Noop()
     reconfigure(cluster, leader, second)
+    cluster.hold_if = lambda _: False
     for node_id in (1, 2, 3):
         cluster.crash(node_id)
     for node_id in (1, 2, 3):

@@ -163,7 +163,7 @@ class Startup:
         config = self._config
         joiner = Joiner(
             self._log,
-            address=str(config.advertise_peer),
+            address=self._own_address(),
             seeds=await self._find_seeds(),
             state=load_configurations(self._store),
             has_data=self._store.applied_end > 0,
@@ -181,6 +181,15 @@ class Startup:
             self._report(f"waiting to join the cluster: {joiner.waiting_for}")
             await asyncio.sleep(_JOIN_RETRY_S)
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
+
+    def _own_address(self) -> str:
+        """Return the peer address to register. A rejoining member keeps its own, which `--peers` may predate."""
+        config, stored = self._config, load_configurations(self._store)
+        if stored and config.node_id not in config.peer_addresses:
+            newest = stored[-1].configuration
+            if (member := newest.find(config.node_id)) is not None:
+                return newest.addresses[member]
+        return str(config.advertise_peer)
 
     def _other_peers(self) -> list[str]:
         addresses = self._config.peers | self._config.peer_addresses

@@ -4,6 +4,7 @@ import shlex
 import shutil
 import signal
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
@@ -130,12 +131,13 @@ def test_founder_with_a_corrupt_log_replaces_itself_after_the_cluster_grew(nodes
     bootstrap(one)
     for node in (two.join(2, one), three.join(3, one)):  # at the same time, so one has to wait for the other
         node.wait_voting()
+    one.member("Update", ID=1, peerURLs=[f"http://{nodes[4].peer}"])  # so --peers is outdated in every respect
     one.put("second")
     one.process.terminate()
     one.wait_exit(0)
     (one.directory / "acceptor.db").write_bytes(b"garbage" * 1000)
 
-    assert "joined the cluster" in one.restart().wait_voting().log
+    assert "joined the cluster" in one.restart("--listen-peer", nodes[4].peer).wait_voting().log
     two.kill()
     assert one.wait_voting().get() == "second"
 
@@ -172,6 +174,25 @@ def test_bad_joins_change_nothing(nodes: Nodes) -> None:
         assert message in node.wait_exit(2)
     assert one.peers() == {1: one.peer, 6: unstarted.peer}
     one.put("second")
+
+
+@pytest.mark.slow
+def test_overlapping_change_is_refused(nodes: Nodes) -> None:
+    one = nodes[1]
+    bootstrap(one)
+
+    def changes_overlap() -> bool:
+        with ThreadPoolExecutor(8) as pool:
+            calls = {n: pool.submit(one.member, "Add", ID=n, peerURLs=[f"http://host:{n}"]) for n in range(2, 10)}
+        errors = {n: call.exception().details() for n, call in calls.items() if call.exception()}
+        assert all("another membership change is in progress" in error for error in errors.values())
+        added = calls.keys() - errors.keys()
+        assert one.peers().keys() == {1, *added}
+        for number in added:
+            one.member("Remove", ID=number)
+        return bool(errors)
+
+    until_blocking(changes_overlap)
 
 
 @pytest.mark.slow

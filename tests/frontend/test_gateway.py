@@ -14,8 +14,8 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Method, etcd_methods
 from kvstore.frontend import admission
 from kvstore.frontend.gateway import connection as gateway
-from kvstore.frontend.gateway import json_codec, json_routes
-from kvstore.frontend.gateway.connection import PREFIXES
+from kvstore.frontend.gateway import json_codec
+from kvstore.frontend.gateway.connection import PREFIXES, ROUTES
 from kvstore.net.http2 import limits
 from tests.api.fake_replica import FakeReplica
 from tests.frontend.helpers import exchange, http_request, serve
@@ -29,7 +29,7 @@ def b64(data: bytes) -> str:
 
 async def test_every_etcd_method_has_a_route():
     methods = etcd_methods(FakeReplica())
-    reachable = {method.path for method in json_routes(methods).values()}
+    reachable = set(ROUTES.values())
     assert set(methods) - reachable == {"/etcdserverpb.Maintenance/Hash"}  # has no route in etcd either
 
 

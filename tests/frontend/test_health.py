@@ -65,7 +65,7 @@ async def test_shutdown_ends_watches():
 
 
 async def test_close_during_send_is_reported():
-    service = health.HealthService(())
+    service = health.HealthService()
     service.set_serving(True)
     _, method = service.methods()
     watch = method.stream_handler(stream_of(request()), Context())

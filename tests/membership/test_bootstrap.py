@@ -204,7 +204,7 @@ def test_non_member_is_rejected() -> None:
 
     exchange(late, nodes[0])
 
-    assert "node 3 is not a member" in failure_reason(late)
+    assert "node 3 is not among the initial members" in failure_reason(late)
 
 
 def test_address_of_another_node_fails() -> None:

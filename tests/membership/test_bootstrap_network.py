@@ -109,7 +109,7 @@ async def test_malformed_replies_and_errors_are_retried(addresses, caplog: pytes
     finally:
         await server.stop(0)
     assert bad_replies == []
-    assert "malformed hello reply" in caplog.text
+    assert "malformed reply" in caplog.text
 
 
 async def test_cancellation_leaks_no_tasks(addresses) -> None:

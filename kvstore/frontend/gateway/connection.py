@@ -75,7 +75,7 @@ _TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\
 _INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
 _AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
-_ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
+ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
 """The gRPC path for each of the gateway's URL paths."""
 
 
@@ -241,7 +241,7 @@ class HttpConnection(asyncio.Protocol):
 
     async def _handle_request(self, request: h11.Request, body: bytes) -> None:
         target, _, query = request.target.decode("latin-1").partition("?")
-        route = _ROUTES.get(target)
+        route = ROUTES.get(target)
         method = None if route is None else self._dispatcher.find(route)
         try:
             if request.method in (b"GET", b"HEAD"):

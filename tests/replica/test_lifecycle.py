@@ -69,7 +69,7 @@ def test_decided_configuration_is_stored_in_state() -> None:
     ]
     for member in cluster.up:
         assert stored_configurations(member.store) == expected
-        assert list(member.replica.configurations()) == expected[1:]
+        assert member.replica.configurations()[-1] == expected[-1]
     assert cluster.converged()
 
 

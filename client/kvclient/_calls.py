@@ -42,6 +42,7 @@ class Call(Generic[T]):
         parse: Converts the response to the result. Raises ValueError if it does not match the request.
         is_read: Whether the request is safe to send more than once.
         needs_leader: Whether a node without a leader should reject the request.
+        error_details: Whether the server should append specifics to etcd's fixed error messages.
     """
 
     method: str
@@ -50,6 +51,7 @@ class Call(Generic[T]):
     parse: Callable[[Any], T]
     is_read: bool
     needs_leader: bool = True
+    error_details: bool = False
 
     def decode(self, payload: bytes) -> T:
         """Parse a serialized response, raising ValueError if it is malformed."""
@@ -125,23 +127,32 @@ def status(endpoint: str) -> Call[EndpointStatus]:
     return Call(method, rpc.StatusRequest(), rpc.StatusResponse, parse, is_read=True, needs_leader=False)
 
 
-def members() -> Call[tuple[Member, ...]]:
-    """Build a linearizable MemberList call."""
+def members(*, serializable: bool = False, with_details: bool = True) -> Call[tuple[Member, ...]]:
+    """Build a MemberList call. etcd ignores `with_details`."""
 
     def parse(response: rpc.MemberListResponse) -> tuple[Member, ...]:
-        return tuple(
-            Member(
-                member_id=member.ID,
-                name=member.name,
-                peer_urls=tuple(member.peerURLs),
-                client_urls=tuple(member.clientURLs),
-                is_learner=member.isLearner,
-            )
-            for member in response.members
-        )
+        return tuple(map(parse_member, response.members))
 
-    request = rpc.MemberListRequest(linearizable=True)
-    return Call("/etcdserverpb.Cluster/MemberList", request, rpc.MemberListResponse, parse, is_read=True)
+    method = "/etcdserverpb.Cluster/MemberList"
+    request = rpc.MemberListRequest(linearizable=not serializable, with_details=with_details)
+    return Call(method, request, rpc.MemberListResponse, parse, is_read=True, needs_leader=not serializable)
+
+
+def parse_member(member: rpc.Member) -> Member:
+    """Convert a member, with or without details."""
+    details, role = member.details, "learner" if member.isLearner else "voter"
+    if member.HasField("details") and details.role in rpc.MemberDetails.Role.values():
+        role = rpc.MemberDetails.Role.Name(details.role).lower()
+    return Member(
+        member_id=member.ID,
+        name=member.name,
+        peer_urls=tuple(member.peerURLs),
+        client_urls=tuple(member.clientURLs),
+        is_learner=member.isLearner,
+        role=role,
+        is_reachable=details.is_reachable if details.HasField("is_reachable") else None,
+        lag_slots=details.lag_slots if details.HasField("lag_slots") else None,
+    )
 
 
 # Writes

@@ -7,6 +7,7 @@ standard etcd unary RPCs. All other calls, and requests too large for a batch, a
 import asyncio
 import time
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import grpc
@@ -18,7 +19,7 @@ from kvclient._calls import Call
 from kvclient._retry import Attempt, Failure, parse_new_cluster_id, to_error
 from kvclient._session.pipeline import Pipeline
 from kvclient._transport import ClientContext, closed_failure, to_failure
-from kvclient.errors import ClientClosed, Code
+from kvclient.errors import ClientClosed, Code, KvError
 from kvclient.results import EndpointStatus
 
 T = TypeVar("T")
@@ -110,6 +111,8 @@ class ConnectionManager:
     async def _send(self, call: Call[T], attempt: Attempt, *, cluster_id: int = 0) -> bytes | Failure:
         """Make one attempt. Failures are returned, so that no gRPC exception is chained to a `KvError`."""
         metadata: tuple[tuple[str, str], ...] = _calls.REQUIRE_LEADER if call.needs_leader else ()
+        if call.error_details:
+            metadata += (("kvstore-error-details", "true"),)
         if cluster_id:
             metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
         try:
@@ -141,10 +144,20 @@ class ConnectionManager:
             raise ClientClosed
         channel = self._channels.get(endpoint)
         if channel is None:
+            if not self._channels and self.context.refresh_interval_s is not None:
+                self.spawn(self._follow_members(self.context.refresh_interval_s))
             channel = self._channels[endpoint] = grpc.aio.insecure_channel(
                 endpoint, options=self.context.channel_options
             )
         return channel
+
+    async def _follow_members(self, interval_s: float) -> None:
+        """Refresh the endpoints until `close`. The read is linearizable, so a lagging node cannot undo an update."""
+        with suppress(asyncio.CancelledError):  # a stored traceback would keep connections alive
+            while not self._closed:
+                with suppress(KvError):
+                    self.context.follow(await self.run_unary(_calls.members(with_details=False), None))
+                await asyncio.sleep(interval_s)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Start a task that `close` will cancel. Raises `ClientClosed` after `close`."""

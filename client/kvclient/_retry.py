@@ -28,6 +28,7 @@ CLOSED_DURING_CALL = "the client was closed during the call"  # generated locall
 
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
+NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"
 TOO_EXPENSIVE = "etcdserver: request is too expensive"
 
 _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
@@ -159,6 +160,8 @@ def _is_rejection(failure: Failure) -> bool:
         # The server's gRPC layer discards oversized requests. The client has no receive limit, so the size error
         # cannot refer to the response to an applied write.
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
+    if failure.code is Code.UNAVAILABLE:
+        return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)
     return failure.code in _REJECTIONS
 
 

@@ -21,6 +21,7 @@ from kvclient._retry import (
     validate_timeout,
 )
 from kvclient.errors import Code
+from kvclient.results import Member
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
 DEFAULT_PORT = 2379
@@ -132,20 +133,47 @@ class ClusterIdentity:
 
 
 class ClientContext:
-    """A client's settings and the state shared by its calls."""
+    """A client's settings and the state shared by its calls.
 
-    def __init__(self, endpoints: str | Iterable[str], *, timeout_s: float) -> None:
-        self.endpoints = parse_endpoints(endpoints)
+    Attributes:
+        endpoints: Never empty. `follow` updates the list in place, so that running calls and watches see the change.
+        refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed.
+    """
+
+    def __init__(
+        self, endpoints: str | Iterable[str], *, timeout_s: float, refresh_interval_s: float | None = None
+    ) -> None:
+        if refresh_interval_s is not None and not refresh_interval_s > 0:
+            raise ValueError(f"refresh_members must be a positive number of seconds, got {refresh_interval_s!r}")
+        self.refresh_interval_s = refresh_interval_s
+        self.endpoints = list(parse_endpoints(endpoints))
+        self._advertised: set[str] = set()
         self.timeout_s = validate_timeout(timeout_s)
         self.channel_options = channel_options(self.endpoints, timeout_s=timeout_s)
         self.preferred = 0  # index of the endpoint to try first
         self.cluster = ClusterIdentity()
-        single_endpoint = len(self.endpoints) == 1
+        self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
         share_s = timeout_s / (len(self.endpoints) + 1)
         self.stall_timeout_s = (
-            STALL_TIMEOUT_SINGLE_S if single_endpoint else min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
+            STALL_TIMEOUT_SINGLE_S
+            if self.single_endpoint
+            else min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, share_s))
         )
         self.rng = random.Random()  # noqa: S311  # only for backoff jitter
+
+    def follow(self, members: Iterable[Member]) -> None:
+        """Add the voters' advertised addresses to the endpoints, and drop those that are no longer advertised.
+
+        A configured endpoint that was never advertised stays: it may be a proxy, and the only route to the cluster.
+        """
+        urls = [url for member in members if not member.is_learner for url in member.client_urls]
+        advertised = [address for url in urls if (address := _parse_address(url)) is not None]
+        if not advertised:
+            return
+        preferred = self.endpoints[self.preferred % len(self.endpoints)]
+        departed, self._advertised = self._advertised.difference(advertised), set(advertised)
+        self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
+        self.preferred = self.endpoints.index(preferred) if preferred in self.endpoints else 0
 
     def timeout(self, timeout_s: float | None) -> float:
         """Return the validated per-call timeout, or the client's default for None."""
@@ -185,7 +213,7 @@ class EndpointSelector:
     @property
     def endpoint(self) -> str:
         """The endpoint to connect to next."""
-        return self._endpoints[self.index]
+        return self._endpoints[self.index % len(self._endpoints)]  # the list can shrink
 
     def on_connected(self, endpoint: str) -> None:
         """Prefer `endpoint` and reset the backoff."""

@@ -15,6 +15,7 @@ from kvclient.concurrency import AsyncElection, AsyncLock
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance
+from kvclient.membership import AsyncMembership
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
 from kvclient.transaction import TransactionBuilder
 from kvclient.watch import AsyncWatch, WatchCursor
@@ -37,6 +38,7 @@ class AsyncClient:
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable.
         timeout: Default time limit per call in seconds, including retries.
         pipelined: Whether to batch calls on a session stream. See `Client`.
+        refresh_members: Seconds between updates of the endpoints from the member list. See `Client`.
     """
 
     def __init__(
@@ -45,14 +47,15 @@ class AsyncClient:
         *,
         timeout: float = DEFAULT_TIMEOUT_S,
         pipelined: bool = True,
+        refresh_members: float | None = None,
     ) -> None:
-        self._context = ClientContext(endpoints, timeout_s=timeout)
+        self._context = ClientContext(endpoints, timeout_s=timeout, refresh_interval_s=refresh_members)
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The configured servers as `host:port`."""
-        return self._context.endpoints
+        """The servers as `host:port`. They change only with `refresh_members`."""
+        return tuple(self._context.endpoints)
 
     async def __aenter__(self) -> Self:
         return self
@@ -188,9 +191,14 @@ class AsyncClient:
         """Return the status of every endpoint. See `Client.status`."""
         return await self._connections.fetch_statuses(self._context.timeout(timeout))
 
-    async def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
-        """Return the cluster members, using a linearizable read."""
-        return await self._connections.run_unary(_calls.members(), timeout)
+    async def members(self, *, serializable: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
+        """Return the cluster members. See `Client.members`."""
+        return await self._connections.run_unary(_calls.members(serializable=serializable), timeout)
+
+    @property
+    def membership(self) -> AsyncMembership:
+        """The API that adds, promotes, moves and removes members."""
+        return AsyncMembership(self._connections)
 
     @property
     def maintenance(self) -> AsyncMaintenance:

@@ -159,7 +159,7 @@ class AsyncMaintenance:
         """Release unused database space on every endpoint. See `Maintenance.defragment`."""
         method, request = f"{_SERVICE}/Defragment", rpc.DefragmentRequest()
         call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
-        for endpoint in self._connections.context.endpoints:
+        for endpoint in tuple(self._connections.context.endpoints):
             await self._call_endpoint(call, endpoint, self._connections.context.timeout(timeout))
 
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:

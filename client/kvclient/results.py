@@ -139,13 +139,28 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """A cluster member and its advertised URLs. A learner replicates data but does not vote."""
+    """A cluster member.
+
+    Attributes:
+        member_id: The member's id, which is its node's `--id`.
+        name: Empty until the node has started.
+        peer_urls: Where other members reach the node.
+        client_urls: Where clients reach the node; empty until it has started.
+        is_learner: Whether the member is meant to replicate data without voting.
+        role: "leader", "voter", "learner", "joining" (votes once it has caught up) or "leaving". etcd and
+            `Membership.add` report only "voter" and "learner".
+        is_reachable: Whether the member answers the leader; None if unknown.
+        lag_slots: How many log slots the member is behind the leader; None if unknown.
+    """
 
     member_id: int
     name: str
     peer_urls: tuple[str, ...]
     client_urls: tuple[str, ...]
     is_learner: bool
+    role: str = "voter"
+    is_reachable: bool | None = None
+    lag_slots: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

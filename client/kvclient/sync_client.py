@@ -19,6 +19,7 @@ from kvclient.errors import ClientClosed
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, Lease, Leases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance, Maintenance
+from kvclient.membership import AsyncMembership, Membership
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
 from kvclient.transaction import TransactionBuilder
 from kvclient.watch import AsyncWatch, Watch, WatchCursor
@@ -50,6 +51,8 @@ class Client:
         pipelined: Whether to batch calls on a session stream, which also lets writes be retried after a lost
             connection. Opening the session costs one write, so False is faster for only a call or two. Against etcd
             the client falls back to unary RPCs.
+        refresh_members: Update the endpoints from the member list at the first call, and then at this interval in
+            seconds, so that the client outlives the nodes that it was configured with. None keeps them fixed.
 
     Raises:
         ValueError: If an endpoint or the timeout is invalid.
@@ -62,8 +65,9 @@ class Client:
         *,
         timeout: float = DEFAULT_TIMEOUT_S,
         pipelined: bool = True,
+        refresh_members: float | None = None,
     ) -> None:
-        self._context = ClientContext(endpoints, timeout_s=timeout)
+        self._context = ClientContext(endpoints, timeout_s=timeout, refresh_interval_s=refresh_members)
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
         self._is_pipelined = pipelined
         self._lock = threading.Lock()
@@ -74,8 +78,8 @@ class Client:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The configured servers as `host:port`."""
-        return self._context.endpoints
+        """The servers as `host:port`. They change only with `refresh_members`."""
+        return tuple(self._context.endpoints)
 
     def __enter__(self) -> Self:
         return self
@@ -340,9 +344,21 @@ class Client:
         """Return the status of every endpoint. A failure sets that entry's `error` instead of raising."""
         return self._await(self._connections.fetch_statuses(self._context.timeout(timeout)))
 
-    def members(self, *, timeout: float | None = None) -> tuple[Member, ...]:
-        """Return the cluster members, using a linearizable read."""
-        return self._run_unary(_calls.members(), time.monotonic() + self._context.timeout(timeout))
+    def members(self, *, serializable: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
+        """Return the cluster members with their roles, reachability and lag.
+
+        Args:
+            serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
+            timeout: Time limit in seconds.
+        """
+        return self._run_unary(
+            _calls.members(serializable=serializable), time.monotonic() + self._context.timeout(timeout)
+        )
+
+    @property
+    def membership(self) -> Membership:
+        """The API that adds, promotes, moves and removes members."""
+        return Membership(AsyncMembership(self._connections), self._await)
 
     @property
     def maintenance(self) -> Maintenance:

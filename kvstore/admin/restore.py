@@ -13,10 +13,11 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, TypeVar
 
-from kvstore.bootstrap import is_state_marked_corrupt
-from kvstore.paxos.types import Configuration, Payload
+from kvstore.bootstrap import is_state_marked_corrupt, load_configurations
+from kvstore.paxos.types import Configuration, Payload, node_number
+from kvstore.replica.applier import member_set
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
@@ -31,6 +32,8 @@ _DIGEST_BYTES: Final = 32
 _PAGE_BYTES: Final = 512  # the size of every SQLite file is a multiple of this
 _CHUNK_BYTES: Final = 1 << 20
 _REVISION_MAX: Final = 1 << 62  # after a bump; leaves half of the int64 range for later writes
+
+T = TypeVar("T")
 
 
 class AdminError(Exception):
@@ -107,13 +110,16 @@ def restore(
     return summary
 
 
-def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], None]) -> None:
+def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], T]) -> T:
     """Write a backup directly from the data directory of a running or stopped node.
 
     Args:
         data_dir: The node's data directory.
         backup: The file to create.
         update_copy: May modify a temporary copy of the database before it is verified and saved.
+
+    Returns:
+        The result of `update_copy`.
 
     Raises:
         AdminError: If the database is missing or corrupt, or `backup` exists.
@@ -129,12 +135,13 @@ def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], No
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
         copy = Path(scratch) / state.name
         copy_state(state, copy)
-        update_copy(copy)
         try:
+            result = update_copy(copy)
             _verify_rows(copy)
         except StateCorrupt as error:
             raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
         _write_backup(copy, backup)
+    return result
 
 
 def replay_log(log: sqlite3.Connection, state: Path) -> int:
@@ -150,12 +157,15 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
     store = Store(open_state(state))
     first = store.applied_end
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
+    epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
     store.begin()
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
-        batch = decode_batch(value.data) if isinstance(value, Payload) else None
-        configuration = encode_value(value) if isinstance(value, Configuration) else None
-        store.apply(store.applied_end, batch, configuration=configuration)
+        if isinstance(value, Configuration) and value.epoch > epoch:
+            epoch = value.epoch
+            store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
+        else:
+            store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
     store.end_iteration()
     is_detached = store.detach()
     assert is_detached, "the private copy has another reader"
@@ -197,10 +207,16 @@ def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress
 
 
 def reset_acceptor_log(data_dir: Path) -> None:
-    """Reset a stopped node's log. It then does not vote until it has recovered (the Log integrity invariant)."""
+    """Reset a stopped node's log. It then joins again as its own replacement (the Log integrity invariant)."""
     meta = try_read_meta(data_dir / "acceptor.db")
-    if meta is not None and meta.cluster_info is not None and len(meta.cluster_info.storage_ids) == 1:
-        raise AdminError(f"cannot reset the log in {data_dir}: a single node has no peer to recover from")
+    if meta is not None and meta.cluster_info is not None:
+        configuration = meta.cluster_info.configuration
+        others = [voter for voter in configuration.voters if node_number(voter) != meta.identity.node_id]
+        if len(others) < configuration.quorum_size:
+            raise AdminError(
+                f"cannot reset the log in {data_dir}: without this node there is no quorum to admit it again; "
+                "see kv-admin force-new-cluster"
+            )
     if not reset_log(data_dir):
         raise AdminError(f"cannot reset the log in {data_dir}: the node's identity is unreadable; run kv-admin check")
 

@@ -18,9 +18,17 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
-from kvstore.admin.check import check_log, check_state, copy_log, open_verified_log
+from kvstore.admin.check import check_log, check_state, copy_log
 from kvstore.admin.log_dump import dump
-from kvstore.admin.restore import AdminError, delete_state, replay_log, reset_acceptor_log, restore, save_state
+from kvstore.admin.quorum_loss import Salvage, force_new_cluster, salvage
+from kvstore.admin.restore import (
+    AdminError,
+    RestoreSummary,
+    delete_state,
+    reset_acceptor_log,
+    restore,
+)
+from kvstore.paxos.membership import format_nodes
 from kvstore.storage.errors import StorageError
 
 _console: Final = Console(highlight=False, soft_wrap=True)
@@ -201,8 +209,8 @@ def rebuild(*, directory: Path, log: bool) -> None:
 
     At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot.
 
-    Use --log if DIR was restored from an old copy and the peers reject the node. The node then does not vote until
-    every other node has responded to it. Never reset the logs of two nodes at once.
+    Use --log if DIR was restored from an old copy and the peers reject the node. The node then joins again as its own
+    replacement, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.
     """
     if log:
         reset_acceptor_log(directory)
@@ -219,28 +227,57 @@ def recover(*, directory: Path, backup: Path, accept_data_loss: bool) -> None:
 
     The backup contains the state database plus the unapplied part of the acceptor log. Acknowledged writes that never
     reached this node are lost, and unacknowledged writes may appear. Use the most up-to-date node according to
-    `kv-admin check`, then run `kv-admin restore` for every node of a new cluster.
+    `kv-admin check`, then run `kv-admin restore` for every node of a new cluster. To recover in one step, use
+    `kv-admin force-new-cluster` instead.
     """
     if not accept_data_loss:
         raise click.UsageError(
             "acknowledged writes may be lost; if no quorum can be restarted, pass --accept-data-loss"
         )
-    replayed_slots = 0
-
-    def apply_log(state: Path) -> None:
-        nonlocal replayed_slots
-        try:
-            with open_verified_log(directory) as (log, _meta):
-                replayed_slots = replay_log(log, state)
-        except (AdminError, StorageError) as error:
-            click.echo(f"warning: the acceptor log is unusable, so its unapplied writes are lost: {error}", err=True)
-
     with _errors.status(f"copying the state of {escape(str(directory))}"):
-        save_state(directory, backup, update_copy=apply_log)
+        salvaged = salvage(directory, backup)
+    _warn_about_log(salvaged)
     click.echo(
-        f"saved the state of {directory} and {replayed_slots} slots from its log to {backup}; "
+        f"saved the state of {directory} and {salvaged.replayed_slots} slots from its log to {backup}; "
         f"next, run for each node: kv-admin restore {backup} --data-dir DIR"
     )
+
+
+@cli.command("force-new-cluster", epilog="\b\nExample:\n  kv-admin force-new-cluster kv-data/1")
+@_directory
+@click.option("--accept-data-loss", is_flag=True, help="Do not ask for confirmation.")
+def force_new_cluster_command(*, directory: Path, accept_data_loss: bool) -> None:
+    """Make the stopped node in DIR a new one-node cluster.
+
+    Use this only if a majority of the voters is lost for good. The command shows what is kept and what may be lost, and
+    asks for confirmation. Afterwards, start the node with its usual flags and add others with `kv-server --join`.
+    """
+
+    def confirm(node_id: int, salvaged: Salvage, summary: RestoreSummary) -> None:
+        _warn_about_log(salvaged)
+        members = format_nodes(salvaged.configurations[-1].members)
+        click.echo(
+            f"Node {node_id} has {summary.keys} keys at revision {summary.revision}. Its cluster had nodes {members}.\n"
+            "If it becomes a new cluster:\n"
+            "  - Acknowledged writes that never reached this node are lost, and unacknowledged ones may appear.\n"
+            "  - History is compacted. Clients must read their keys and take their locks again.\n"
+            "  - The other nodes must never run on their old data again, or there may be two clusters.\n"
+            "If a majority of the voters can still be started, do that instead: it loses nothing."
+        )
+        if not accept_data_loss:
+            click.confirm("Continue?", abort=True)
+
+    click.echo(f"copying and verifying the data in {directory}", err=True)
+    force_new_cluster(directory, confirm=confirm)
+    click.echo(
+        f"{directory} is now a one-node cluster; its old files are in {directory / 'old-cluster-*'}\n"
+        "start this node with its usual flags, then start the others with --join and empty data directories"
+    )
+
+
+def _warn_about_log(salvaged: Salvage) -> None:
+    if (error := salvaged.log_error) is not None:
+        click.echo(f"warning: the acceptor log is unusable, so its unapplied writes are lost: {error}", err=True)
 
 
 def _progress() -> Progress:

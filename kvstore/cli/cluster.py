@@ -13,7 +13,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
-from kvstore.devcluster.state import ClusterError, is_alive, send_signal, wait_until
+from kvstore.devcluster.state import ClusterError, is_alive, reap, send_signal, wait_until
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S: Final = 0.2
@@ -66,7 +66,7 @@ Examples:
   kv-cluster up --nodes 5 --base-port 12379 --data-dir /tmp/five
   kv-cluster up -- --log-level debug --election-timeout-ms 500""",
 )
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, help="Number of nodes.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, help="Number of nodes of a new cluster.")
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65535),
@@ -79,7 +79,7 @@ def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, .
     """Run a cluster in the foreground until Ctrl-C.
 
     Prints the client endpoints once every node is serving. SERVER_FLAGS are passed to each kv-server. Nodes that exit
-    are not restarted automatically. Data is kept for the next `up`.
+    are not restarted automatically. Data and membership are kept for the next `up`.
     """
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, server_flags=server_flags)
     for number in _STOP_SIGNALS:
@@ -88,7 +88,7 @@ def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, .
         cluster.start()
     try:
         cluster.wait_serving()
-        _console.print(f"{nodes} nodes are up; their logs are in {escape(str(data_dir))}")
+        _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
         _console.print(f"export KV_ENDPOINTS={','.join(cluster.endpoints)}")
@@ -101,6 +101,37 @@ def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, .
             killed_ids = cluster.stop()
         for node_id in killed_ids:
             _console.print(f"node {node_id} did not stop in time and was killed")
+
+
+@cli.command(epilog="\b\nExample:\n  kv-cluster add")
+@click.option("--learner", is_flag=True, help="Add a read replica that does not vote.")
+@_data_dir
+def add(*, learner: bool, data_dir: Path) -> None:
+    """Start another node and wait until it has joined."""
+    cluster = LocalCluster.attach(data_dir)
+    node_id = cluster.add(learner=learner)
+    cluster.wait_joined(node_id)
+    _console.print(f"node {node_id} has joined on {cluster.endpoint(node_id)}")
+
+
+@cli.command(epilog="\b\nExample:\n  kv-cluster remove 2")
+@_node_id
+@_data_dir
+def remove(*, node_id: int, data_dir: Path) -> None:
+    """Remove node ID from the cluster and delete its data."""
+    LocalCluster.attach(data_dir).remove(node_id)
+    _console.print(f"node {node_id} was removed")
+
+
+@cli.command(epilog="\b\nExample:\n  kv-cluster replace 2")
+@_node_id
+@_data_dir
+def replace(*, node_id: int, data_dir: Path) -> None:
+    """Kill node ID, delete its data and start a replacement."""
+    cluster = LocalCluster.attach(data_dir)
+    cluster.replace(node_id)
+    cluster.wait_joined(node_id)
+    _console.print(f"node {node_id} was replaced on {cluster.endpoint(node_id)}")
 
 
 @cli.command(epilog="\b\nExample:\n  kv-cluster kill 2")
@@ -177,13 +208,20 @@ def main() -> None:
 
 
 def _report_changes(cluster: LocalCluster) -> None:
-    """Print node exits and restarts until interrupted. Polling also reaps child processes."""
+    """Print changes to the nodes until interrupted. Polling also reaps child processes."""
     previous = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
     while True:
         time.sleep(_POLL_INTERVAL_S)
+        cluster.refresh()
+        for node_id in previous.keys() - cluster.node_ids:
+            if (process := previous.pop(node_id)[0]) is not None:
+                reap(process)
+            _console.print(f"node {node_id} was removed")
         for node_id in cluster.node_ids:
             current = process, is_running = cluster.process(node_id), cluster.is_alive(node_id)
-            if current == previous[node_id]:
+            if node_id not in previous:
+                _console.print(f"node {node_id} was added on {cluster.endpoint(node_id)}")
+            if current == previous.setdefault(node_id, current):
                 continue
             previous[node_id] = current
             if is_running and process is not None:

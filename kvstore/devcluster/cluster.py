@@ -1,4 +1,4 @@
-"""Starts, kills, pauses and restarts the `kv-server` processes of a local cluster.
+"""Starts, kills, pauses, adds and removes the `kv-server` processes of a local cluster.
 
 All shared state is in a file (see `kvstore.devcluster.state`), so another process can control the same nodes through
 `LocalCluster.attach`. Nodes are never restarted automatically.
@@ -7,6 +7,7 @@ All shared state is in a file (see `kvstore.devcluster.state`), so another proce
 import contextlib
 import enum
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,9 +18,11 @@ from typing import Final, Self
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from kvstore.devcluster.members import NODES_MAX, check_replaceable, has_joined, next_node_id, remove_member
 from kvstore.devcluster.state import (
     ClusterError,
     ClusterState,
+    Layout,
     NodeState,
     Process,
     StateFile,
@@ -35,8 +38,8 @@ from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
 
 READY: Final = b"ready to serve client requests on "  # logged by kv-server, followed by the address
 _KV_SERVER: Final = (sys.executable, "-m", "kvstore.cli.server")
-_NODES_MAX: Final = 9
 _TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
+_REMOVED_EXIT_TIMEOUT_S: Final = 10.0
 _LOG_TAIL_LINES: Final = 8
 
 
@@ -75,7 +78,7 @@ class LocalCluster:
 
     Args:
         data_dir: Directory for the nodes' data and logs, and for the state file.
-        nodes: Number of nodes, from 1 to 9.
+        nodes: Number of nodes of a new cluster, from 1 to 9. A directory with data keeps the nodes that it had.
         base_port: Client port of node 1. Each further node adds 10; a peer port is the client port plus 1.
         server_flags: Extra flags for every node.
         environment: Extra variables for every node. This process's own `KV_*` variables are not inherited.
@@ -92,8 +95,8 @@ class LocalCluster:
         environment: Mapping[str, str] | None = None,
         server_command: Sequence[str] = _KV_SERVER,
     ) -> None:
-        if not 1 <= nodes <= _NODES_MAX:
-            raise ClusterError(f"a local cluster has from 1 to {_NODES_MAX} nodes, not {nodes}")
+        if not 1 <= nodes <= NODES_MAX:
+            raise ClusterError(f"a local cluster has from 1 to {NODES_MAX} nodes, not {nodes}")
         last_port = base_port + PORTS_PER_NODE * (nodes - 1) + 1
         if base_port < 1 or last_port > 65535:
             raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
@@ -101,40 +104,45 @@ class LocalCluster:
         data_dir = data_dir.absolute()  # the state file is read from other working directories too
         self._file = StateFile(data_dir)
         self.data_dir = data_dir
-        self.node_ids = tuple(range(1, nodes + 1))
+        self._server_command = tuple(server_command)
+        self._server_flags = tuple(server_flags)
+        self._environment = dict(environment or {})
         self._exit_codes: dict[Process, int] = {}
-        clients = {i: base_port + PORTS_PER_NODE * (i - 1) for i in self.node_ids}
-        peers = ",".join(f"{i}={HOST}:{port + 1}" for i, port in clients.items())
-        self._nodes = {
-            i: NodeState(
-                node_id=i,
-                client=f"{HOST}:{port}",
-                peer=f"{HOST}:{port + 1}",
-                command=(
-                    *server_command,
-                    *("--id", str(i), "--peers", peers, "--data-dir", str(data_dir / str(i))),
-                    *server_flags,
-                ),
-                environment=dict(environment or {}),
-                log=str(data_dir / f"{i}.log"),
-            )
-            for i, port in clients.items()
-        }
+        node_ids = range(1, nodes + 1)
+        peers = ",".join(f"{i}={HOST}:{self._client_port(i) + 1}" for i in node_ids)
+        self._layout = Layout(int(base_port), {i: ["--peers", peers] for i in node_ids})
 
     @classmethod
     def attach(cls, data_dir: Path) -> Self:
         """Return a handle to the cluster that is already running in `data_dir`."""
-        state = StateFile(data_dir).read()
-        if state is None:
+        file = StateFile(data_dir)
+        state, layout = file.read(), file.read_layout()
+        if state is None or layout is None:
             raise ClusterError(f"no cluster runs in {data_dir}: start one with kv-cluster up")
-        base_port = int(state.nodes[1].client.rpartition(":")[2])
-        # The flags are not needed: restarts take their command from the state file.
-        return cls(data_dir, nodes=len(state.nodes), base_port=base_port)
+        cluster = cls(
+            data_dir,
+            nodes=1,
+            base_port=layout.base_port,
+            server_flags=state.server_flags,
+            environment=next(iter(state.nodes.values())).environment,
+            server_command=state.server_command,
+        )
+        cluster.refresh()
+        return cluster
+
+    def refresh(self) -> None:
+        """Take note of the nodes that other processes have added or removed."""
+        self._layout = self._file.read_layout() or self._layout
+
+    @property
+    def node_ids(self) -> tuple[int, ...]:
+        """The ids of all nodes, in ascending order."""
+        return tuple(sorted(self._layout.flags))
 
     @property
     def endpoints(self) -> list[str]:
         """Every node's client address, in the order of their ids."""
-        return [node.client for node in self._nodes.values()]
+        return [f"{HOST}:{self._client_port(i)}" for i in self.node_ids]
 
     def endpoint(self, node_id: int) -> str:
         """Return a node's client address as `HOST:PORT`."""
@@ -155,7 +163,8 @@ class LocalCluster:
     def process(self, node_id: int) -> Process | None:
         """Return a node's current or last process."""
         self._node(node_id)
-        return self._state().nodes[node_id].process
+        node = self._state().nodes.get(node_id)
+        return None if node is None else node.process
 
     def is_alive(self, node_id: int) -> bool:
         """Return whether a node is running or paused."""
@@ -187,11 +196,19 @@ class LocalCluster:
                         f"a cluster is already running in {self.data_dir} ({detail}): "
                         f"stop it with kv-cluster down --data-dir {self.data_dir}"
                     )
-            for node in self._nodes.values():
+            self._load_layout()
+            nodes = {i: self._node(i) for i in self.node_ids}
+            for node in nodes.values():
                 _check_ports_free(node)
-            state = ClusterState(supervisor=_this_process(), nodes=dict(self._nodes))
+            self._file.write_layout(self._layout)
+            state = ClusterState(
+                supervisor=_this_process(),
+                nodes=nodes,
+                server_command=self._server_command,
+                server_flags=self._server_flags,
+            )
             # Written after each node, so that a failure leaves no untracked process.
-            for node in self._nodes.values():
+            for node in nodes.values():
                 state = state.with_node(_spawn_node(node))
                 self._file.write(state)
 
@@ -224,6 +241,45 @@ class LocalCluster:
     def __exit__(self, *_exc_info: object) -> None:
         self.stop()
 
+    # Membership
+
+    def add(self, *, learner: bool = False) -> int:
+        """Start a node that joins as a voter or as a learner, and return its id. `wait_joined` waits for it."""
+        with self._file.locked():
+            self.refresh()
+            node_id = next_node_id(self.node_ids)
+            self._start_joiner(node_id, ["--learner"] if learner else [], environment=None)
+        return node_id
+
+    def replace(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
+        """Kill a node, delete its data and start a replacement. `wait_joined` waits for it.
+
+        Args:
+            node_id: A running or dead node. The other running nodes must be a quorum.
+            environment: Extra variables for this start only.
+        """
+        with self._lock_node(node_id) as node:
+            check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)})
+            self._destroy(node)
+            self._start_joiner(node_id, ["--replace"], environment=environment)
+
+    def remove(self, node_id: int) -> None:
+        """Remove a running or dead node from the cluster, and delete its data."""
+        own = self.endpoint(node_id)
+        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own))
+        with self._lock_node(node_id) as node:
+            if (process := node.process) is not None and not is_paused(process):
+                wait_until(lambda: not self._poll_alive(process), timeout_s=_REMOVED_EXIT_TIMEOUT_S)
+            self._destroy(node)
+            self._save_layout({i: flags for i, flags in self._layout.flags.items() if i != node_id})
+            state = self._state()
+            self._file.write(replace(state, nodes={i: other for i, other in state.nodes.items() if i != node_id}))
+
+    def wait_joined(self, node_id: int, *, timeout_s: float = _TIMEOUT_S) -> None:
+        """Wait until a new node has caught up and, unless it is a learner, votes. Fail early if it exits."""
+        self.wait_ready(node_id, timeout_s=timeout_s)
+        self._wait(node_id, lambda i: has_joined(i, self.endpoint(i)), "has not joined", timeout_s=timeout_s)
+
     # Fault injection
 
     def kill(self, node_id: int) -> None:
@@ -248,8 +304,7 @@ class LocalCluster:
                     send_signal(process, signal.SIGKILL)
                     self._wait_killed(process)
             _check_ports_free(node)
-            new_node = _spawn_node(replace(node, environment={**node.environment, **(environment or {})}))
-            self._file.write(self._state().with_node(replace(new_node, environment=node.environment)))
+            self._file.write(self._state().with_node(_spawn_node(node, environment)))
 
     def pause(self, node_id: int) -> None:
         """Pause a node with SIGSTOP. Its connections stay open."""
@@ -296,7 +351,7 @@ class LocalCluster:
     def status(self) -> tuple[NodeStatus, ...]:
         """Return the process state and health of every node."""
         statuses = []
-        for node_id, node in self._state().nodes.items():
+        for node_id, node in sorted(self._state().nodes.items()):
             process_state = ProcessState.DEAD
             if node.process is not None and self._poll_alive(node.process):
                 process_state = ProcessState.PAUSED if is_paused(node.process) else ProcessState.RUNNING
@@ -324,17 +379,63 @@ class LocalCluster:
             raise ClusterError(f"no cluster runs in {self.data_dir}: start one with kv-cluster up")
         return state
 
+    def _client_port(self, node_id: int) -> int:
+        return self._base_port + PORTS_PER_NODE * (node_id - 1)
+
     def _node(self, node_id: int) -> NodeState:
-        try:
-            return self._nodes[node_id]
-        except KeyError:
-            known = ", ".join(map(str, self._nodes))
-            raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}") from None
+        flags = self._layout.flags.get(node_id)
+        if flags is None:
+            known = ", ".join(map(str, self.node_ids))
+            raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}")
+        return self._configure_node(node_id, flags)
+
+    def _configure_node(self, node_id: int, flags: Sequence[str]) -> NodeState:
+        port, directory = self._client_port(node_id), str(self.data_dir / str(node_id))
+        return NodeState(
+            node_id=node_id,
+            client=f"{HOST}:{port}",
+            peer=f"{HOST}:{port + 1}",
+            command=(*self._server_command, "--id", str(node_id), *flags, "--data-dir", directory, *self._server_flags),
+            environment=self._environment,
+            log=f"{directory}.log",
+        )
+
+    def _load_layout(self) -> None:
+        """Continue with the nodes of an earlier run, unless their data is gone."""
+        saved = self._file.read_layout()
+        if saved is None or not any(self.data_dir.glob("*/acceptor.db")):
+            return
+        if saved.base_port != self._base_port:
+            raise ClusterError(
+                f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "
+                "use that port or another directory"
+            )
+        self._layout = saved
+
+    def _save_layout(self, flags: dict[int, list[str]]) -> None:
+        self._layout = replace(self._layout, flags=flags)
+        self._file.write_layout(self._layout)
+
+    def _start_joiner(self, node_id: int, flags: list[str], *, environment: Mapping[str, str] | None) -> None:
+        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
+        flags = ["--listen-peer", f"{HOST}:{self._client_port(node_id) + 1}", "--join", others, *flags]
+        state, node = self._state(), self._configure_node(node_id, flags)
+        _check_ports_free(node)
+        self._file.write(state.with_node(_spawn_node(node, environment)))
+        self._save_layout({**self._layout.flags, node_id: flags})
+
+    def _destroy(self, node: NodeState) -> None:
+        if node.process is not None:
+            send_signal(node.process, signal.SIGKILL)
+            self._wait_killed(node.process)
+        with contextlib.suppress(FileNotFoundError):
+            shutil.rmtree(self.node_dir(node.node_id))
 
     @contextlib.contextmanager
     def _lock_node(self, node_id: int) -> Iterator[NodeState]:
-        self._node(node_id)
         with self._file.locked():
+            self.refresh()
+            self._node(node_id)
             yield self._state().nodes[node_id]
 
     def _signal(self, node: NodeState, number: signal.Signals) -> Process:
@@ -378,11 +479,11 @@ class LocalCluster:
             raise ClusterError(f"node {node_id} {outcome}; its log ends:\n{self.log_tail(node_id)}")
 
 
-def _spawn_node(node: NodeState) -> NodeState:
+def _spawn_node(node: NodeState, environment: Mapping[str, str] | None = None) -> NodeState:
     log = Path(node.log)
     log_offset = log.stat().st_size if log.exists() else 0
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
-    process = spawn(node.command, log=log, environment={**inherited, **node.environment})
+    process = spawn(node.command, log=log, environment={**inherited, **node.environment, **(environment or {})})
     return replace(node, process=process, log_offset=log_offset)
 
 

@@ -1,7 +1,8 @@
 """The state of a local cluster that is shared between terminals: process identities and the `cluster.json` file.
 
 One terminal may start a node and another may kill it, so the file records each node's command and current process.
-It is replaced atomically under a lock, and exists only while the cluster runs.
+It is replaced atomically under a lock, and exists only while the cluster runs. `nodes.json` outlives it, so that the
+next start runs the nodes that were added and not those that were removed.
 """
 
 import contextlib
@@ -139,18 +140,29 @@ class ClusterState:
 
     supervisor: Process
     nodes: dict[int, NodeState]
+    server_command: tuple[str, ...] = ()
+    server_flags: tuple[str, ...] = ()
 
     def with_node(self, node: NodeState) -> "ClusterState":
         """Return a copy with the entry for `node` replaced."""
         return replace(self, nodes={**self.nodes, node.node_id: node})
 
 
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The nodes of a cluster. `flags` has, for each node id, the flags that tell the node how to find the others."""
+
+    base_port: int
+    flags: dict[int, list[str]]
+
+
 class StateFile:
-    """The `cluster.json` file in `data_dir`."""
+    """The `cluster.json` and `nodes.json` files in `data_dir`."""
 
     def __init__(self, data_dir: Path) -> None:
         self.data_dir = data_dir
         self._path = data_dir / "cluster.json"
+        self._layout = data_dir / "nodes.json"
         self._lock = data_dir / "cluster.lock"
 
     @contextlib.contextmanager
@@ -174,22 +186,44 @@ class StateFile:
             raise ClusterError(f"{self._path} is not a state file of format {_FORMAT}: {error!r}") from error
 
     def write(self, state: ClusterState) -> None:
-        """Replace the file atomically."""
-        text = json.dumps({"format": _FORMAT, **asdict(state)}, indent=2)
-        draft = self._path.with_suffix(".json.draft")
-        draft.write_text(text + "\n", encoding="utf-8")
-        os.replace(draft, self._path)
+        """Replace `cluster.json` atomically."""
+        _write_json(self._path, {"format": _FORMAT, **asdict(state)})
+
+    def read_layout(self) -> Layout | None:
+        """Return the saved layout, or None if there is none. Raise `ClusterError` if the file is invalid."""
+        try:
+            data = json.loads(self._layout.read_text(encoding="utf-8"))
+            return Layout(data["base_port"], {int(i): flags for i, flags in dict(data["flags"]).items()})
+        except FileNotFoundError:
+            return None
+        except (ValueError, KeyError, TypeError) as error:
+            raise ClusterError(f"{self._layout} is not a list of nodes: {error!r}") from error
+
+    def write_layout(self, layout: Layout) -> None:
+        """Replace the saved layout atomically."""
+        _write_json(self._layout, asdict(layout))
 
     def remove(self) -> None:
-        """Delete the file if it exists."""
+        """Delete `cluster.json` if it exists."""
         self._path.unlink(missing_ok=True)
+
+
+def _write_json(path: Path, data: dict[str, Any]) -> None:
+    draft = path.with_suffix(".json.draft")
+    draft.write_text(json.dumps(data, indent=2) + "\n", encoding="utf-8")
+    os.replace(draft, path)
 
 
 def _decode(data: dict[str, Any]) -> ClusterState:
     if data["format"] != _FORMAT:
         raise ValueError(f"its format is {data['format']}")
     nodes = (_decode_node(node) for node in data["nodes"].values())
-    return ClusterState(supervisor=Process(**data["supervisor"]), nodes={node.node_id: node for node in nodes})
+    return ClusterState(
+        supervisor=Process(**data["supervisor"]),
+        nodes={node.node_id: node for node in nodes},
+        server_command=tuple(data["server_command"]),
+        server_flags=tuple(data["server_flags"]),
+    )
 
 
 def _decode_node(data: dict[str, Any]) -> NodeState:

@@ -46,7 +46,7 @@ from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import UpdateMember
-from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
@@ -261,6 +261,10 @@ class Server:
     def status(self) -> Status | None:
         """Return the replica's status, or None before recovery has finished."""
         return None if self._node is None else self._node.replica.status()
+
+    def configuration(self) -> Configuration:
+        """Return the newest membership that the node knows. Recovery must have finished."""
+        return self._required_node().configuration()
 
     # Start-up and background tasks
 

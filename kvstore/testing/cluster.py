@@ -1,4 +1,4 @@
-"""An in-process cluster for tests, with crash and partition injection.
+"""An in-process cluster for tests, with crashes, partitions and membership changes.
 
 Each node runs the same code as `kv-server`, with its own data directory and loopback ports. All nodes share one event
 loop in a background thread, so a node that stalls also stalls the others. To pause or slow down a single node, use
@@ -13,20 +13,26 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
+from kvstore.devcluster.members import NODES_MAX, check_replaceable, has_joined, next_node_id, remove_member
+from kvstore.devcluster.state import ClusterError, wait_until
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import NodeId
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.server import Server
+from kvstore.server.startup import NodeRemoved
+
+__all__ = ["ClusterError", "InProcessCluster", "NodeFailed"]
 
 T = TypeVar("T")
 
-_NODES_MAX: Final = 9
 _START_ATTEMPTS: Final = 5
 _TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.005
@@ -74,10 +80,6 @@ class _SpuriousWakeupFilter(logging.Filter):
         return not (would_block and "PollerCompletionQueue._handle_events" in record.getMessage())
 
 
-class ClusterError(Exception):
-    """A cluster operation is invalid in the current state, or timed out."""
-
-
 class NodeFailed(ClusterError):
     """A node hit a fatal error, which is attached as `__cause__`. As a process, it would have exited."""
 
@@ -102,14 +104,14 @@ class InProcessCluster:
         election_timeout_ms: Election timeout in milliseconds. The default is short, for fast failover.
 
     Attributes:
-        node_ids: The ids of all nodes, starting at 1.
+        node_ids: The ids of all nodes in ascending order, initially from 1.
     """
 
     def __init__(
         self, data_dir: Path | None = None, *, nodes: int = 3, heartbeat_ms: int = 20, election_timeout_ms: int = 200
     ) -> None:
-        if not 1 <= nodes <= _NODES_MAX:
-            raise ClusterError(f"an in-process cluster has from 1 to {_NODES_MAX} nodes, not {nodes}")
+        if not 1 <= nodes <= NODES_MAX:
+            raise ClusterError(f"an in-process cluster has from 1 to {NODES_MAX} nodes, not {nodes}")
         self._given_dir = data_dir
         self.node_ids = tuple(NodeId(number) for number in range(1, nodes + 1))
         self._heartbeat_ms = heartbeat_ms
@@ -117,7 +119,7 @@ class InProcessCluster:
         self._base_port: int | None = None
         self._members: dict[NodeId, _Member] = {}
         self._failures: list[tuple[NodeId, BaseException]] = []
-        self._crash_tasks: set[asyncio.Future[None]] = set()
+        self._exit_tasks: set[asyncio.Future[None]] = set()
         self._blocked_links: set[tuple[NodeId, NodeId]] = set()
         self._loop: _LoopThread | None = None
         self._temp_dir: Path | None = None
@@ -179,6 +181,52 @@ class InProcessCluster:
     def is_alive(self, node_id: int) -> bool:
         """Return whether a node is running."""
         return self._member(node_id).server is not None
+
+    # Membership
+
+    def add(self, *, learner: bool = False) -> int:
+        """Add a voter, or with `learner` a read replica. Wait until it has joined, and return its id."""
+        node_id = NodeId(next_node_id(self._running_members()))
+        self._join(node_id, learner=learner)
+        return node_id
+
+    def replace(self, node_id: int) -> None:
+        """Crash a node if it is running, delete its data, and wait until a replacement with the same id has joined.
+
+        Raises:
+            ClusterError: If the other running nodes are no quorum. Nothing is changed.
+        """
+        member = self._member(node_id)
+        check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)})
+        self._run(self._destroy(member, gracefully=False))
+        self._join(NodeId(node_id), replace=True)
+
+    def remove(self, node_id: int) -> None:
+        """Remove a running or dead node from the cluster, and delete its data.
+
+        Raises:
+            ClusterError: If the node is the last voter, or the running nodes would be no quorum.
+        """
+        member, own = self._member(node_id), self.endpoint(node_id)
+        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own))
+        self._run(self._destroy(member, gracefully=True))
+        self._set_members({i: other for i, other in self._members.items() if i != node_id})
+
+    def _join(self, node_id: NodeId, **flags: bool) -> None:
+        assert self._base_port is not None, "the cluster is running"
+        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
+        member = self._configure(node_id, listen_peer=_peer_address(self._base_port, node_id), join=others, **flags)
+        self._set_members({**self._members, node_id: member})
+        with suppress(TimeoutError):
+            self._run(asyncio.wait_for(self._start_one(member), _TIMEOUT_S))
+            if wait_until(lambda: has_joined(node_id, self.endpoint(node_id)), timeout_s=_TIMEOUT_S):
+                return
+        _raise_first(self._failures)
+        raise ClusterError(f"node {node_id} has not joined after {_TIMEOUT_S:g} s; is a quorum running?")
+
+    def _set_members(self, members: dict[NodeId, _Member]) -> None:
+        self._members = dict(sorted(members.items()))
+        self.node_ids = tuple(self._members)
 
     # Fault injection
 
@@ -270,7 +318,7 @@ class InProcessCluster:
         attempts_left = _START_ATTEMPTS if self._base_port is None else 1
         while True:
             attempts_left -= 1
-            base_port = self._base_port or free_base_port(nodes=len(self.node_ids))
+            base_port = self._base_port or free_base_port(nodes=NODES_MAX)
             self._members = self._configure_members(base_port)
             starts = [asyncio.ensure_future(self._start_one(member)) for member in self._members.values()]
             try:
@@ -289,20 +337,25 @@ class InProcessCluster:
                 return
 
     def _configure_members(self, base_port: int) -> dict[NodeId, _Member]:
-        clients = {node_id: base_port + PORTS_PER_NODE * (node_id - 1) for node_id in self.node_ids}
-        peers = ",".join(f"{node_id}={HOST}:{port + 1}" for node_id, port in clients.items())
-        return {
-            node_id: _Member(
-                ServerConfig.build(
-                    node_id=node_id,
-                    peers=peers,
-                    data_dir=str(self.data_dir / str(node_id)),
-                    heartbeat_ms=self._heartbeat_ms,
-                    election_timeout_ms=self._election_timeout_ms,
-                )
-            )
-            for node_id in self.node_ids
-        }
+        peers = ",".join(f"{node_id}={_peer_address(base_port, node_id)}" for node_id in self.node_ids)
+        return {node_id: self._configure(node_id, peers=peers) for node_id in self.node_ids}
+
+    def _configure(self, node_id: NodeId, **flags: Any) -> _Member:
+        config = ServerConfig.build(
+            node_id=node_id,
+            data_dir=str(self.data_dir / str(node_id)),
+            heartbeat_ms=self._heartbeat_ms,
+            election_timeout_ms=self._election_timeout_ms,
+            **flags,
+        )
+        return _Member(config)
+
+    async def _destroy(self, member: _Member, *, gracefully: bool) -> None:
+        server, member.server = member.server, None
+        if server is not None:
+            await (server.stop() if gracefully else server.crash())
+        await asyncio.gather(*self._exit_tasks)
+        shutil.rmtree(member.config.data_dir, ignore_errors=True)
 
     async def _start_one(self, member: _Member) -> None:
         server = member.server = Server(member.config, message_filter=self._can_send)
@@ -315,30 +368,32 @@ class InProcessCluster:
             raise
 
     def _on_failure(self, member: _Member, server: Server, cause: BaseException) -> None:
-        self._failures.append((member.config.node_id, cause))
+        was_removed = isinstance(cause, NodeRemoved)
+        if not was_removed:
+            self._failures.append((member.config.node_id, cause))
         if member.server is server:
             member.server = None
-            task = asyncio.ensure_future(server.crash())
-            self._crash_tasks.add(task)
-            task.add_done_callback(self._crash_tasks.discard)
+            task = asyncio.ensure_future(server.stop() if was_removed else server.crash())
+            self._exit_tasks.add(task)
+            task.add_done_callback(self._exit_tasks.discard)
 
     def _can_send(self, sender: NodeId, receiver: NodeId) -> bool:
         return (sender, receiver) not in self._blocked_links
 
     def _find_leader(self) -> int | None:
-        statuses = {i: m.server.status() for i, m in self._members.items() if m.server is not None}
+        servers = {i: member.server for i, member in self._members.items() if member.server is not None}
+        statuses = {i: status for i, server in servers.items() if (status := server.status()) is not None}
         for node_id, status in statuses.items():
-            if status is None or status.role is not Role.LEADER:
+            if status.role is not Role.LEADER:
                 continue
             supporters = [
-                other
+                other_status.node_id
                 for other, other_status in statuses.items()
-                if other_status is not None
-                and other_status.leader == node_id
+                if other_status.leader == status.node_id
                 and self._can_send(node_id, other)
                 and self._can_send(other, node_id)
             ]
-            if len(supporters) > len(self._members) // 2:
+            if is_quorum(servers[node_id].configuration(), supporters):
                 return node_id
         return None
 
@@ -356,7 +411,7 @@ class InProcessCluster:
         servers = [member.server for member in self._members.values() if member.server is not None]
         for member in self._members.values():
             member.server = None
-        await asyncio.gather(*self._crash_tasks, *(server.crash() for server in servers))
+        await asyncio.gather(*self._exit_tasks, *(server.crash() for server in servers))
 
     # Helpers
 
@@ -396,6 +451,10 @@ class InProcessCluster:
     def _group(self, group: int | Iterable[int]) -> frozenset[NodeId]:
         numbers = (group,) if isinstance(group, int) else tuple(group)
         return frozenset(self._member(number).config.node_id for number in numbers)
+
+
+def _peer_address(base_port: int, node_id: NodeId) -> str:
+    return f"{HOST}:{base_port + PORTS_PER_NODE * (node_id - 1) + 1}"
 
 
 def _knows_leader(server: Server) -> bool:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 
 _DEFAULT_NODES = 3
+_REFRESH_INTERVAL_S = 0.1
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -42,10 +43,10 @@ def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InPr
 
 @pytest.fixture
 def kv_client(kv_cluster: "InProcessCluster") -> "Iterator[Client]":
-    """Provide a `Client` with the endpoints of all nodes of `kv_cluster`."""
+    """Provide a `Client` for `kv_cluster`, which follows added and removed nodes."""
     from kvclient import Client  # noqa: PLC0415
 
-    with Client(kv_cluster.endpoints) as client:
+    with Client(kv_cluster.endpoints, refresh_members=_REFRESH_INTERVAL_S) as client:
         yield client
 
 

@@ -121,7 +121,7 @@ def test_recover_does_not_touch_snapshot_in_progress(directory: Path, tmp_path: 
 def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
     before = {file.name: file.read_bytes() for file in directory.iterdir()}
     result = admin("rebuild", "--log", directory)
-    assert (result.exit_code, "single node" in " ".join(result.output.split())) == (1, True)
+    assert (result.exit_code, "no quorum" in " ".join(result.output.split())) == (1, True)
     after = {file.name: file.read_bytes() for file in directory.iterdir()}
     assert {name: after.get(name) for name in before} == before
 

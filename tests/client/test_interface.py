@@ -17,6 +17,7 @@ from kvclient import (
     concurrency,
     lease,
     maintenance,
+    membership,
 )
 from kvproto.command_pb2 import Entry, PublishMember
 
@@ -44,6 +45,7 @@ def public_signatures(cls: type) -> dict[str, str]:
         (concurrency, "LeaderObserver"),
         (lease, "Leases"),
         (maintenance, "Maintenance"),
+        (membership, "Membership"),
     ],
 )
 def test_sync_and_async_signatures_match(module, name):
@@ -108,7 +110,16 @@ def test_members(client, server):
 
     server.loop.call(publish)
     first, second = client.members()
-    assert first == Member(1, "one", ("http://127.0.0.1:2380",), ("http://127.0.0.1:2379",), is_learner=False)
+    assert first == Member(
+        1,
+        "one",
+        ("http://127.0.0.1:2380",),
+        ("http://127.0.0.1:2379",),
+        is_learner=False,
+        role="leader",
+        is_reachable=True,
+        lag_slots=0,
+    )
     assert (second.member_id, second.client_urls) == (2, ())
 
 

@@ -32,7 +32,7 @@ class Shell:
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory = directory
         self._cleanup = cleanup
-        self._base_port = free_base_port(nodes=3)
+        self._base_port = free_base_port(nodes=9)
         self._env = clean_environment()
         self._env["PATH"] = f"{Path(sys.executable).parent}:{self._env['PATH']}"
         self._env |= {"KV_ENDPOINTS": f"127.0.0.1:{self._base_port}", "KV_TIMEOUT": str(WAIT_S)}
@@ -73,7 +73,7 @@ class Shell:
             assert process.wait(timeout=WAIT_S) == 0
 
     def _replace_ports(self, text: str) -> str:
-        return re.sub(r"(?<=:)(23[789]\d|2400)\b", lambda port: str(self._base_port + int(port[0]) - 2379), text)
+        return re.sub(r"(?<=:)(23[789]\d|24[0-5]\d)\b", lambda port: str(self._base_port + int(port[0]) - 2379), text)
 
 
 @pytest.fixture

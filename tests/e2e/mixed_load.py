@@ -22,10 +22,11 @@ _CLIENTS_PER_NODE = 8
 
 
 class MixedLoad(Load):
-    """Many clients on few keys, so that their operations conflict."""
+    """Many clients on few keys, so that their operations conflict. Each pauses `pause_s` on average between them."""
 
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster, *, pause_s: float = 0.0) -> None:
         super().__init__(cluster)
+        self._pause_s = pause_s
         self._keys = [b"mixed/%d" % number for number in range(5)]
         self.recorder = linearizability.Recorder()
 
@@ -44,6 +45,7 @@ class MixedLoad(Load):
                 for _ in range(100):
                     if self._stop.is_set():
                         break
+                    await asyncio.sleep(rng.uniform(0, 2 * self._pause_s))
                     action = self._choose_action(rng, f"{name}.{next(numbers)}".encode(), last_read)
                     outcome = await self._execute(client, name, action)
                     if isinstance(outcome, Response):

@@ -53,7 +53,7 @@ class Pipeline:
         self._engine = SessionEngine(
             endpoint=self._selector.endpoint,
             stall_timeout_s=context.stall_timeout_s,
-            single_endpoint=len(context.endpoints) == 1,
+            single_endpoint=context.single_endpoint,
             rng=context.rng,
         )
         self._stream: _Stream | None = None  # active, or still opening

@@ -25,6 +25,7 @@ from kvclient.cli.common import (
 from kvclient.cli.export import export, import_
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, snapshot
+from kvclient.cli.members import member
 from kvclient.cli.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.results import Event, RangeResult
 from kvclient.transaction import Compare, Get, Put
@@ -83,7 +84,7 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
     "--output",
     type=click.Choice(["plain", "json", "table"]),
     help="Output format. JSON encodes keys and values in base64.  "
-    "[default: table for status, members, hashkv and snapshot status; otherwise plain]",
+    "[default: table for status, member list, hashkv and snapshot status; otherwise plain]",
 )
 @click.version_option(package_name="kvstore", prog_name="kv-client")
 @click.pass_context
@@ -324,21 +325,7 @@ def status(ctx: click.Context) -> None:
         ctx.exit(ExitCode.FAILED)
 
 
-@main.command()
-@click.pass_obj
-def members(settings: Settings) -> None:
-    """List the cluster members and their addresses.
-
-    \b
-    Examples:
-      kv-client members
-      kv-client -o json members
-    """
-    with settings.client() as client:
-        render.print_members(client.members(), settings.output)
-
-
-for command in (alarm, bench, compaction, elect, export, hashkv, import_, lease, lock, move_leader, snapshot):
+for command in (alarm, bench, compaction, elect, export, hashkv, import_, lease, lock, member, move_leader, snapshot):
     main.add_command(command)
 
 

@@ -37,7 +37,7 @@ KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")
 ALARM_COLUMNS = ("id", "alarm")
 HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
-MEMBER_COLUMNS = ("id", "name", "peers", "clients", "learner")
+MEMBER_COLUMNS = ("id", "name", "role", "reachable", "lag", "peers", "clients")
 
 
 @contextmanager
@@ -134,6 +134,11 @@ def print_members(results: Sequence[Member], output: str | None) -> None:
         _print_json({"members": [_member_json(member) for member in results]})
     else:
         _print_rows(MEMBER_COLUMNS, [_member_row(member) for member in results], output)
+
+
+def print_added_member(member: Member, output: str | None) -> None:
+    """Print the id of a new member."""
+    _print_result(output, {"member": _member_json(member)}, b"%d" % member.member_id)
 
 
 def print_ok(revision: int | None, output: str | None) -> None:
@@ -257,8 +262,15 @@ def _status_row(status: EndpointStatus, *, plain: bool) -> list[str]:
 
 
 def _member_row(member: Member) -> list[str]:
-    learner = "yes" if member.is_learner else "no"
-    return [str(member.member_id), member.name, ",".join(member.peer_urls), ",".join(member.client_urls), learner]
+    return [
+        str(member.member_id),
+        member.name or "-",
+        member.role,
+        {True: "yes", False: "no", None: "-"}[member.is_reachable],
+        "-" if member.lag_slots is None else str(member.lag_slots),
+        ",".join(member.peer_urls),
+        ",".join(member.client_urls) or "-",
+    ]
 
 
 def _hash_row(result: EndpointHash) -> list[str]:
@@ -345,6 +357,9 @@ def _member_json(member: Member) -> dict[str, Any]:
         "peerURLs": list(member.peer_urls),
         "clientURLs": list(member.client_urls),
         "isLearner": member.is_learner,
+        "role": member.role,
+        "isReachable": member.is_reachable,
+        "lagSlots": member.lag_slots,
     }
 
 

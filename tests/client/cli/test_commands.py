@@ -228,10 +228,10 @@ def test_status_without_a_leader(kv, server):
 def test_members(kv, server):
     member = PublishMember(node_id=1, name="one", client_urls=["http://127.0.0.1:2379"])
     server.loop.call(lambda: server.replica.apply(Entry(publish_member=member)))
-    row = ["1", "one", "http://127.0.0.1:2380", "http://127.0.0.1:2379", "no"]
-    assert cells(kv.ok("members")) == [["id", "name", "peers", "clients", "learner"], row]
-    assert kv.ok("-o", "plain", "members").decode() == "\t".join(row) + "\n"
-    assert json.loads(kv.ok("-o", "json", "members")) == {
+    row = ["1", "one", "leader", "yes", "0", "http://127.0.0.1:2380", "http://127.0.0.1:2379"]
+    assert cells(kv.ok("member", "list")) == [["id", "name", "role", "reachable", "lag", "peers", "clients"], row]
+    assert kv.ok("-o", "plain", "member", "list").decode() == "\t".join(row) + "\n"
+    assert json.loads(kv.ok("-o", "json", "member", "list")) == {
         "members": [
             {
                 "ID": 1,
@@ -239,6 +239,9 @@ def test_members(kv, server):
                 "peerURLs": ["http://127.0.0.1:2380"],
                 "clientURLs": ["http://127.0.0.1:2379"],
                 "isLearner": False,
+                "role": "leader",
+                "isReachable": True,
+                "lagSlots": 0,
             }
         ]
     }

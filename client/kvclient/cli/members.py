@@ -1,0 +1,110 @@
+"""The `kv-client member` commands."""
+
+from typing import Final
+
+import click
+
+from kvclient.cli import render
+from kvclient.cli.common import Settings
+
+_ID: Final = click.IntRange(1, 2**64 - 1)
+_member_id = click.argument("member_id", type=_ID, metavar="ID")
+
+
+@click.group(no_args_is_help=False)
+def member() -> None:
+    """List, add, promote, move and remove cluster members.
+
+    Member ids are decimal. A change returns once it is in effect.
+
+    \b
+    Example:
+      kv-client member list
+    """
+
+
+@member.command(name="list")
+@click.pass_obj
+def list_members(settings: Settings) -> None:
+    """List the members with their role, reachability and lag.
+
+    Reachability and lag (in log slots) are the leader's view. If the endpoint has no leader, they are shown as "-" and
+    the list may be out of date.
+
+    \b
+    Examples:
+      kv-client member list
+      kv-client -o json member list
+    """
+    with settings.client() as client:
+        render.print_members(client.members(serializable=True), settings.output)
+
+
+@member.command()
+@click.argument("peer_address")
+@click.option("--id", "member_id", type=_ID, metavar="ID", help="Member id.  [default: the next unused one]")
+@click.option("--learner", is_flag=True, help="Keep the member a non-voting replica until it is promoted.")
+@click.pass_obj
+def add(settings: Settings, peer_address: str, *, member_id: int | None, learner: bool) -> None:
+    """Register a member and print its id.
+
+    PEER_ADDRESS is the HOST:PORT at which other members reach it. Start its node with kv-server --join, which also
+    works without this step. The member does not vote until it has caught up.
+
+    \b
+    Example:
+      kv-client member add 10.0.0.4:2380
+    """
+    with settings.client() as client:
+        added = client.membership.add(peer_address, learner=learner, member_id=member_id or 0)
+    render.print_added_member(added, settings.output)
+
+
+@member.command()
+@_member_id
+@click.pass_obj
+def promote(settings: Settings, member_id: int) -> None:
+    """Make the learner ID a voter. It must have caught up.
+
+    \b
+    Example:
+      kv-client member promote 4
+    """
+    with settings.client() as client:
+        client.membership.promote(member_id)
+    render.print_ok(None, settings.output)
+
+
+@member.command()
+@_member_id
+@click.argument("peer_address")
+@click.pass_obj
+def update(settings: Settings, member_id: int, peer_address: str) -> None:
+    """Change the peer address of member ID.
+
+    Restart its node on the new address afterwards.
+
+    \b
+    Example:
+      kv-client member update 4 10.0.1.4:2380
+    """
+    with settings.client() as client:
+        client.membership.update(member_id, peer_address)
+    render.print_ok(None, settings.output)
+
+
+@member.command()
+@_member_id
+@click.pass_obj
+def remove(settings: Settings, member_id: int) -> None:
+    """Remove member ID.
+
+    Its node exits, and its data directory cannot be used again.
+
+    \b
+    Example:
+      kv-client member remove 4
+    """
+    with settings.client() as client:
+        client.membership.remove(member_id)
+    render.print_ok(None, settings.output)

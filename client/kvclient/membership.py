@@ -1,0 +1,116 @@
+"""Membership changes through etcd's Cluster service: add, promote, move and remove members."""
+
+from typing import Final
+
+from google.protobuf.message import Message
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._bridge import Runner
+from kvclient._calls import Call, parse_member
+from kvclient._connection import ConnectionManager
+from kvclient.results import Member
+
+__all__ = ["AsyncMembership", "Membership"]
+
+_SERVICE: Final = "/etcdserverpb.Cluster"
+
+
+def _to_url(address: str) -> str:
+    return address if "://" in address else f"http://{address}"
+
+
+def _parse_added(response: rpc.MemberAddResponse) -> Member:
+    return parse_member(response.member)
+
+
+class AsyncMembership:
+    """The asyncio version of `Membership`, available as `AsyncClient.membership`."""
+
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
+
+    async def add(
+        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: float | None = None
+    ) -> Member:
+        """Register a member whose node is started afterwards. See `Membership.add`."""
+        request = rpc.MemberAddRequest(peerURLs=[_to_url(peer_address)], isLearner=learner, ID=member_id)
+        method = f"{_SERVICE}/MemberAdd"
+        call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, error_details=True)
+        return await self._connections.run_unary(call, timeout)
+
+    async def promote(self, member_id: int, *, timeout: float | None = None) -> None:
+        """Make a learner a voter. See `Membership.promote`."""
+        await self._change("MemberPromote", rpc.MemberPromoteRequest(ID=member_id), rpc.MemberPromoteResponse, timeout)
+
+    async def update(self, member_id: int, peer_address: str, *, timeout: float | None = None) -> None:
+        """Change a member's peer address. See `Membership.update`."""
+        request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[_to_url(peer_address)])
+        await self._change("MemberUpdate", request, rpc.MemberUpdateResponse, timeout)
+
+    async def remove(self, member_id: int, *, timeout: float | None = None) -> None:
+        """Remove a member. See `Membership.remove`."""
+        await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), rpc.MemberRemoveResponse, timeout)
+
+    async def _change(self, name: str, request: Message, response_class: type[Message], timeout: float | None) -> None:
+        call = Call(f"{_SERVICE}/{name}", request, response_class, lambda _: None, is_read=False, error_details=True)
+        await self._connections.run_unary(call, timeout)
+
+
+class Membership:
+    """Membership changes, available as `Client.membership`. Each method returns once its change is in effect.
+
+    A change raises `Unavailable` if it would leave no quorum of running voters, and `FailedPrecondition` if another
+    change is in progress. After an `UnknownOutcome`, `Client.members` shows whether the change was made.
+    """
+
+    def __init__(self, membership: AsyncMembership, run: Runner) -> None:
+        self._membership = membership
+        self._run = run
+
+    def add(
+        self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: float | None = None
+    ) -> Member:
+        """Register a member whose node is started afterwards. `kv-server --join` does this by itself if necessary.
+
+        Args:
+            peer_address: The `host:port` or URL at which other members reach the node.
+            learner: Keep the member a non-voting replica. Otherwise it starts to vote once it has caught up.
+            member_id: The new member's id; 0 lets the cluster choose. etcd always chooses.
+            timeout: Time limit in seconds.
+
+        Returns:
+            The new member.
+
+        Raises:
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the id or the address is in use.
+        """
+        return self._run(self._membership.add(peer_address, learner=learner, member_id=member_id, timeout=timeout))
+
+    def promote(self, member_id: int, *, timeout: float | None = None) -> None:
+        """Make a learner a voter.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member already votes or has not caught up.
+        """
+        self._run(self._membership.promote(member_id, timeout=timeout))
+
+    def update(self, member_id: int, peer_address: str, *, timeout: float | None = None) -> None:
+        """Change the address at which other members reach a member. Restart its node on that address afterwards.
+
+        Raises:
+            NotFound: If there is no such member.
+            InvalidArgument: If the address is malformed.
+            FailedPrecondition: If the address is in use.
+        """
+        self._run(self._membership.update(member_id, peer_address, timeout=timeout))
+
+    def remove(self, member_id: int, *, timeout: float | None = None) -> None:
+        """Remove a member. Its node exits, after transferring leadership if it is the leader.
+
+        Raises:
+            NotFound: If there is no such member.
+            FailedPrecondition: If the member is the last voter.
+        """
+        self._run(self._membership.remove(member_id, timeout=timeout))

@@ -1,0 +1,141 @@
+"""Recovery from quorum loss: turns a surviving node's data directory into a backup, or into a one-node cluster.
+
+The new cluster is a restore of the survivor's own data. It has a new cluster id, so it never talks to old members, and
+a revision bump, so clients notice that writes may be gone.
+
+A data directory can be a mount point, so its files are swapped one by one. They are built in a scratch directory, and
+renaming that to `DataDirectory.new_cluster` commits the swap: from then on the node refuses to start until a run of
+`force_new_cluster` has finished it.
+"""
+
+import itertools
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvstore.admin.check import open_verified_log
+from kvstore.admin.restore import AdminError, RestoreSummary, replay_log, restore, save_state
+from kvstore.bootstrap import load_configurations
+from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
+from kvstore.state import Store, open_state
+from kvstore.storage import SqliteAcceptorLog
+from kvstore.storage.directory import DataDirectory, sync_directory
+from kvstore.storage.errors import StorageError
+from kvstore.storage.interface import ClusterInfo
+from kvstore.storage.recovery import read_node_id
+
+_CLUSTER_ID_BYTES: Final = 8
+_ARCHIVE: Final = "old-cluster"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Salvage:
+    """What was read from a survivor.
+
+    Attributes:
+        replayed_slots: Slots that were applied from its acceptor log.
+        log_error: Why the log was unusable, or None.
+        configurations: The memberships that the node knew, oldest first.
+    """
+
+    replayed_slots: int
+    log_error: str | None
+    configurations: tuple[Configuration, ...]
+
+
+def salvage(data_dir: Path, backup: Path) -> Salvage:
+    """Write a backup of a node's state and the unapplied part of its log. Raise `AdminError` or `StorageError`."""
+
+    def apply_log(state: Path) -> Salvage:
+        with closing(open_state(state)) as connection:
+            known = tuple(entry.configuration for entry in load_configurations(Store(connection)))
+        try:
+            with open_verified_log(data_dir) as (log, meta):
+                known += () if meta.cluster_info is None else (meta.cluster_info.configuration,)
+                return Salvage(replayed_slots=replay_log(log, state), log_error=None, configurations=known)
+        except (AdminError, StorageError) as error:
+            return Salvage(replayed_slots=0, log_error=str(error), configurations=known)
+
+    return save_state(data_dir, backup, update_copy=apply_log)
+
+
+def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, Salvage, RestoreSummary], None]) -> None:
+    """Make a stopped node the only member of a new cluster. The old files move to a subdirectory `old-cluster-N`.
+
+    Args:
+        data_dir: The node's data directory.
+        confirm: Called with the node's id and the data that would be kept. If it raises, nothing is changed. It is not
+            called when an interrupted swap is finished.
+
+    Raises:
+        AdminError: If the directory has no usable state.
+        StorageError: If the node is running.
+    """
+    if not data_dir.is_dir():
+        raise AdminError(f"{data_dir} does not exist; give the data directory of a surviving node")
+    directory = DataDirectory(data_dir)
+    scratch = directory.new_cluster.with_suffix(".tmp")
+    directory.lock()
+    try:
+        if not directory.new_cluster.exists():
+            node_id = read_node_id(data_dir)
+            if node_id is None:
+                raise AdminError(f"{data_dir} has no readable node id; use kv-admin recover and kv-admin restore")
+            shutil.rmtree(scratch, ignore_errors=True)
+            scratch.mkdir(mode=0o700)
+            backup, staged = scratch / "backup.db", scratch / "data"
+            salvaged = salvage(data_dir, backup)
+            summary = restore(backup, staged)
+            _create_log(staged, node_id, salvaged.configurations)
+            confirm(node_id, salvaged, summary)
+            (staged / _ARCHIVE).mkdir(mode=0o700)
+            sync_directory(staged)
+            staged.rename(directory.new_cluster)
+            sync_directory(data_dir)
+        _swap_files(directory.new_cluster, data_dir)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+        directory.unlock()
+
+
+def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configuration, ...]) -> None:
+    """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
+    memberships = [(old, member) for old in configurations if (member := old.find(node_id)) is not None]
+    if not memberships:
+        raise AdminError(f"node {node_id} never finished joining a cluster; use another node's directory")
+    old, member = memberships[-1]
+    with closing(SqliteAcceptorLog.open(directory, node_id=node_id)) as log:
+        cluster = ClusterInfo(
+            cluster_id=os.urandom(_CLUSTER_ID_BYTES),
+            storage_ids={node_id: log.identity.storage_id},
+            peers={node_id: old.addresses[member]},
+            alpha=PaxosConfig(node_id=node_id).alpha,
+            lease_ms=old.lease_ms,
+        )
+        log.store_cluster_info(cluster)
+
+
+def _swap_files(staged: Path, data_dir: Path) -> None:
+    """Archive the old files and move the new ones in. The archive leaves `staged` once it is complete."""
+    archive = staged / _ARCHIVE
+    if archive.exists():
+        _move_files(data_dir, archive)
+        names = (data_dir / f"{_ARCHIVE}-{number}" for number in itertools.count(1))
+        archive.rename(next(name for name in names if not name.exists()))
+        sync_directory(data_dir)
+        sync_directory(staged)
+    _move_files(staged, data_dir)
+    shutil.rmtree(staged)
+    sync_directory(data_dir)
+
+
+def _move_files(source: Path, target: Path) -> None:
+    for path in sorted(source.iterdir()):
+        if path.is_file() and path.name != "lock":
+            path.rename(target / path.name)
+    sync_directory(target)
+    sync_directory(source)

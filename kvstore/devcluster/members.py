@@ -1,0 +1,55 @@
+"""The client calls with which local clusters change their membership. Failures raise `ClusterError`."""
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from kvclient import Client, KvError, NotFound
+
+from kvstore.devcluster.state import ClusterError
+
+NODES_MAX: Final = 9
+_TIMEOUT_S: Final = 30.0
+_POLL_TIMEOUT_S: Final = 2.0
+_VOTING_ROLES: Final = ("leader", "voter")
+
+
+def next_node_id(node_ids: Collection[int]) -> int:
+    """Return the id after the highest one. Ids determine ports, so after `NODES_MAX` the lowest free one is reused."""
+    free = [i for i in range(1, NODES_MAX + 1) if i not in node_ids]
+    if not free:
+        raise ClusterError(f"a local cluster has at most {NODES_MAX} nodes: remove one first")
+    return next((i for i in free if i > max(node_ids)), free[0])
+
+
+def has_joined(node_id: int, endpoint: str) -> bool:
+    """Return whether the node at `endpoint` has its final role and has published its client address."""
+    with Client(endpoint, timeout=_POLL_TIMEOUT_S, pipelined=False) as client, suppress(KvError):
+        return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
+    return False
+
+
+def remove_member(node_id: int, endpoints: Sequence[str]) -> None:
+    """Remove a node from the member list, unless it is not in it."""
+    try:
+        with Client(endpoints, timeout=_TIMEOUT_S, pipelined=False) as client, suppress(NotFound):
+            client.membership.remove(node_id)
+    except KvError as error:
+        raise ClusterError(f"cannot remove node {node_id}: {error}") from error
+
+
+def check_replaceable(node_id: int, live_endpoints: Mapping[int, str]) -> None:
+    """Check that the other running nodes are a quorum, without which deleting a node's data would end the cluster."""
+    others = {i: endpoint for i, endpoint in live_endpoints.items() if i != node_id}
+    if not others:
+        raise ClusterError(f"cannot replace node {node_id}: no other node is running")
+    try:
+        with Client(others.values(), timeout=_TIMEOUT_S, pipelined=False) as client:
+            voters = {m.member_id for m in client.members(serializable=True) if m.role in _VOTING_ROLES}
+    except KvError as error:
+        raise ClusterError(f"cannot replace node {node_id}: {error}") from error
+    if (remaining := len(voters & others.keys())) <= len(voters) // 2:
+        raise ClusterError(
+            f"cannot replace node {node_id}: that leaves {remaining} of {len(voters)} voters running, "
+            "which is no quorum; restart or add a node first"
+        )

@@ -1,0 +1,90 @@
+"""`kv-admin force-new-cluster` on the survivor of a real cluster."""
+
+import itertools
+import shutil
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+from kvclient import Client, ClusterChanged
+
+from kvstore.bootstrap import open_log
+from kvstore.cli.admin import cli
+from kvstore.storage.errors import DirectoryUnusable
+from tests.waiting import WAIT_S
+
+
+def force(directory: Path, answer: str = "y") -> Result:
+    return CliRunner().invoke(cli, ["force-new-cluster", str(directory)], input=answer)
+
+
+@pytest.fixture
+def survivor(kv_cluster) -> Path:
+    """Crash all nodes just after node 1 has applied a write, and return that node's directory."""
+    with Client(kv_cluster.endpoint(1), timeout=WAIT_S, pipelined=False) as client:
+        client.put("key", "value")
+    for node_id in kv_cluster.node_ids:
+        kv_cluster.kill(node_id)
+    return kv_cluster.data_dir / "1"
+
+
+def test_survivor_becomes_a_cluster_that_others_join(kv_cluster):
+    directory = kv_cluster.data_dir / "2"
+    with Client(kv_cluster.endpoint(2), timeout=WAIT_S, pipelined=False) as client:
+        revision = client.put("key", "value").revision
+        assert force(directory).exit_code == 1  # the node is running
+        for node_id in kv_cluster.node_ids:
+            kv_cluster.kill(node_id)
+        log = (directory / "acceptor.db").read_bytes()
+        declined = force(directory, "n")
+        assert (declined.exit_code, (directory / "acceptor.db").read_bytes()) == (1, log)
+        assert f"1 keys at revision {revision}" in declined.output
+
+        assert force(directory).exit_code == 0
+        assert (directory / "old-cluster-1" / "acceptor.db").read_bytes() == log
+        kv_cluster.restart(2)
+        kv_cluster.add()
+        with pytest.raises(ClusterChanged):
+            client.put("key", "stale")
+        assert client.get("key").value == b"value"
+        assert client.put("key", "new").revision > revision + 1_000_000
+        assert [member.member_id for member in client.members()] == [2, 4]
+
+
+@pytest.mark.slow
+def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, tmp_path, monkeypatch):
+    original, rename = shutil.copytree(survivor, tmp_path / "original"), Path.rename
+
+    def failing_rename(source: Path, target: Path) -> Path:
+        if next(renames) == failing:
+            raise OSError("injected failure")
+        return rename(source, target)
+
+    for failing in itertools.count():  # noqa: B007  used by `failing_rename`
+        renames = itertools.count()
+        with monkeypatch.context() as patch:
+            patch.setattr(Path, "rename", failing_rename)
+            if force(survivor).exit_code == 0:
+                break
+        if (survivor / "new-cluster").exists():
+            with pytest.raises(DirectoryUnusable, match="run it again"):
+                open_log(survivor, node_id=1, has_peers=True, lease_ms=0)
+        assert force(survivor).exit_code == 0
+        kv_cluster.restart(1)
+        with Client(kv_cluster.endpoint(1), timeout=WAIT_S, pipelined=False) as client:
+            assert client.get("key").value == b"value"
+        kv_cluster.kill(1)
+        shutil.rmtree(survivor)
+        shutil.copytree(original, survivor)
+    assert failing > 5
+
+
+def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(survivor):
+    (survivor / "acceptor.db-wal").unlink(missing_ok=True)
+    (survivor / "acceptor.db").write_bytes(b"garbage" * 1000)
+    result = force(survivor)
+    assert (result.exit_code, "unapplied writes are lost" in result.output) == (0, True), result.output
+    (survivor / "state.db").write_bytes(b"garbage" * 1000)
+    for directory in (survivor, survivor / "missing"):
+        result = force(directory)
+        assert (result.exit_code, "Error: " in result.output) == (1, True)

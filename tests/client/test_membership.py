@@ -1,0 +1,89 @@
+"""Membership changes through both clients and `kv-client`, and following the member list."""
+
+import json
+
+import pytest
+from kvclient import Client, FailedPrecondition, InvalidArgument, Member, NotFound, Unavailable
+from kvclient._transport import ClientContext, EndpointSelector
+
+from tests.client.cli.runner import CliRunner, error_line
+from tests.waiting import WAIT_S, until_blocking
+
+
+def member_at(endpoint: str, *, is_learner: bool = False) -> Member:
+    return Member(1, "name", (), (f"http://{endpoint}",), is_learner)
+
+
+def test_learner_is_added_moved_and_removed(connect, store):
+    client = connect(store, timeout=WAIT_S)
+    added = client.membership.add("127.0.0.1:1", learner=True)
+    assert (added.peer_urls, added.role, added.name) == (("http://127.0.0.1:1",), "learner", "")
+    with pytest.raises(FailedPrecondition, match="Peer URLs already exists"):
+        client.membership.add("http://127.0.0.1:1", learner=True)
+    with pytest.raises(InvalidArgument):
+        client.membership.add("no-port")
+    with pytest.raises(FailedPrecondition, match="in sync with leader"):
+        client.membership.promote(added.member_id)
+    client.membership.update(added.member_id, "127.0.0.1:2")
+    assert ("http://127.0.0.1:2",) in [member.peer_urls for member in client.members()]
+    client.membership.remove(added.member_id)
+    assert len(client.members()) == 1
+    with pytest.raises(NotFound):
+        client.membership.remove(added.member_id)
+
+
+def test_change_without_a_quorum_is_a_definite_failure(kv_cluster, kv_client):
+    dead, alive = set(kv_cluster.node_ids) - {kv_cluster.leader()}
+    kv_cluster.kill(dead)
+    with pytest.raises(Unavailable, match=f"not responding: {dead}"):
+        kv_client.membership.remove(alive, timeout=WAIT_S)
+    until_blocking(lambda: [m.member_id for m in kv_client.members() if not m.is_reachable] == [dead])
+    kv_cluster.kill(alive)
+    until_blocking(lambda: [m.is_reachable for m in kv_client.members(serializable=True)] == [None] * 3)
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_member_commands(kv_cluster, monkeypatch):
+    kv = CliRunner(monkeypatch, KV_ENDPOINTS=kv_cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
+    assert kv.ok("member", "add", "127.0.0.1:1", "--id", "7") == b"7\n"
+    assert json.loads(kv.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
+    kv.ok("member", "update", "7", "127.0.0.1:3")
+    rows = [line.split("\t") for line in kv.ok("-o", "plain", "member", "list").decode().splitlines()]
+    assert [row[2:4] for row in rows] == [["leader", "yes"], ["joining", "no"], ["learner", "no"]]
+    assert rows[1][5] == "http://127.0.0.1:3"
+    kv.ok("member", "remove", "7")
+    for command, reason in [("promote 8", "has not joined"), ("remove 1", "last voter"), ("remove 7", "nodes 1, 8")]:
+        result = kv("member", *command.split())
+        assert result.code == 3
+        assert reason in error_line(result.err)
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_client_outlives_its_configured_node(connect, kv_cluster):
+    client = connect(kv_cluster.endpoints, timeout=WAIT_S, refresh_members=0.05)
+    with client.watch("key") as watch:
+        client.put("key", "before")
+        endpoint = kv_cluster.endpoint(kv_cluster.add())
+        until_blocking(lambda: endpoint in client.endpoints)
+        kv_cluster.remove(1)
+        client.put("key", "after")
+        assert [next(watch).value for _ in range(2)] == [b"before", b"after"]
+    until_blocking(lambda: client.endpoints == (endpoint,))
+
+
+def test_following_keeps_proxies_and_drops_departed_members():
+    context = ClientContext("a:1,proxy:1", timeout_s=1, refresh_interval_s=1)
+    context.follow([member_at("a:1"), member_at("b:1"), member_at("learner:1", is_learner=True), member_at("bad:url")])
+    assert context.endpoints == ["a:1", "proxy:1", "b:1"]
+    context.preferred = 2
+    selector = EndpointSelector(context.endpoints, first=2, rng=context.rng)
+    context.follow([member_at("b:1")])
+    context.follow([])
+    assert (context.endpoints, context.preferred) == (["proxy:1", "b:1"], 1)
+    assert selector.endpoint in context.endpoints
+
+
+@pytest.mark.parametrize("interval", [0, -1, float("nan")])
+def test_refresh_interval_must_be_positive(interval):
+    with pytest.raises(ValueError, match="refresh_members"):
+        Client(refresh_members=interval)

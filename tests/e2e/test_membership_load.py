@@ -1,0 +1,148 @@
+"""Membership changes of real processes under load stay linearizable and lose no acknowledged write."""
+
+import signal
+import time
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+import pytest
+from kvclient import AsyncClient, Client
+
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.state import send_signal, wait_until
+from kvstore.sim.linearizability import Put, Response, check
+from tests.e2e.clusters import connect, leader_of, peers_of, read_log, run_cluster, wait_converged
+from tests.e2e.mixed_load import MixedLoad
+from tests.waiting import WAIT_S, until_blocking
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+FAST_FAILOVER = ("--heartbeat-ms", "50", "--election-timeout-ms", "400")
+# The highest hit count at which each failpoint is armed. A joiner is promoted within about that many.
+FAILPOINTS = {
+    "join.replied": 1,
+    "snapshot.fetched": 1,
+    "install.before": 1,
+    "install.after": 1,
+    "commit.before": 20,
+    "commit.after": 20,
+    "apply.after": 20,
+    "send.after": 20,
+}
+VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
+
+
+class FollowingLoad(MixedLoad):
+    """A load whose clients start on a random current node and follow the member list."""
+
+    def _connect(self, node_id: int) -> AsyncClient:
+        endpoints = self._cluster.endpoints
+        Random().shuffle(endpoints)
+        return AsyncClient(endpoints, timeout=WAIT_S, refresh_members=0.5)
+
+
+def check_history(cluster: LocalCluster, load: MixedLoad) -> None:
+    """Check that the history is linearizable, and that every node has each acknowledged put at its revision."""
+    history = load.recorder.history()
+    verdict = check(history)
+    assert verdict.ok, str(verdict)
+    puts = {
+        (operation.outcome.revision, operation.action.key, operation.action.value)
+        for operation in history.operations
+        if isinstance(operation.action, Put) and isinstance(operation.outcome, Response)
+    }
+    wait_converged(cluster)
+    for node_id in cluster.node_ids:
+        with (
+            connect(cluster, node_id, pipelined=False) as client,
+            client.watch("", prefix=True, start_revision=2) as watch,
+        ):
+            events = [next(watch) for _ in range(client.get_prefix("").revision - 1)]
+        assert not puts - {(event.revision, event.key, event.value) for event in events}
+    with connect(cluster) as client:
+        ((error, _hash),) = {(result.error, result.hash) for result in client.maintenance.hash_kv()}
+        assert error is None
+        assert not client.maintenance.alarms()
+        assert [m.member_id for m in client.members() if m.role in ("leader", "voter")] == list(cluster.node_ids)
+    print(f"checked {len(history.operations)} operations, {load.acknowledged} acknowledged")
+
+
+def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path) -> None:
+    with (
+        run_cluster(tmp_path, nodes=1) as cluster,
+        Client(cluster.endpoints, timeout=WAIT_S, refresh_members=0.2) as client,
+        client.lock("lock", ttl=6) as lock,
+        client.watch("mixed/", prefix=True) as watch,
+    ):
+        load = FollowingLoad(cluster, pause_s=0.01)
+        (holder,) = client.get_prefix("lock/")  # the checker must know the write behind every revision
+        operation = load.recorder.record_invocation("lock", Put(holder.key, holder.value), at=time.monotonic())
+        load.recorder.record_return(operation, Response(holder.mod_revision), at=time.monotonic())
+        revisions = [holder.mod_revision]
+
+        def check_progress() -> None:
+            load.wait_for_progress()
+            until_blocking(lambda: set(client.endpoints) == set(cluster.endpoints))
+            holders = client.get_prefix("lock/")
+            assert lock.is_held
+            assert list(holders) == [holder]
+            while revisions[-1] < holders.revision:
+                revisions.append(next(watch).revision)
+
+        with load:
+            for _ in range(2):
+                check_progress()
+                for node_id in [cluster.add(), cluster.add()]:  # two nodes join at once
+                    cluster.wait_joined(node_id)
+            check_progress()
+            cluster.remove(1)
+            check_progress()
+            cluster.remove(leader_of(cluster))
+            check_progress()
+
+        assert len(cluster.node_ids) == 3
+        assert revisions == list(range(revisions[0], revisions[-1] + 1))
+        assert load.acknowledged == len(load.recorder.history().operations) - 1, "a client saw an error"
+        check_history(cluster, load)
+
+
+def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Random) -> str:
+    """Replace a node, kill `victim` at a random point of the replacement, and return where the kill landed."""
+    if victim == "failpoint":
+        point = rng.choice(list(FAILPOINTS))
+        cluster.replace(node_id, environment={"KV_FAILPOINTS": f"{point}={rng.randint(1, FAILPOINTS[point])}"})
+        killed = [node_id]
+    else:
+        offset = len(read_log(cluster, node_id))
+        cluster.replace(node_id)
+        choices = {"joiner": [node_id], "peer": [rng.choice(peers_of(cluster, node_id))], "all": list(cluster.node_ids)}
+        killed = choices.get(victim) or [leader_of(cluster)]
+        until_blocking((cluster.node_dir(node_id) / "acceptor.db").exists)  # skip the interpreter's start-up
+        time.sleep(rng.uniform(0, 0.4))
+        for process in [cluster.process(i) for i in killed]:
+            send_signal(process, signal.SIGKILL)
+        log = read_log(cluster, node_id)[offset:]
+        stage = next((text for text in ("ready to serve", "joined the cluster") if text in log), "start")
+        point = f"{victim} after {stage}"
+    assert wait_until(lambda: not any(map(cluster.is_alive, killed)), timeout_s=WAIT_S), f"{point} was not reached"
+    for i in killed:
+        assert cluster.exit_code(i) == -signal.SIGKILL
+        cluster.restart(i)
+    cluster.wait_joined(node_id)
+    cluster.wait_serving()
+    return point
+
+
+@pytest.mark.parametrize("count", [6, pytest.param(100, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
+def test_replacements_survive_kills(tmp_path: Path, count: int) -> None:
+    rng, kills = Random(count), Counter[str]()
+    with run_cluster(tmp_path, flags=FAST_FAILOVER) as cluster:
+        with FollowingLoad(cluster, pause_s=0.1) as load:
+            for number in range(count):
+                load.wait_for_progress(30)
+                node_id = rng.choice(cluster.node_ids)
+                kills[replace_with_kill(cluster, node_id, VICTIMS[number % len(VICTIMS)], rng)] += 1
+            load.wait_for_progress()
+        check_history(cluster, load)
+    print(f"kills: {dict(sorted(kills.items()))}")

@@ -1,0 +1,45 @@
+"""Adding, removing and replacing the nodes of an in-process cluster."""
+
+import pytest
+from kvclient import Client
+
+from kvstore.devcluster.members import next_node_id
+from kvstore.testing.cluster import ClusterError
+from tests.waiting import WAIT_S, until_blocking
+
+
+@pytest.mark.slow
+def test_changed_membership_survives_a_restart(kv_cluster, kv_client):
+    kv_client.put("key", "value", timeout=WAIT_S)
+    for node_id in kv_cluster.node_ids:
+        kv_cluster.replace(node_id)
+    assert kv_cluster.add() == 4
+    kv_cluster.kill(1)
+    kv_cluster.remove(1)
+    kv_cluster.stop()
+    kv_cluster.start()
+    assert kv_cluster.leader() in kv_cluster.node_ids == (2, 3, 4)
+    with Client(kv_cluster.endpoints, timeout=WAIT_S) as client:
+        assert client.get("key").value == b"value"
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
+    learner = kv_cluster.add(learner=True)
+    with pytest.raises(ClusterError, match="no quorum"):
+        kv_cluster.replace(1)
+    with pytest.raises(ClusterError, match="last voter"):
+        kv_cluster.remove(1)
+    kv_cluster.kill(learner)
+    assert kv_cluster.leader() == 1
+
+    kv_cluster.replace(learner)
+    assert [member.role for member in kv_client.members()] == ["leader", "learner"]
+    kv_client.membership.remove(learner, timeout=WAIT_S)
+    until_blocking(lambda: not kv_cluster.is_alive(learner))  # and teardown reports no failure
+
+
+def test_node_ids_stay_within_the_reserved_ports():
+    assert [next_node_id(ids) for ids in ([2, 3], [1, 8, 9])] == [4, 2]
+    with pytest.raises(ClusterError, match="at most 9"):
+        next_node_id(range(1, 10))

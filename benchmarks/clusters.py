@@ -1,5 +1,6 @@
 """Local clusters of kvstore, etcd, ZooKeeper and PySyncObj processes behind one interface."""
 
+import shutil
 import socket
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError
 from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.members import next_node_id
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 
 _START_TIMEOUT_S: Final = 120.0
@@ -188,6 +190,21 @@ class KvStore(Cluster):
     def node_dir(self, node_id: int) -> Path:
         return self._cluster.node_dir(node_id)
 
+    def add(self) -> None:
+        """Add a node, and wait until it votes and serves reads."""
+        self._cluster.wait_joined(self._cluster.add(), timeout_s=_START_TIMEOUT_S)
+        self.node_ids = self._cluster.node_ids
+
+    def remove(self, node_id: int) -> None:
+        """Remove a node and delete its data."""
+        self._cluster.remove(node_id)
+        self.node_ids = self._cluster.node_ids
+
+    def replace(self, node_id: int) -> None:
+        """Replace a dead node with an empty one, and wait until that votes and serves reads."""
+        self._cluster.replace(node_id)
+        self._cluster.wait_joined(node_id, timeout_s=_START_TIMEOUT_S)
+
 
 class _ThirdPartyCluster(Cluster):
     """A cluster of another store, with one subprocess per node."""
@@ -245,9 +262,55 @@ class Etcd(_ThirdPartyCluster):
     name = "etcd"
     client = "aetcd"
 
+    def __init__(self, directory: Path, *, flags: tuple[str, ...] = ()) -> None:
+        super().__init__(directory)
+        self._flags = flags
+        self._cluster_state = "new"
+
+    def add(self, node_id: int | None = None) -> None:
+        """Add a voter, and wait until it serves reads."""
+        node_id = node_id or next_node_id(self.node_ids)
+
+        def try_add() -> bool:
+            with suppress(KvError):  # etcd refuses for a few seconds after another node has connected
+                return bool(client.membership.add(self._peer_url(node_id)))
+            return False
+
+        with Client(self.endpoints_leader_first(), pipelined=False) as client:
+            wait_until(try_add, f"etcd to add node {node_id}")
+        self.node_ids, self._cluster_state = tuple(sorted((*self.node_ids, node_id))), "existing"
+        self.restart(node_id)
+
+        def try_read() -> bool:
+            self.check_alive(node_id)
+            with Client(self.endpoint(node_id), timeout=0.25, pipelined=False) as joiner, suppress(KvError):
+                return joiner.get("missing") is None
+            return False
+
+        wait_until(try_read, f"etcd node {node_id} to serve")
+
+    def remove(self, node_id: int) -> None:
+        """Remove a node and delete its data."""
+        self.node_ids = tuple(i for i in self.node_ids if i != node_id)
+        with Client(map(self.endpoint, self.node_ids), timeout=_STOP_TIMEOUT_S, pipelined=False) as client:
+            (member,) = (member for member in client.members() if self._peer_url(node_id) in member.peer_urls)
+            client.membership.remove(member.member_id)
+        with suppress(subprocess.TimeoutExpired):
+            self._processes[node_id].wait(_STOP_TIMEOUT_S)
+        self.kill(node_id)
+        shutil.rmtree(self.node_dir(node_id))
+
+    def replace(self, node_id: int) -> None:
+        """Replace a dead node as etcd's guide describes: remove it, then add it again."""
+        self.remove(node_id)
+        self.add(node_id)
+
+    def _peer_url(self, node_id: int) -> str:
+        return f"http://{HOST}:{self._port(node_id) + 1}"
+
     def _prepare_node(self, node_id: int) -> list[str]:
         client_url = f"http://{self.endpoint(node_id)}"
-        peer_urls = {i: f"http://{HOST}:{self._port(i) + 1}" for i in self.node_ids}
+        peer_urls = {i: self._peer_url(i) for i in self.node_ids}
         return [
             "etcd",
             *("--name", f"n{node_id}"),
@@ -256,6 +319,7 @@ class Etcd(_ThirdPartyCluster):
             *("--listen-peer-urls", peer_urls[node_id], "--initial-advertise-peer-urls", peer_urls[node_id]),
             *("--initial-cluster", ",".join(f"n{i}={url}" for i, url in peer_urls.items())),
             *("--quota-backend-bytes", str(8 << 30)),
+            *("--initial-cluster-state", self._cluster_state, *self._flags),
         ]
 
 

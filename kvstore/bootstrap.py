@@ -24,7 +24,13 @@ from kvstore.state.checksums import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
-from kvstore.storage.errors import LogRollbackDetected, StorageError, UnfinishedReset, UnrecoverableLog
+from kvstore.storage.errors import (
+    DirectoryUnusable,
+    LogRollbackDetected,
+    StorageError,
+    UnfinishedReset,
+    UnrecoverableLog,
+)
 from kvstore.storage.interface import AcceptorLog, RecoveredLog
 from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log, try_read_meta
@@ -56,6 +62,9 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
         UnrecoverableLog: If the log needs a reset, but the peers are no quorum or the node's identity is lost too.
         StorageError: If the directory is unusable, or belongs to another node or cluster.
     """
+    with translate_os_errors(directory):
+        if DataDirectory(directory).new_cluster.exists():
+            raise DirectoryUnusable(directory, reason="kv-admin force-new-cluster has not finished; run it again")
     marker = directory / _LOG_ROLLBACK_MARKER
     try:
         with translate_os_errors(marker):
@@ -88,7 +97,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
         voters = len(configuration.voters + configuration.promoting)
         is_needed = configuration.find(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
         if has_peers and is_needed:
-            reason, remedy = "there is no quorum without it", "recover from quorum loss on another node"
+            reason, remedy = "there is no quorum without it", "run kv-admin force-new-cluster on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
     elif not has_peers:  # a cluster that grew from one node keeps that node's flags
         has_peers = _state_has_peers(DataDirectory(directory).state)

@@ -90,7 +90,7 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     assert storage_ids[0] == storage_ids[1]
 
 
-@pytest.mark.parametrize(("size", "remedy"), [(1, "restore a backup"), (2, "quorum loss")])
+@pytest.mark.parametrize(("size", "remedy"), [(1, "restore a backup"), (2, "force-new-cluster")])
 def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, size: int, remedy: str) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
         found_cluster(log, size)

@@ -2,6 +2,6 @@
 
 from typing import Final
 
-from benchmarks.suites import api, compare, scaling, storage
+from benchmarks.suites import api, compare, membership, scaling, storage
 
-SUITES: Final = (compare.SUITE, scaling.SUITE, api.SUITE, storage.SUITE)
+SUITES: Final = (compare.SUITE, scaling.SUITE, api.SUITE, storage.SUITE, membership.SUITE)

@@ -60,6 +60,10 @@ nav:
           - guides/etcd-tools.md
       - Operate a cluster:
           - guides/deployment.md
+          - guides/membership.md
+          - guides/replace-node.md
+          - guides/quorum-loss.md
+          - guides/upgrade.md
           - guides/monitoring.md
           - guides/backup.md
           - guides/maintenance.md

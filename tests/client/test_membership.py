@@ -18,7 +18,7 @@ def test_learner_is_added_moved_and_removed(connect, store):
     client = connect(store, timeout=WAIT_S)
     added = client.membership.add("127.0.0.1:1", learner=True)
     assert (added.peer_urls, added.role, added.name) == (("http://127.0.0.1:1",), "learner", "")
-    with pytest.raises(FailedPrecondition, match="Peer URLs already exists"):
+    with pytest.raises(FailedPrecondition, match="already exist"):
         client.membership.add("http://127.0.0.1:1", learner=True)
     with pytest.raises(InvalidArgument):
         client.membership.add("no-port")

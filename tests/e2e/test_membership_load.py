@@ -19,7 +19,7 @@ from tests.waiting import WAIT_S, until_blocking
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 FAST_FAILOVER = ("--heartbeat-ms", "50", "--election-timeout-ms", "400")
-# The highest hit count at which each failpoint is armed. A joiner is promoted within about that many.
+# The highest hit count at which each failpoint is armed.
 FAILPOINTS = {
     "join.replied": 1,
     "snapshot.fetched": 1,
@@ -30,6 +30,7 @@ FAILPOINTS = {
     "apply.after": 20,
     "send.after": 20,
 }
+MILESTONES = ("", "joined the cluster", "ready to serve")  # in the joiner's log
 VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
 
 
@@ -119,12 +120,12 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
         choices = {"joiner": [node_id], "peer": [rng.choice(peers_of(cluster, node_id))], "all": list(cluster.node_ids)}
         killed = choices.get(victim) or [leader_of(cluster)]
         until_blocking((cluster.node_dir(node_id) / "acceptor.db").exists)  # skip the interpreter's start-up
-        time.sleep(rng.uniform(0, 0.4))
+        milestone = rng.choice(MILESTONES)
+        until_blocking(lambda: milestone in read_log(cluster, node_id)[offset:])
+        time.sleep(rng.uniform(0, 0.15))
         for process in [cluster.process(i) for i in killed]:
             send_signal(process, signal.SIGKILL)
-        log = read_log(cluster, node_id)[offset:]
-        stage = next((text for text in ("ready to serve", "joined the cluster") if text in log), "start")
-        point = f"{victim} after {stage}"
+        point = f"{victim} after {milestone or 'start'}"
     assert wait_until(lambda: not any(map(cluster.is_alive, killed)), timeout_s=WAIT_S), f"{point} was not reached"
     for i in killed:
         assert cluster.exit_code(i) == -signal.SIGKILL

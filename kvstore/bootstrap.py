@@ -89,7 +89,8 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
 
 def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
     """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
-    meta = try_read_meta(DataDirectory(directory).database)
+    data = DataDirectory(directory)
+    meta = try_read_meta(data.database, immutable=not data.database_wal.exists())  # creates no WAL
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1
@@ -100,7 +101,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
             reason, remedy = "there is no quorum without it", "run kv-admin force-new-cluster on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
     elif not has_peers:  # a cluster that grew from one node keeps that node's flags
-        has_peers = _state_has_peers(DataDirectory(directory).state)
+        has_peers = _state_has_peers(data.state)
     if not has_peers and not isinstance(error, UnfinishedReset):
         reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error

@@ -36,6 +36,7 @@ class Learner:
         self._acceptor = acceptor
         self._on_decided = on_decided
         self.configurations = ConfigurationSchedule(recovered.configurations, alpha=config.alpha)
+        self.configurations.prune(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.cache_start = recovered.decided_end  # first decided slot still in memory
         self.durable_epoch = 0  # of the configuration in effect in the durable state machine
@@ -186,6 +187,7 @@ class Learner:
         self.decided_end = self.cache_start = self._snapshot_end = decided_end
         self._cached_bytes = 0
         self.configurations = ConfigurationSchedule(configurations, alpha=self._config.alpha)
+        self.configurations.prune(decided_end)
         self.decide_learned()
 
     def on_log_truncated(self, first_slot: Slot) -> None:

@@ -138,7 +138,7 @@ def test_restore_fails_watches_and_increases_fencing_tokens(cluster: LocalCluste
 @pytest.mark.slow
 def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The leases are in the backup. Each holder has its own client, so each must detect the new cluster id itself."""
-    monkeypatch.setattr(lease, "PARTS", TTL_S * 4)  # renew four times per second
+    monkeypatch.setattr(lease, "RENEWALS_PER_TTL", TTL_S * 4)  # renew four times per second
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
         clients = [stack.enter_context(connect(single_node)) for _ in range(5)]
         leadership = clients[0].election("election", TTL_S).campaign("me")

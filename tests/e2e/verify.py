@@ -23,6 +23,7 @@ from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
 _OPS_MAX = 128
+_HISTORY_PER_TXN = 8_000_000  # reads times revisions; about half of what `kvstore.state.budget` allows
 _LOG_PAGE_BYTES = 1 << 24
 
 
@@ -133,9 +134,11 @@ def check_order(writes: Sequence[Write]) -> None:
 def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
     """Check that a node returns every acknowledged write when it is read at its revision."""
     reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
+    # A transaction's read budget charges each historical read in proportion to the number of newer revisions.
+    batch_size = min(_OPS_MAX, 1 + _HISTORY_PER_TXN // max(write.revision for write in writes))
     with grpc.insecure_channel(endpoint) as channel:
-        for start in range(0, len(reads), _OPS_MAX):
-            batch = reads[start : start + _OPS_MAX]
+        for start in range(0, len(reads), batch_size):
+            batch = reads[start : start + batch_size]
             ranges = [rpc.RangeRequest(key=key, revision=write.revision, serializable=True) for write, key in batch]
             request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=range_) for range_ in ranges])
             for (write, key), response in zip(batch, call(channel, "KV/Txn", request).responses, strict=True):

@@ -2,6 +2,8 @@
 
 A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
 newer release and stops the replica, because skipping it would make the replicas diverge.
+
+The numbers that methods yield are costs in work units (see `kvstore.state.work`).
 """
 
 from google.protobuf.message import DecodeError, Message
@@ -86,7 +88,7 @@ class Executor:
         if result is None:
             result = yield from self._execute(slot, entry)
             self._sessions.record(session, sequence, result)
-            if not self._budget.enforced:
+            if not self._budget.enforced:  # the batch was logged by a release without work limits
                 try:
                     self._budget.admit_unmeasured(logical_size(result))
                 except ResponseDropped as dropped:

@@ -24,8 +24,8 @@ def row_checksum(  # noqa: PLR0917 - called for every row that is written or rea
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
 ) -> int:
     """Compute the checksum of a `revisions` row. The integer columns are folded into the CRC's initial value."""
-    wide = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
-    return crc32(value, crc32(key, row ^ version ^ wide ^ (wide >> 32)))
+    mixed = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
+    return crc32(value, crc32(key, row ^ version ^ mixed ^ (mixed >> 32)))
 
 
 def check_row(  # noqa: PLR0917 - called for every row that is read

@@ -66,7 +66,7 @@ class LeaseTable:
 
         Args:
             lease_id: The lease to expire.
-            applied_end: The proposing leader's `applied_end`, or 0 if unknown.
+            applied_end: The proposing leader's first unapplied slot, or 0 if unknown.
         """
         if self._batch_is_stale:
             return False

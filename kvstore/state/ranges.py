@@ -26,9 +26,9 @@ _LIMIT_MAX = 2**62
 
 _PAGE_ROWS = 1000
 _PAGE_BYTES = 1 << 20
-_PAGE_COUNTED = 20_000
-_PAGE_EXAMINED = 4000
-_STEP_COST = 16
+_KEYS_COUNTED_PER_STEP = 20_000
+_KEYS_SCANNED_PER_STEP = 4000
+_STEP_COST = 16  # fixed cost of a step in work units (see `kvstore.state.work`)
 _INDEX_ENTRIES_PER_UNIT = 16
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 
@@ -153,7 +153,9 @@ class RangeScan:
     def _read_page(self) -> None:
         backwards = self._by_key and self._descending
         if self._window is None:
-            self._window = (page_edge(self._revisions, self._start, self._end, _PAGE_EXAMINED, backwards=backwards),)
+            self._window = (
+                page_edge(self._revisions, self._start, self._end, _KEYS_SCANNED_PER_STEP, backwards=backwards),
+            )
         (edge,) = self._window
         start, end = (edge or self._start, self._end) if backwards else (self._start, edge or self._end)
         page, window_ended = self._page(start, end)
@@ -250,7 +252,7 @@ class RangeScan:
     def _count_page(self, start: bytes) -> None:
         end = interval(self._request.key, self._request.range_end).end
         self._count_from = page_edge(
-            self._revisions, start, end, _PAGE_EXAMINED if self._is_historical else _PAGE_COUNTED
+            self._revisions, start, end, _KEYS_SCANNED_PER_STEP if self._is_historical else _KEYS_COUNTED_PER_STEP
         )
         end = self._count_from or end
         sql = _count_sql(end is not None, self._is_historical)
@@ -312,7 +314,7 @@ def select_sizes(
     descending = request.sort_order == RangeRequest.DESCEND
     rows_max = 4  # pages start small because a range with a limit needs only its first rows
     while True:
-        source = _source(keys.end is not None, bound is not None)
+        source = _from_where_sql(keys.end is not None, bound is not None)
         sql = f"SELECT h.key, length(r.value), {matches} {source} ORDER BY h.key {'DESC' if descending else 'ASC'}"
         page, size = [], 0
         with closing(revisions.connection.execute(sql, {**filters, **keys._asdict(), "bound": bound})) as cursor:
@@ -353,7 +355,7 @@ def _memory_bytes(rows: Sequence[_Row]) -> int:
     return sum(len(row.key) + len(row.value) + _SORTED_ROW_BYTES for row in rows)
 
 
-def _source(bounded: bool, historical: bool) -> str:
+def _from_where_sql(bounded: bool, historical: bool) -> str:
     row = _WALK if historical else "h.row"
     exists = "r.version > 0" if historical else "h.deleted = 0"
     end = " AND h.key < :end" if bounded else ""
@@ -362,7 +364,7 @@ def _source(bounded: bool, historical: bool) -> str:
 
 @lru_cache(maxsize=8)
 def _count_sql(bounded: bool, historical: bool) -> str:
-    source = _source(bounded, historical)
+    source = _from_where_sql(bounded, historical)
     if not historical:
         source = source.replace("FROM head h JOIN revisions r ON r.id = h.row", "FROM head h")  # no join needed
     return f"SELECT count(*) {source}"
@@ -382,5 +384,5 @@ def _rows_sql(options: _QueryOptions) -> str:
     direction = "DESC" if options.descending else "ASC"
     return (
         f"SELECT r.id, r.revision, h.key, {value}, r.create_revision, r.version, r.lease, {CHECKSUM}"
-        f" {_source(options.bounded, options.historical)}{conditions} ORDER BY h.key {direction} LIMIT :limit"
+        f" {_from_where_sql(options.bounded, options.historical)}{conditions} ORDER BY h.key {direction} LIMIT :limit"
     )

@@ -37,7 +37,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
     connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{TOKEN_HASH_PREFIX}*", _BUMP_PENDING))
     progress = read_progress(connection)
-    # A log that starts at slot 0 is taken to hold the whole state, but the bump is in no log.
+    # Never start at slot 0: a node would then rebuild its state from the log alone, and lose the revision bump.
     applied_end = max(progress.applied_end, 1)
     write_progress(connection, progress._replace(applied_end=applied_end, leader_round=0, leader_node=0))
     if bump_at_start:

@@ -34,7 +34,7 @@ MILESTONE_EVERY = 64
 
 _PENDING_MAX = 4096
 _PENDING_BYTES_MAX = 4 << 20
-_PAGE = 512
+_PAGE_ROWS = 512
 _PAGE_BYTES = 1 << 20
 _CACHE_BYTES_MAX = 32 * 1024 * 1024
 _VALUES_BYTES_MAX = 8 * 1024 * 1024
@@ -77,13 +77,13 @@ _REVISION_FROM = "SELECT id, revision FROM revisions WHERE id >= ? ORDER BY id L
 class Head(NamedTuple):
     """A key's newest row, without its value. A `version` of 0 marks a tombstone."""
 
-    row: int
+    row: int  # id in the `revisions` table
     revision: int
     create_revision: int
     version: int
     lease: int
-    milestone: int
-    ordinal: int
+    milestone: int  # row id of the key's last milestone, or 0
+    ordinal: int  # position among the key's rows, from 1; unlike `version`, it continues after a delete
 
 
 _make_head = partial(tuple.__new__, Head)
@@ -332,7 +332,7 @@ class Revisions:
             for row in cursor:
                 page.append(row)
                 size += row[-1]
-                if size >= _PAGE_BYTES or len(page) == _PAGE:
+                if size >= _PAGE_BYTES or len(page) == _PAGE_ROWS:
                     return page, True
         return page, False
 
@@ -388,8 +388,8 @@ class Revisions:
                 ordinal += 1
                 if lease:
                     self.leases.move_key(key, old=lease, new=0)
-            wide = revision ^ create_revision
-            checksum = crc32(value, crc32(key, row ^ version ^ wide ^ (wide >> 32)))  # row_checksum, inline
+            mixed = revision ^ create_revision
+            checksum = crc32(value, crc32(key, row ^ version ^ mixed ^ (mixed >> 32)))  # row_checksum, inline
             checksum += previous + milestone + ordinal
             k, v = bytearray(key), bytearray(value)
             add_pending((row, revision, k, v, create_revision, version, 0, previous, milestone, ordinal, checksum))

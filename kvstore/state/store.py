@@ -388,7 +388,8 @@ class Store:
         """Read a range as of the revision at which the work starts.
 
         Raises:
-            RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot is installed.
+            RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot replaces the database
+                meanwhile.
         """
         check_range(request)
         return (yield from _translate_read_errors(execute_range(self._revisions, request, at=self.revision)))

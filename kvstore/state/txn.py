@@ -3,6 +3,9 @@
 As in etcd, a transaction is fully checked before it writes. First its compares, nested ones included, are evaluated
 against the state before the transaction. Then the operations of the chosen branches are checked. A rejection therefore
 needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
+
+A key's *head* is its newest row, with version 0 if the key is deleted. Functions that return `Work` yield their cost
+in work units, so that the caller can pause them (see `kvstore.state.work`).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -72,6 +75,13 @@ def execute_txn(
         request: The transaction.
         budget: Limits what the transaction reads and returns.
         at: For a read-only transaction outside the log, the pinned revision that all its reads see.
+
+    Raises:
+        KeyNotFound: If a put reuses the value or lease of an absent key.
+        LeaseNotFound: If a put refers to an unknown lease.
+        Compacted: If a range reads a compacted revision.
+        FutureRevision: If a range reads a revision that does not exist yet.
+        LimitExceeded: If the transaction exceeds `budget`.
     """
     plan = yield from _plan(revisions, request, budget, at)
     operations = list(_operations(plan))
@@ -116,7 +126,7 @@ def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse
     size = len(key)
     if head is not None and head.version:
         if request.prev_kv and budget.response_bytes_left >= 0:
-            response.prev_kv.CopyFrom(_previous(revisions, key, head, budget))
+            response.prev_kv.CopyFrom(_prev_kv(revisions, key, head, budget))
             size += len(response.prev_kv.value)
         if request.ignore_value:
             value = revisions.value(head.row)
@@ -135,7 +145,7 @@ def execute_delete_range(
     for key, head, cost in _heads(revisions, request.key, request.range_end):
         if head.version:
             if with_previous and budget.response_bytes_left >= 0:
-                previous = _previous(revisions, key, head, budget)
+                previous = _prev_kv(revisions, key, head, budget)
                 response.prev_kvs.append(previous)
                 yield len(previous.value) // BYTES_PER_UNIT
             revisions.delete(key, head)
@@ -145,7 +155,7 @@ def execute_delete_range(
     response.header.revision = revisions.visible_revision
 
 
-def _previous(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> KeyValue:
+def _prev_kv(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> KeyValue:
     previous = revisions.key_value(key, head)
     budget.add_to_response(len(key) + len(previous.value) + ITEM_BYTES)
     return previous
@@ -246,7 +256,7 @@ def _evaluate(revisions: Revisions, compare: Compare, at: int | None) -> Work[bo
         if head is None or not head.version:
             continue
         found = True
-        actual = _actual(revisions, compare, head)
+        actual = _target_value(revisions, compare, head)
         if isinstance(actual, bytes):
             yield len(actual) // BYTES_PER_UNIT
         if not holds(actual, expected):
@@ -254,7 +264,7 @@ def _evaluate(revisions: Revisions, compare: Compare, at: int | None) -> Work[bo
     return found or (compare.target != Compare.VALUE and bool(holds(0, expected)))
 
 
-def _actual(revisions: Revisions, compare: Compare, head: Head) -> int | bytes:
+def _target_value(revisions: Revisions, compare: Compare, head: Head) -> int | bytes:
     match compare.target:
         case Compare.VERSION:
             return head.version

@@ -143,7 +143,7 @@ def test_results_match_model(steps, commit_flags):
 def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_flags, gc_rows):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(revisions, "_PENDING_MAX", 2)
-        patch.setattr(revisions, "_PAGE", 1)
+        patch.setattr(revisions, "_PAGE_ROWS", 1)
         patch.setattr(revisions, "_CACHE_BYTES_MAX", 0)
         patch.setattr(revisions, "MILESTONE_EVERY", 2)
         store, model, slots = drive(

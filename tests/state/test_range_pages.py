@@ -32,7 +32,7 @@ requests = st.builds(
 def small_pages():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ranges, "_PAGE_ROWS", 2)
-        patch.setattr(ranges, "_PAGE_COUNTED", 3)
+        patch.setattr(ranges, "_KEYS_COUNTED_PER_STEP", 3)
         patch.setattr(ranges, "_PAGE_BYTES", 4)
         yield
 

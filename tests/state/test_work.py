@@ -96,7 +96,7 @@ def test_a_half_applied_command_is_never_committed():
 
 @pytest.mark.parametrize("idle_steps", range(0, 24, 3))
 def test_a_paused_read_stays_at_its_revision(idle_steps, monkeypatch):
-    monkeypatch.setattr("kvstore.state.revisions._PAGE", 2)
+    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 2)
     writes = [None] * idle_steps + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
     store = filled_store()
     assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == filled_store().read_txn(READ_TXN)

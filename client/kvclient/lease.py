@@ -37,7 +37,7 @@ __all__ = ["AsyncLease", "AsyncLeases", "Lease", "Leases"]
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 RETRY_INTERVAL_S: Final = 0.05
-ATTEMPT_MIN_S: Final = 0.5
+ATTEMPT_TIMEOUT_MIN_S: Final = 0.5
 
 T = TypeVar("T")
 
@@ -132,14 +132,17 @@ class CancelScope:
 
 
 async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_s: float, *, cluster_id: int = 0) -> T:
-    """Execute a write that is safe to repeat, retrying even after an `UnknownOutcome`."""
+    """Execute a write that is safe to repeat, retrying even after an `UnknownOutcome`.
+
+    `timeout_s` covers all attempts. They are only valid in the cluster `cluster_id`; 0 means the current one.
+    """
     deadline = clock() + timeout_s
-    share_s = max(ATTEMPT_MIN_S, timeout_s / (len(connections.context.endpoints) + 1))
+    attempt_max_s = max(ATTEMPT_TIMEOUT_MIN_S, timeout_s / (len(connections.context.endpoints) + 1))
     cluster_id = cluster_id or connections.context.cluster.id
     in_doubt = False
     while True:
         try:
-            attempt_s = min(share_s, remaining_s(deadline, clock()))
+            attempt_s = min(attempt_max_s, remaining_s(deadline, clock()))
             return await connections.run_unary(call, attempt_s, cluster_id=cluster_id)
         except ClusterChanged as error:
             if in_doubt:
@@ -262,7 +265,7 @@ class KeepAlive:
             self._mark_lost()
 
     def _on_cluster_changed(self, failure: Failure) -> None:
-        """Give the lease up even if the backup contains it: the data that it guarded has been rolled back."""
+        """Give up the lease: the cluster was restored from a backup, which rolled back the data that it guarded."""
         assert self._task is not None, "the listener is registered after the task starts"
         self._failure = failure
         self._task.cancel()
@@ -356,7 +359,10 @@ class AsyncLeaseHolder:
             raise keep_alive.error() from None
 
     async def acquire(self) -> None:
-        """Grant the lease and start renewing it. Unlike in `async with`, a later loss does not cancel the task."""
+        """Grant the lease and start renewing it. See `Lease.acquire` for errors.
+
+        Unlike in `async with`, a later loss does not cancel the task.
+        """
         await self._start_lease()
 
     async def release(self) -> None:

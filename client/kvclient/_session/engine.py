@@ -2,7 +2,8 @@
 
 Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
 arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session
-and sequence number so that the server can deduplicate them.
+and sequence number so that the server can deduplicate them. A write is *in doubt* if an earlier attempt may have been
+applied. Times, such as `now`, are in seconds on a monotonic clock.
 
 At its deadline, a write that is in flight or in doubt fails with `UnknownOutcome`, and any other write with
 `Unavailable` (see `InFlightWrites`). Before renewing the session or switching servers, the engine pauses and drains

@@ -27,8 +27,8 @@ PERCENTILES = (50.0, 90.0, 99.0, 99.9)
 BAR_WIDTH = 40
 REFRESH_INTERVAL_S = 0.1
 
-_FACTOR: Final = 1.02
-_LOG_FACTOR: Final = math.log(_FACTOR)
+_BUCKET_RATIO: Final = 1.02
+_LOG_BUCKET_RATIO: Final = math.log(_BUCKET_RATIO)
 _SMALLEST_S: Final = 1e-6
 
 
@@ -46,7 +46,7 @@ class Histogram:
         self.count += 1
         self.total_s += duration_s
         self.max_s = max(self.max_s, duration_s)
-        self._buckets[int(math.log(max(duration_s, _SMALLEST_S) / _SMALLEST_S) / _LOG_FACTOR)] += 1
+        self._buckets[int(math.log(max(duration_s, _SMALLEST_S) / _SMALLEST_S) / _LOG_BUCKET_RATIO)] += 1
 
     def percentile(self, percent: float) -> float:
         """Return the given percentile in seconds, or 0 without samples."""
@@ -55,7 +55,7 @@ class Histogram:
         for bucket in sorted(self._buckets):
             cumulative += self._buckets[bucket]
             if cumulative >= rank:
-                return min(_SMALLEST_S * _FACTOR ** (bucket + 1), self.max_s)
+                return min(_SMALLEST_S * _BUCKET_RATIO ** (bucket + 1), self.max_s)
         return self.max_s
 
     @property
@@ -67,7 +67,7 @@ class Histogram:
         """Yield (upper bound in seconds, count) for display, with bounds that double from row to row."""
         coarse: Counter[int] = Counter()
         for bucket, count in self._buckets.items():
-            coarse[math.ceil((bucket + 1) * _LOG_FACTOR / math.log(2))] += count
+            coarse[math.ceil((bucket + 1) * _LOG_BUCKET_RATIO / math.log(2))] += count
         if coarse:
             for power in range(min(coarse), max(coarse) + 1):
                 yield _SMALLEST_S * 2.0**power, coarse[power]

@@ -95,7 +95,7 @@ def test_options_override_environment_variables(monkeypatch, server):
     assert (result.code, "KV_ENDPOINTS" in error_line(result.err)) == (2, True)
 
 
-# errors
+# Request errors
 
 
 def test_rejection_or_unreachable_server_exits_with_3(kv, server):

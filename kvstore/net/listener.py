@@ -25,7 +25,7 @@ _TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
-_EVICTION_SAMPLE: Final = 256
+_EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _IDLE_MIN_S: Final = 0.1
 """A connection that was accepted or used more recently is not evicted."""
 

@@ -37,6 +37,9 @@ def free_base_port(*, nodes: int = 3) -> BasePort:
     """Reserve a block of ports in which the client and peer ports of `nodes` nodes are free.
 
     The block lies below the ephemeral range, so outgoing connections cannot take its ports.
+
+    Raises:
+        OSError: If no free block is found.
     """
     rng = random.SystemRandom()  # two test runs with the same seed must not try the same ports in the same order
     for base in rng.sample(range(10_000, 32_000, PORTS_PER_NODE * 10), k=200):

@@ -15,7 +15,7 @@ from kvstore.api import Method, etcd_methods
 from kvstore.frontend import Frontend
 from kvstore.net.http2.frames import END_HEADERS, HEADERS, PREFACE, SETTINGS, frame
 from tests.api.fake_replica import FakeReplica
-from tests.net.http2.peer import block
+from tests.net.http2.peer import header_block
 from tests.state.helpers import get
 
 HTTP2_HANDSHAKE = PREFACE + frame(SETTINGS, 0, 0)
@@ -70,7 +70,7 @@ def headers_frame(method: str, *extra: tuple[str, str], stream_id: int = 1) -> b
     """Return the HTTP/2 frame that starts a call of `method`, named like `KV/Put`."""
     headers = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{method}")]
     headers += [("content-type", "application/grpc"), ("te", "trailers"), *extra]
-    return frame(HEADERS, END_HEADERS, stream_id, block(*headers))
+    return frame(HEADERS, END_HEADERS, stream_id, header_block(*headers))
 
 
 async def until_closed(reader: asyncio.StreamReader) -> None:

@@ -31,7 +31,7 @@ class Client(Peer):
         self.send()
         while not set(calls) <= set(self.ended):
             for event in self.client.receive_data(await self._reader.read(1 << 20)):
-                self._record(event, reads=True)
+                self._record(event, acknowledge_data=True)
         return [(self.trailers.get(call) or self.headers[call])["grpc-status"] for call in calls]
 
 

@@ -37,10 +37,10 @@ from kvstore.net.http2.stream import (
 STREAMS_MAX: Final = 2048
 """SETTINGS_MAX_CONCURRENT_STREAMS. Clients queue any further calls."""
 
-_SPARE_WINDOW: Final = 64 << 10
+_WINDOW_HEADROOM_BYTES: Final = 64 << 10
 _CLOSED_LOCALLY_MAX: Final = 1024
-_SMALL_BYTES: Final = 1024
-_RESET_COST: Final = 10
+_SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
+_RESET_COST: Final = 10  # in `FloodLimiter` tokens
 _QUOTA_GRANULARITY_BYTES: Final = 1024
 """Smaller changes in a call's buffers are not charged to the quota. This is about the overhead of a call."""
 
@@ -61,7 +61,7 @@ class Calls:
         self.open: dict[int, Stream] = {}
         self.last_id = 0
         self.events: list[Event] = []
-        self.window = message_bytes_max + _SPARE_WINDOW
+        self.window = message_bytes_max + _WINDOW_HEADROOM_BYTES
         self._sender = sender
         self._flood_limiter = flood_limiter
         self._quota = quota
@@ -144,7 +144,7 @@ class Calls:
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
             raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
-        if not flags & END_STREAM and len(payload) < _SMALL_BYTES:
+        if not flags & END_STREAM and len(payload) < _SMALL_FRAME_BYTES:
             self._flood_limiter.spend(1)
         messages = stream.reader.feed(strip_padding(flags, payload))
         if flags & END_STREAM and stream.is_new and len(messages) == 1 and not stream.reader.incomplete_bytes:

@@ -45,8 +45,8 @@ from kvstore.net.http2.limits import BufferQuota, FloodLimiter
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import PREFIX_BYTES, CallReceived, CallRejected, Event, Stream
 
-_WINDOW: Final = 16 << 20
-_SETTINGS_COST: Final = 10
+_RECEIVE_WINDOW_BYTES: Final = 16 << 20
+_SETTINGS_COST: Final = 10  # in `FloodLimiter` tokens
 
 
 class Connection:
@@ -65,7 +65,7 @@ class Connection:
         self._headers = HeaderReader(self._flood_limiter)
         self._quota = BufferQuota(quota)
         self.calls = Calls(self._sender, self._flood_limiter, self._quota, message_bytes_max=message_bytes_max)
-        self._window = _WINDOW
+        self._window = _RECEIVE_WINDOW_BYTES
         self._unparsed = b""
         self._received_bytes = 0
         self._has_preface = False
@@ -75,7 +75,7 @@ class Connection:
         settings = encode_settings(
             streams_max=STREAMS_MAX, stream_window=self.calls.window, header_list_bytes_max=HEADER_LIST_BYTES_MAX
         )
-        self._sender.put(frame(SETTINGS, 0, 0, settings) + window_update(0, _WINDOW - WINDOW_DEFAULT))
+        self._sender.put(frame(SETTINGS, 0, 0, settings) + window_update(0, _RECEIVE_WINDOW_BYTES - WINDOW_DEFAULT))
 
     def receive(self, data: bytes, now: float) -> list[Event]:
         """Process incoming bytes and return the resulting events.
@@ -97,9 +97,9 @@ class Connection:
             self._unparsed = data[self._read_frames(data, offset) if self._has_preface else offset :]
         except Http2ConnectionError as error:
             self.close(error.code, error.text)
-        if self._window < _WINDOW // 2:
-            self._sender.put(window_update(0, _WINDOW - self._window))
-            self._window = _WINDOW
+        if self._window < _RECEIVE_WINDOW_BYTES // 2:
+            self._sender.put(window_update(0, _RECEIVE_WINDOW_BYTES - self._window))
+            self._window = _RECEIVE_WINDOW_BYTES
         events, self.calls.events = self.calls.events, []
         return events
 

@@ -17,13 +17,17 @@ from kvstore.net.http2.frames import (
     WINDOW_UPDATE,
     frame,
 )
-from tests.net.http2.peer import MESSAGE_BYTES_MAX, block, message
+from tests.net.http2.peer import MESSAGE_BYTES_MAX, header_block, message
 
 SEEDS = (
-    frame(HEADERS, END_HEADERS, 1, block()) + frame(DATA, END_STREAM, 1, message(b"a")),
-    frame(HEADERS, 0, 1, block()[:9]) + frame(CONTINUATION, END_HEADERS, 1, block()[9:]) + frame(DATA, 0, 1, b"\0\0"),
-    frame(HEADERS, END_HEADERS, 1, block()) + frame(DATA, 0, 1, message(b"a") * 2) + frame(RST_STREAM, 0, 1, bytes(4)),
-    frame(SETTINGS, 0, 0, b"\0\4\0\0\0\1") + frame(HEADERS, END_HEADERS | END_STREAM, 1, block()),
+    frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, message(b"a")),
+    frame(HEADERS, 0, 1, header_block()[:9])
+    + frame(CONTINUATION, END_HEADERS, 1, header_block()[9:])
+    + frame(DATA, 0, 1, b"\0\0"),
+    frame(HEADERS, END_HEADERS, 1, header_block())
+    + frame(DATA, 0, 1, message(b"a") * 2)
+    + frame(RST_STREAM, 0, 1, bytes(4)),
+    frame(SETTINGS, 0, 0, b"\0\4\0\0\0\1") + frame(HEADERS, END_HEADERS | END_STREAM, 1, header_block()),
     frame(WINDOW_UPDATE, 0, 0, b"\0\0\1\0") + frame(PING, 0, 0, bytes(8)) + frame(GOAWAY, 0, 0, bytes(8)),
 )
 
@@ -39,14 +43,14 @@ def fuzz_connection(data: bytes) -> None:
     for start in range(0, len(sent), chunk_size):
         for event in connection.receive(sent[start : start + chunk_size], start / 1000):
             match event:
-                case CallReceived(stream_id, _, text):
-                    connection.calls.respond(stream_id, text * (chunk_size % 5))
+                case CallReceived(stream_id, _, body):
+                    connection.calls.respond(stream_id, body * (chunk_size % 5))
                 case CallStarted(stream_id):
                     assert stream_id not in started
                     started.add(stream_id)
-                case MessageReceived(stream_id, text):
-                    connection.calls.consume(stream_id, len(text))
-                    connection.calls.send(stream_id, text * (chunk_size % 7))
+                case MessageReceived(stream_id, body):
+                    connection.calls.consume(stream_id, len(body))
+                    connection.calls.send(stream_id, body * (chunk_size % 7))
                     if chunk_size % 3 == 0:
                         connection.calls.end(stream_id, Code.INTERNAL, "enough")
         output += connection.take_output()
@@ -54,10 +58,10 @@ def fuzz_connection(data: bytes) -> None:
     output += connection.take_output()
     assert quota.bytes == 0, f"leaked {quota.bytes} bytes of quota"
     assert connection.queued_bytes == 0
-    _check(output)
+    _check_frames(output)
 
 
-def _check(output: bytes) -> None:
+def _check_frames(output: bytes) -> None:
     """Check that the output consists of complete frames and ends with GOAWAY."""
     kind = None
     while output:

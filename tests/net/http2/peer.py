@@ -34,7 +34,7 @@ def established_connection() -> Connection:
     return connection
 
 
-def block(*fields: tuple[str, str]) -> bytes:
+def header_block(*fields: tuple[str, str]) -> bytes:
     """Encode a header block without the dynamic table. The default is a valid Put request."""
     return Encoder().encode([(name, value, True) for name, value in fields or HEADERS], huffman=False)
 
@@ -77,11 +77,11 @@ class Peer:
             self.client.send_data(stream_id, message(data), end_stream=end and number == len(messages))
         return stream_id
 
-    def exchange(self, *, reads: bool = True, chunk_size: int = 1 << 20) -> None:
+    def exchange(self, *, acknowledge_data: bool = True, chunk_size: int = 1 << 20) -> None:
         """Transfer bytes both ways until neither side has output.
 
         Args:
-            reads: Whether the client acknowledges data, which replenishes the server's send windows.
+            acknowledge_data: Whether the client acknowledges data, which replenishes the server's send windows.
             chunk_size: Maximum number of bytes per call of the server's `receive`.
         """
         while True:
@@ -90,7 +90,7 @@ class Peer:
                 self.events += self.server.receive(to_server[start : start + chunk_size], self.now)
             to_client = self.server.take_output()
             for event in self.client.receive_data(to_client) if to_client else []:
-                self._record(event, reads=reads)
+                self._record(event, acknowledge_data=acknowledge_data)
             if not to_server and not to_client:
                 return
 
@@ -104,7 +104,7 @@ class Peer:
             data = data[5 + size :]
         return found
 
-    def _record(self, event: Event, *, reads: bool) -> None:
+    def _record(self, event: Event, *, acknowledge_data: bool) -> None:
         match event:
             case ResponseReceived():
                 self.headers[event.stream_id] = dict(event.headers)
@@ -112,7 +112,7 @@ class Peer:
                 self.trailers[event.stream_id] = dict(event.headers)
             case DataReceived():
                 self.data.setdefault(event.stream_id, bytearray()).extend(event.data)
-                if reads:
+                if acknowledge_data:
                     self.client.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
             case StreamEnded():
                 self.ended.append(event.stream_id)

@@ -5,6 +5,7 @@ import itertools
 import math
 
 import pytest
+from h2.settings import SettingCodes
 from hypothesis import given
 from hypothesis import strategies as st
 from kvproto.status import Code
@@ -184,7 +185,7 @@ def test_small_response_overtakes_blocked_large_one():
     peer.exchange()
     response = bytes(range(250)) * 1000
     peer.server.calls.respond(long, response)
-    peer.exchange(reads=False)
+    peer.exchange(acknowledge_data=False)
     assert len(peer.data[long]) == 65535
     assert peer.server.queued_bytes == len(response) + 5 - 65535
 
@@ -209,13 +210,13 @@ def test_drained_is_emitted_after_window_update():
 
 def test_zero_initial_window():
     peer = Peer()
-    peer.client.update_settings({4: 0})
+    peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
     call = peer.call(b"a")
     peer.exchange()
     peer.server.calls.respond(call, b"A")
     peer.exchange()
     assert call not in peer.data
-    peer.client.update_settings({4: 3})
+    peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 3})
     peer.exchange()
     assert peer.ended == [call]
     assert peer.messages(call) == [b"A"]
@@ -271,13 +272,13 @@ def test_message_tail_that_looks_like_a_message():
 
 def test_stream_window_goes_negative_while_connection_is_blocked():
     peer = Peer()
-    peer.client.update_settings({4: 100_000})
+    peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100_000})
     call = peer.call(b"a")
     peer.exchange()
     peer.server.calls.respond(call, bytes(90_000))
-    peer.exchange(reads=False)
+    peer.exchange(acknowledge_data=False)
     for window in (0, 100_000):
-        peer.client.update_settings({4: window})
+        peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
         peer.client.increment_flow_control_window(50_000)
-        peer.exchange(reads=False)
+        peer.exchange(acknowledge_data=False)
     assert peer.messages(call) == [bytes(90_000)]

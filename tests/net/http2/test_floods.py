@@ -21,10 +21,10 @@ from kvstore.net.http2.frames import (
 from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX
 from kvstore.net.http2.limits import TOKENS_MAX
 from tests.net.http2.peer import HEADERS as HEADER_FIELDS
-from tests.net.http2.peer import Peer, block, established_connection, message
+from tests.net.http2.peer import Peer, established_connection, header_block, message
 from tests.net.http2.test_protocol_errors import last_frame
 
-OPEN = frame(HEADERS, END_HEADERS, 1, block())
+OPEN = frame(HEADERS, END_HEADERS, 1, header_block())
 PRIORITY = 2
 
 
@@ -34,7 +34,7 @@ def ends_with_enhance_your_calm(output: bytes) -> bool:
 
 
 def large_block(number: int, size: int = 11_000) -> bytes:
-    return block(*HEADER_FIELDS, ("number", f"{number:0{size}}"))
+    return header_block(*HEADER_FIELDS, ("number", f"{number:0{size}}"))
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def large_block(number: int, size: int = 11_000) -> bytes:
         pytest.param(OPEN, frame(DATA, 0, 1), id="empty data"),
         pytest.param(OPEN, frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\1"), id="stream window updates"),
         pytest.param(OPEN + frame(RST_STREAM, 0, 1, bytes(4)), frame(DATA, 0, 1), id="data on closed stream"),
-        pytest.param(frame(HEADERS, 0, 1, block()), frame(CONTINUATION, 0, 1), id="empty continuations"),
+        pytest.param(frame(HEADERS, 0, 1, header_block()), frame(CONTINUATION, 0, 1), id="empty continuations"),
     ],
 )
 def test_flood_closes_connection(setup, repeated):
@@ -78,7 +78,7 @@ def test_rapid_reset_closes_connection():
     connection = established_connection()
     for number in range(TOKENS_MAX // 10 + 1):
         call = 2 * number + 1
-        request = frame(HEADERS, END_HEADERS, call, block()) + frame(DATA, END_STREAM, call, message(b"a"))
+        request = frame(HEADERS, END_HEADERS, call, header_block()) + frame(DATA, END_STREAM, call, message(b"a"))
         events = connection.receive(request + frame(RST_STREAM, 0, call, bytes(4)), 0.0)
         assert connection.closed or events[-1] == Cancelled(call)
     assert ends_with_enhance_your_calm(connection.take_output())
@@ -96,7 +96,7 @@ def test_provoked_resets_count_toward_flood_limit(bad_frame):
     connection = established_connection()
     for number in range(TOKENS_MAX // 10 + 1):
         call = 2 * number + 1
-        request = frame(HEADERS, END_HEADERS, call, block()) + frame(DATA, 0, call, message(b"a"))
+        request = frame(HEADERS, END_HEADERS, call, header_block()) + frame(DATA, 0, call, message(b"a"))
         events = connection.receive(request + bad_frame(call), 0.0)
         assert connection.closed or events[-1] == Cancelled(call)
     assert connection.closed
@@ -107,16 +107,16 @@ def test_many_header_fields_count_toward_flood_limit():
     connection = established_connection()
     connection.receive(frame(PING, 0, 0, bytes(8)) * (TOKENS_MAX - 100), 0.0)
     for call in range(1, 100, 2):
-        connection.receive(frame(HEADERS, END_HEADERS, call, block()), 0.0)
+        connection.receive(frame(HEADERS, END_HEADERS, call, header_block()), 0.0)
     assert not connection.closed
     for call in (101, 103):
-        connection.receive(frame(HEADERS, END_HEADERS, call, block() + b"\x90" * (900 + call)), 0.0)
+        connection.receive(frame(HEADERS, END_HEADERS, call, header_block() + b"\x90" * (900 + call)), 0.0)
     assert ends_with_enhance_your_calm(connection.take_output())
 
 
 def test_continuation_size_is_limited():
     connection = established_connection()
-    connection.receive(frame(HEADERS, 0, 1, block()), 0.0)
+    connection.receive(frame(HEADERS, 0, 1, header_block()), 0.0)
     for _ in range(HEADER_LIST_BYTES_MAX // 16_000 + 1):
         connection.receive(frame(CONTINUATION, 0, 1, bytes(16_000)), 0.0)
     assert ends_with_enhance_your_calm(connection.take_output())

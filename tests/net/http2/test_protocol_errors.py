@@ -5,19 +5,19 @@ import pytest
 from kvstore.net.http2 import CallReceived, Cancelled
 from kvstore.net.http2.frames import RST_STREAM, frame
 from tests.net.http2.peer import HEADERS as REQUEST_HEADERS
-from tests.net.http2.peer import block, established_connection, message, new_connection
+from tests.net.http2.peer import established_connection, header_block, message, new_connection
 
 DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
 END_STREAM, END_HEADERS, PADDED = 1, 4, 8
 PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR, COMPRESSION_ERROR = 1, 3, 5, 6, 9
-OPEN = frame(HEADERS, END_HEADERS, 1, block())
-UNARY_CALL = frame(HEADERS, END_HEADERS, 1, block()) + frame(DATA, END_STREAM, 1, message(b"a"))
+OPEN = frame(HEADERS, END_HEADERS, 1, header_block())
+UNARY_CALL = frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, message(b"a"))
 
 
 def headers(*changed: tuple[str, str], without: str = "") -> bytes:
     fields = [field for field in REQUEST_HEADERS if field[0] != without and field[0] not in dict(changed)]
     pseudo = [field for field in (*fields, *changed) if field[0].startswith(":")]
-    return block(*pseudo, *(field for field in (*fields, *changed) if not field[0].startswith(":")))
+    return header_block(*pseudo, *(field for field in (*fields, *changed) if not field[0].startswith(":")))
 
 
 def last_frame(output: bytes) -> tuple[int, int, bytes]:
@@ -37,8 +37,8 @@ def last_frame(output: bytes) -> tuple[int, int, bytes]:
         pytest.param(frame(DATA, 0, 1, b"a"), PROTOCOL_ERROR, id="data on idle stream"),
         pytest.param(OPEN + frame(DATA, PADDED, 1, b"\x01"), PROTOCOL_ERROR, id="more padding than data"),
         pytest.param(OPEN + frame(DATA, PADDED, 1), PROTOCOL_ERROR, id="missing pad length"),
-        pytest.param(frame(HEADERS, END_HEADERS, 0, block()), PROTOCOL_ERROR, id="headers on stream 0"),
-        pytest.param(frame(HEADERS, END_HEADERS, 2, block()), PROTOCOL_ERROR, id="even stream id"),
+        pytest.param(frame(HEADERS, END_HEADERS, 0, header_block()), PROTOCOL_ERROR, id="headers on stream 0"),
+        pytest.param(frame(HEADERS, END_HEADERS, 2, header_block()), PROTOCOL_ERROR, id="even stream id"),
         pytest.param(frame(HEADERS, 0x24, 1, b"abc"), FRAME_SIZE_ERROR, id="truncated priority"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\xff"), COMPRESSION_ERROR, id="truncated block"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\xbe"), COMPRESSION_ERROR, id="bad table index"),
@@ -86,8 +86,8 @@ def test_connection_error_sends_goaway(sent, code):
     ("sent", "code"),
     [
         pytest.param(UNARY_CALL + frame(DATA, 0, 1, b"a"), STREAM_CLOSED, id="data after the end"),
-        pytest.param(UNARY_CALL + frame(HEADERS, 5, 1, block()), STREAM_CLOSED, id="headers after the end"),
-        pytest.param(OPEN + frame(HEADERS, 4, 1, block()), PROTOCOL_ERROR, id="trailers without END_STREAM"),
+        pytest.param(UNARY_CALL + frame(HEADERS, 5, 1, header_block()), STREAM_CLOSED, id="headers after the end"),
+        pytest.param(OPEN + frame(HEADERS, 4, 1, header_block()), PROTOCOL_ERROR, id="trailers without END_STREAM"),
         pytest.param(OPEN + frame(WINDOW, 0, 1, bytes(4)), PROTOCOL_ERROR, id="zero window update"),
         pytest.param(OPEN + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff"), FLOW_CONTROL_ERROR, id="overflow"),
         pytest.param(OPEN + frame(PRIORITY, 0, 1, bytes(4)), FRAME_SIZE_ERROR, id="a short priority"),
@@ -97,9 +97,9 @@ def test_connection_error_sends_goaway(sent, code):
                 ("no path", headers(without=":path")),
                 ("no method", headers(without=":method")),
                 ("an empty path", headers((":path", ""))),
-                ("a path twice", block((":path", "/a"), *REQUEST_HEADERS)),
+                ("a path twice", header_block((":path", "/a"), *REQUEST_HEADERS)),
                 ("an unknown pseudo-header", headers((":status", "200"))),
-                ("a pseudo-header later", block(*REQUEST_HEADERS, (":authority", "b"))),
+                ("a pseudo-header later", header_block(*REQUEST_HEADERS, (":authority", "b"))),
                 ("an upper-case name", headers(("Name", "a"))),
                 ("a space in a name", headers(("na me", "a"))),
                 ("a line break in a value", headers(("name", "a\r\nb"))),
@@ -117,7 +117,7 @@ def test_stream_error_resets_only_that_stream(sent, code):
     events = connection.receive(sent, 0.0)
     assert last_frame(connection.take_output()) == (RST_STREAM, 1, code.to_bytes(4, "big"))
     assert not events or events[-1] == Cancelled(1)
-    next_call = frame(HEADERS, END_HEADERS, 3, block()) + frame(DATA, END_STREAM, 3, message(b"b"))
+    next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, message(b"b"))
     (event,) = connection.receive(next_call, 0.0)
     assert isinstance(event, CallReceived)
 
@@ -126,7 +126,7 @@ def test_reset_of_idle_stream_is_tolerated():
     """grpcio sends this for a call that is cancelled immediately."""
     connection = established_connection()
     assert connection.receive(frame(RESET, 0, 1, bytes(4)), 0.0) == []
-    next_call = frame(HEADERS, END_HEADERS, 3, block()) + frame(DATA, END_STREAM, 3, message(b"b"))
+    next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, message(b"b"))
     (event,) = connection.receive(next_call, 0.0)
     assert isinstance(event, CallReceived)
     assert not connection.closed

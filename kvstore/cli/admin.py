@@ -53,6 +53,9 @@ _output = click.option("-o", "--output", type=click.Choice(["text", "json"]), de
 def cli() -> None:
     """Inspect, back up, restore and repair the data directories of nodes.
 
+    A data directory holds the acceptor log (acceptor.db, like etcd's WAL), whose positions are called slots, and the
+    state database (state.db, like etcd's backend).
+
     The exit status is 0 on success, 1 if the operation fails or finds corruption, and 2 for a usage error.
     """
 

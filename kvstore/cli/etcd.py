@@ -205,7 +205,7 @@ def _parse_url(url: str, flag: str) -> Address:
 @click.option("--election-timeout", default=1000, help="Election timeout in milliseconds.")
 @compaction_mode_option
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
-@click.option("--quota-backend-bytes", default=0, help=f"Database size limit. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
+@click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
 @click.option(
     "--watch-progress-notify-interval",
     "--experimental-watch-progress-notify-interval",

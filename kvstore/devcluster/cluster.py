@@ -126,7 +126,7 @@ class LocalCluster:
         """Return a handle to the cluster that is already running in `data_dir`."""
         state = StateFile(data_dir).read()
         if state is None:
-            raise ClusterError(f"no cluster runs in {data_dir}: start one with kv-cluster up")
+            raise ClusterError(f"no cluster is running in {data_dir}: start one with kv-cluster up")
         base_port = int(state.nodes[1].client.rpartition(":")[2])
         # The flags are not needed: restarts take their command from the state file.
         return cls(data_dir, nodes=len(state.nodes), base_port=base_port)
@@ -321,7 +321,7 @@ class LocalCluster:
     def _state(self) -> ClusterState:
         state = self._file.read()
         if state is None:
-            raise ClusterError(f"no cluster runs in {self.data_dir}: start one with kv-cluster up")
+            raise ClusterError(f"no cluster is running in {self.data_dir}: start one with kv-cluster up")
         return state
 
     def _node(self, node_id: int) -> NodeState:
@@ -339,7 +339,7 @@ class LocalCluster:
 
     def _signal(self, node: NodeState, number: signal.Signals) -> Process:
         if node.process is None or not send_signal(node.process, number):
-            raise ClusterError(f"node {node.node_id} is dead already: kv-cluster restart {node.node_id} starts it")
+            raise ClusterError(f"node {node.node_id} is already dead: kv-cluster restart {node.node_id} starts it")
         return node.process
 
     def _poll_alive(self, process: Process) -> bool:

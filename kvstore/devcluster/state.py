@@ -157,7 +157,7 @@ class StateFile:
     def locked(self) -> Iterator[None]:
         """Hold the inter-process lock. Not reentrant."""
         if not self.data_dir.is_dir():
-            raise ClusterError(f"no cluster runs in {self.data_dir}: there is no such directory")
+            raise ClusterError(f"no cluster is running in {self.data_dir}: there is no such directory")
         with open(self._lock, "a", encoding="ascii") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield

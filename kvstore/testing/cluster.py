@@ -189,7 +189,7 @@ class InProcessCluster:
         async def kill() -> None:
             server, member.server = member.server, None
             if server is None:
-                raise ClusterError(f"node {node_id} is dead already: restart it first")
+                raise ClusterError(f"node {node_id} is already dead: restart it first")
             await server.crash()
 
         self._run(kill())

@@ -159,7 +159,7 @@ def test_stop_kills_node_that_ignores_sigterm(tmp_path: Path) -> None:
 def test_signalling_dead_node_fails(cluster: LocalCluster, method: str) -> None:
     cluster.kill(2)
 
-    with pytest.raises(ClusterError, match="node 2 is dead already"):
+    with pytest.raises(ClusterError, match="node 2 is already dead"):
         getattr(cluster, method)(2)
 
 
@@ -213,9 +213,9 @@ def test_attach_controls_same_nodes(cluster: LocalCluster) -> None:
 
 
 def test_attach_requires_running_cluster(tmp_path: Path) -> None:
-    with pytest.raises(ClusterError, match="no cluster runs in"):
+    with pytest.raises(ClusterError, match="no cluster is running in"):
         LocalCluster.attach(tmp_path)
-    with pytest.raises(ClusterError, match="no cluster runs in"):
+    with pytest.raises(ClusterError, match="no cluster is running in"):
         LocalCluster.attach(tmp_path / "absent")
 
 

@@ -64,7 +64,7 @@ def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
         for node_id, prefix, limit in ((leader, b"big/", "16 MiB"), (follower, b"small/", "100000 keys")):
             before_s = node.cpu_times().user
             check_rejected(cluster.endpoint(node_id), prefix, limit)
-            assert (node.cpu_times().user - before_s) / 4 < 1.5
+            assert (node.cpu_times().user - before_s) / 4 < 1.5, "CPU seconds for each of the four requests"
         assert node.memory_info().rss < 500 << 20
 
         cluster.kill(follower)

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 @dataclass(frozen=True)
-class ClusterSession:
+class RunningCluster:
     """A running `kv-cluster up` process, which prints to the file `output`."""
 
     data_dir: Path
@@ -57,65 +57,65 @@ def execute(name: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
 
 
 @contextmanager
-def cluster_up(directory: Path, base_port: int) -> Iterator[ClusterSession]:
+def cluster_up(directory: Path, base_port: int) -> Iterator[RunningCluster]:
     data_dir, output = directory / "data", directory / "output"
     command = [installed("kv-cluster"), "up", "--base-port", str(base_port), "--data-dir", str(data_dir)]
     with output.open("wb") as file:
         up = subprocess.Popen(command, stdout=file, stderr=file, env=clean_environment() | {"COLUMNS": "200"})
     try:
-        session = ClusterSession(data_dir, base_port, up, output)
-        assert session.wait_for_output("Ctrl-C stops them."), output.read_text()
-        yield session
+        cluster = RunningCluster(data_dir, base_port, up, output)
+        assert cluster.wait_for_output("Ctrl-C stops them."), output.read_text()
+        yield cluster
     finally:
         up.terminate()
         up.wait(timeout=WAIT_S)
 
 
 @pytest.fixture
-def session(tmp_path: Path) -> Iterator[ClusterSession]:
-    with cluster_up(tmp_path, free_base_port(nodes=3)) as session:
-        yield session
+def cluster(tmp_path: Path) -> Iterator[RunningCluster]:
+    with cluster_up(tmp_path, free_base_port(nodes=3)) as cluster:
+        yield cluster
 
 
-def test_kill_restart_pause_resume_and_down(session: ClusterSession) -> None:
-    output = session.output.read_text()
+def test_kill_restart_pause_resume_and_down(cluster: RunningCluster) -> None:
+    output = cluster.output.read_text()
     assert "3 nodes are up" in output
-    assert f"export KV_ENDPOINTS={','.join(session.endpoints)}" in output
-    assert session.client("put", "key", "value") == "OK\n"
+    assert f"export KV_ENDPOINTS={','.join(cluster.endpoints)}" in output
+    assert cluster.client("put", "key", "value") == "OK\n"
 
-    assert session.run("kill", "2") == "node 2 is dead\n"
-    assert session.wait_for_output("node 2 is dead: killed by SIGKILL")
-    assert " dead " in session.status_row(2)
-    assert session.client("put", "key", "without node 2") == "OK\n"
-    second_kill = session.attempt("kill", "2")
+    assert cluster.run("kill", "2") == "node 2 is dead\n"
+    assert cluster.wait_for_output("node 2 is dead: killed by SIGKILL")
+    assert " dead " in cluster.status_row(2)
+    assert cluster.client("put", "key", "without node 2") == "OK\n"
+    second_kill = cluster.attempt("kill", "2")
     assert second_kill.returncode == 1
-    assert second_kill.stderr.startswith("Error: node 2 is dead already")
+    assert second_kill.stderr.startswith("Error: node 2 is already dead")
 
-    assert session.run("restart", "2") == f"node 2 is ready on {session.endpoints[1]}\n"
-    assert session.wait_for_output("node 2 was restarted")
-    assert session.run("pause", "3") == "node 3 is paused\n"
-    assert " paused " in session.status_row(3)
-    assert session.client("get", "key") == "without node 2\n"
-    assert session.run("resume", "3") == "node 3 is running\n"
-    until_blocking(lambda: " serving " in session.status_row(3))
-    unknown_node = session.attempt("pause", "9")
+    assert cluster.run("restart", "2") == f"node 2 is ready on {cluster.endpoints[1]}\n"
+    assert cluster.wait_for_output("node 2 was restarted")
+    assert cluster.run("pause", "3") == "node 3 is paused\n"
+    assert " paused " in cluster.status_row(3)
+    assert cluster.client("get", "key") == "without node 2\n"
+    assert cluster.run("resume", "3") == "node 3 is running\n"
+    until_blocking(lambda: " serving " in cluster.status_row(3))
+    unknown_node = cluster.attempt("pause", "9")
     assert unknown_node.returncode == 1
     assert unknown_node.stderr.startswith("Error: there is no node 9")
 
-    assert session.run("down") == "the cluster is down\n"
-    assert session.up.wait(timeout=WAIT_S) == 0
-    assert all(map(is_free, session.endpoints))
-    status = session.attempt("status")
+    assert cluster.run("down") == "the cluster is down\n"
+    assert cluster.up.wait(timeout=WAIT_S) == 0
+    assert all(map(is_free, cluster.endpoints))
+    status = cluster.attempt("status")
     assert status.returncode == 1
-    assert status.stderr.startswith("Error: no cluster runs in ")
+    assert status.stderr.startswith("Error: no cluster is running in ")
 
 
-def test_ctrl_c_stops_nodes_and_keeps_data(session: ClusterSession, tmp_path: Path) -> None:
-    session.client("put", "key", "value")
-    session.up.send_signal(signal.SIGINT)
-    assert session.up.wait(timeout=WAIT_S) == 0
-    assert all(map(is_free, session.endpoints))
+def test_ctrl_c_stops_nodes_and_keeps_data(cluster: RunningCluster, tmp_path: Path) -> None:
+    cluster.client("put", "key", "value")
+    cluster.up.send_signal(signal.SIGINT)
+    assert cluster.up.wait(timeout=WAIT_S) == 0
+    assert all(map(is_free, cluster.endpoints))
 
-    with cluster_up(tmp_path, session.base_port) as second:
+    with cluster_up(tmp_path, cluster.base_port) as second:
         assert second.client("get", "key") == "value\n"
     assert second.up.returncode == 0

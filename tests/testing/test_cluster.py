@@ -333,7 +333,7 @@ def test_partition_survives_restart(cluster: InProcessCluster) -> None:
 def test_invalid_operations_raise(cluster: InProcessCluster) -> None:
     cluster.kill(1)
     for operation, message in (
-        (lambda: cluster.kill(1), "node 1 is dead already"),
+        (lambda: cluster.kill(1), "node 1 is already dead"),
         (lambda: cluster.wait_serving(1), "node 1 is dead"),
         (lambda: cluster.kill(4), "there is no node 4: this cluster has nodes 1, 2, 3"),
         (lambda: cluster.partition(1), "at least two groups"),

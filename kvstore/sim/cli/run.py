@@ -151,7 +151,7 @@ def run(
     """Simulate Paxos rounds and trace every message.
 
     Prints each message with its effect, then the decided log and a summary. The same options, seed and version always
-    produce the same output.
+    produce the same output. Ballots are written ROUND.NODE, so 2.3 is round 2 of node 3.
     """
     if proposers > nodes:
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")

@@ -24,7 +24,7 @@ _BUSY_GRACE_S: Final = 2.0  # time for the calls that queued behind a long apply
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
 _SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
 _UNPACED_UNITS: Final = 64  # a read this cheap costs about as much as any request and is not charged to the budget
-_YIELD_PASSES: Final = 16
+_YIELD_PASSES: Final = 16  # event loop iterations
 _YIELD_MAX_S: Final = 0.05
 _GC_STEP_ROWS: Final = 1000
 

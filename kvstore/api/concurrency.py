@@ -129,6 +129,10 @@ class WaitQueues(Service):
 
         Returns:
             The key, and the header of the read that found it to be the oldest.
+
+        Raises:
+            TooManyRequests: If `WAITERS_MAX` calls are already waiting on this node.
+            KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
         await self._check_call(context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
@@ -148,17 +152,17 @@ class WaitQueues(Service):
         lease = (await self._leases.grant(LeaseGrantRequest(TTL=_IMPLICIT_LEASE_TTL_S), context)).ID
         renewer = asyncio.create_task(self._keep_alive(lease))
         try:
-            first = await self._wait(name, lease, value, context)
+            key, header = await self._wait(name, lease, value, context)
             ttls = await self._with_deadline(self._backend.keep_alive([lease]), context)
             if ttls[lease] < 0:
-                raise KeyDeleted(first[0].key)
+                raise KeyDeleted(key.key)
         except BaseException:
             with suppress(ApiError):
                 await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context())
             raise
         finally:
             renewer.cancel()
-        return first
+        return key, header
 
     async def _keep_alive(self, lease: int) -> None:
         while True:

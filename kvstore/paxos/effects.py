@@ -82,7 +82,15 @@ class Effects:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A node's consensus state. `promised` is the durable promise; `may_vote` is False during acceptor recovery."""
+    """A node's consensus state.
+
+    Attributes:
+        promised: The highest ballot whose promise is durable.
+        decided_end: The first undecided slot.
+        first_slot: The oldest slot still in the log.
+        window_free: How many more values this node can propose now.
+        may_vote: False while the node recovers from the loss of its log.
+    """
 
     node_id: NodeId
     role: Role

@@ -2,7 +2,8 @@
 
 `Follower` decides when to campaign. The candidate becomes leader once a quorum has promised, re-proposes the values
 recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum.
-The proposer reaches the local acceptor only through messages, like any other acceptor.
+The proposer reaches the local acceptor only through messages, like any other acceptor. `decided_end` is the first
+undecided slot, and the *window* is the range of slots from there that may be in flight. Times are in seconds.
 """
 
 from kvstore.paxos.acceptor_recovery import AcceptorRecovery

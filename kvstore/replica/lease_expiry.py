@@ -30,7 +30,7 @@ from kvstore.state import Lease
 _EXPIRED_MAX = 256
 _SCANNED_MAX = 4096
 _SLEW_MAX_S = 1.0
-_LONG_TERM_DRIFT = 0.001
+_LONG_TERM_DRIFT = 0.001  # clock error as a fraction of the TTL
 
 
 class LeaseTimers:

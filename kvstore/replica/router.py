@@ -102,7 +102,7 @@ class Router:
             self._dispatch_writes(now)
 
     def flush_writes(self, now: float) -> None:
-        """Propose or forward all queued writes without waiting for batches to fill. Used during quarantine."""
+        """Propose or forward all queued writes at once. Used while the node is quarantined for a corrupt state."""
         self._expire_backoff(now)
         self._writes.resend_overdue(now)
         if self._paxos.is_leader:

@@ -42,16 +42,16 @@ class FaultKind(enum.Enum):
     ISOLATION = "isolation"
     PARTITION = "partition"
     PARTIAL_PARTITION = "partial partition"
-    QUORUM_LOSS = "quorum loss"
+    QUORUM_LOSS = "quorum loss"  # each node reaches only one hub node
     CHAIN_PARTITION = "chain partition"
     FLAPPING = "flapping"
     # Connections
-    RESET = "reset"
+    RESET = "reset"  # all connections between two nodes break
     STREAM_RESET = "stream reset"
     HALF_CLOSE = "half-close"
     STREAM_STALL = "stream stall"
-    BLACK_HOLE = "black hole"
-    CLIENT_LOSS = "client loss"
+    BLACK_HOLE = "black hole"  # a connection stays open but never delivers again
+    CLIENT_LOSS = "client loss"  # messages between clients and nodes are lost
     # Processes
     CRASH = "crash"
     FAILPOINT = "failpoint"

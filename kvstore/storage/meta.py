@@ -22,7 +22,7 @@ _STORAGE_ID, _STORAGE_IDS, _IS_RECOVERING = "birth_id", "births", "is_amnesiac"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Meta:
-    """All metadata of a log. An incarnation of 0 means that initialization has not finished."""
+    """All metadata of a log. The incarnation counts the node's starts, and is 0 until initialization finishes."""
 
     identity: Identity
     anchor: Anchor

@@ -1,6 +1,7 @@
 """The production acceptor log: append-only records in SQLite, verified in full at every start.
 
-Each `append` is one transaction with one fsync, followed by an update of the high-water file.
+Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
+how far the log has been written, so that the next start can detect lost records.
 """
 
 import sqlite3

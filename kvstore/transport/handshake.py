@@ -2,7 +2,8 @@
 
 A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it (the
 Log integrity invariant). A wiped node has a new storage id. A restored node shows a lower log sequence than before:
-each node reports its sequence periodically, and its peers persist the highest value.
+each node reports its sequence periodically, and its peers persist the highest value. A node's *incarnation* counts its
+starts.
 """
 
 import enum

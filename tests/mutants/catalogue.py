@@ -1,4 +1,4 @@
-"""All mutants, and the seed that last caught each one that names no test."""
+"""All mutants (deliberate bugs), and the simulator seeds that catch those without a test of their own."""
 
 import json
 from pathlib import Path
@@ -30,18 +30,18 @@ _MODULES = (
 )
 MUTANTS: Final[tuple[Mutant, ...]] = tuple(mutant for module in _MODULES for mutant in module.MUTANTS)
 
-_CAUGHT: Final = Path(__file__).with_name("caught.json")
+_SEEDS_FILE: Final = Path(__file__).with_name("caught.json")
 
 
 def load_seeds() -> dict[str, int]:
     """Return the saved seeds by mutant description."""
-    return dict(json.loads(_CAUGHT.read_text()))
+    return dict(json.loads(_SEEDS_FILE.read_text()))
 
 
 def save_seed(mutant: Mutant, seed: int) -> None:
     """Save a seed atomically, and drop the entries of mutants that no longer need one."""
     seeds = load_seeds() | {mutant.description: seed}
     current = {m.description: seeds[m.description] for m in MUTANTS if m.description in seeds and not m.test}
-    temporary = _CAUGHT.with_suffix(".tmp")
+    temporary = _SEEDS_FILE.with_suffix(".tmp")
     temporary.write_text(json.dumps(current, indent=2) + "\n")
-    temporary.replace(_CAUGHT)
+    temporary.replace(_SEEDS_FILE)

@@ -36,7 +36,7 @@ from kvstore.replica.messages import (
 from kvstore.transport.codec import PeerMessage
 from kvstore.transport.wire import NUMBER_MAX
 
-EXAMPLES = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 NUMBERS = st.integers(0, 2**64 - 1)
 SLOTS = st.integers(0, NUMBER_MAX).map(Slot)

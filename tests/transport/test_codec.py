@@ -14,7 +14,7 @@ from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, Slot
 from kvstore.transport.codec import PeerMessage, decode, decode_messages, encode
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
-from tests.transport.messages import ADDRESSES, BATCHES, BY_TYPE, EXAMPLES, MESSAGES
+from tests.transport.messages import ADDRESSES, BATCHES, BY_TYPE, HYPOTHESIS_SETTINGS, MESSAGES
 
 BALLOT = {"round": 3, "nodeId": 1}
 NOOP = {"noop": {}}
@@ -74,7 +74,7 @@ def test_strategies_cover_every_message_type() -> None:
 
 
 @pytest.mark.parametrize("kind", BY_TYPE, ids=lambda kind: kind.__name__)
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(data=st.data())
 def test_message_round_trip(kind: type, data: st.DataObject) -> None:
     message = data.draw(BY_TYPE[kind])
@@ -85,7 +85,7 @@ def test_message_round_trip(kind: type, data: st.DataObject) -> None:
     assert encode(decode(raw)) == raw
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(messages=st.lists(MESSAGES, max_size=8), has_handshake=st.booleans())
 def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_handshake: bool) -> None:
     handshake = pb.Handshake(node_id=7, log_sequence=9) if has_handshake else None
@@ -108,7 +108,7 @@ def test_frame_length_prefix_boundaries(size: int) -> None:
     assert decode_messages(parse_frame(encode_frame([encode(large), encode(small)]))) == [large, small]
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(raw=st.binary(max_size=300))
 def test_random_bytes_raise_only_malformed_message(raw: bytes) -> None:
     with contextlib.suppress(MalformedMessage):
@@ -117,7 +117,7 @@ def test_random_bytes_raise_only_malformed_message(raw: bytes) -> None:
         decode_messages(parse_frame(raw))
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(message=MESSAGES, data=st.data())
 def test_corrupted_message_is_rejected_or_valid(message: PeerMessage, data: st.DataObject) -> None:
     raw = bytearray(encode(message))
@@ -138,7 +138,7 @@ def test_corrupted_message_is_rejected_or_valid(message: PeerMessage, data: st.D
     assert decode(encode(decoded)) == decoded
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(wire=any_peer_messages())
 def test_arbitrary_protobuf_is_rejected_or_valid(wire: pb.PeerMessage) -> None:
     try:

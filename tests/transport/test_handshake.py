@@ -19,7 +19,7 @@ from kvstore.transport.handshake import (
     verify_handshake,
 )
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
-from tests.transport.messages import EXAMPLES, NODE_IDS
+from tests.transport.messages import HYPOTHESIS_SETTINGS, NODE_IDS
 from tests.transport.peers import CLUSTER, DIALER, LISTENER, STORAGE_IDS, make_handshake
 
 HANDSHAKE = make_handshake(incarnation=4, log_sequence=1_000)
@@ -85,7 +85,7 @@ def test_member_without_known_storage_id_is_rejected() -> None:
     )
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(
     handshake=st.builds(
         Handshake,

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvstore.transport.handshake import Channel
 from kvstore.transport.link import OutboundQueue
-from tests.transport.messages import EXAMPLES
+from tests.transport.messages import HYPOTHESIS_SETTINGS
 
 
 def make_queue(channel: Channel, *, messages_max: int = 3, bytes_max: int = 100) -> OutboundQueue:
@@ -64,7 +64,7 @@ def test_oversized_message_fits_empty_queue(channel: Channel) -> None:
     assert queue.dropped == 0
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(
     channel=st.sampled_from(Channel),
     messages_max=st.integers(1, 5),

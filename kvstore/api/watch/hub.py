@@ -1,5 +1,7 @@
 """The watch hub: matches applied changes to a node's watches in bounded steps, without clocks or I/O.
 
+A *selection* is a watch's key range, event filters and `prev_kv` option. Its *feed* buffers the recent matching events.
+
 **Synced watches.** `Hub.ingest` queues applied changes and `Hub.step` appends them to feeds. All watches with the same
 selection share one feed, so the cost of matching does not depend on their number. A watch receives its pending events
 in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision is matched
@@ -35,7 +37,7 @@ from kvstore.state.validation import interval
 from kvstore.state.work import BYTES_PER_UNIT
 
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
-_BYTES_PER_COST: Final = 128 << 10  # assembling this much counts as one more response
+_BYTES_PER_RESPONSE: Final = 128 << 10  # assembling this much counts as one more response
 _INGEST_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
 _PAGE_COST: Final = 8  # scanning a history page takes about as long as building this many responses
@@ -431,7 +433,7 @@ class Hub:
 
     def charge(self, *, size_bytes: int) -> None:
         """Count the assembly of large responses against this step."""
-        self._cost += size_bytes // _BYTES_PER_COST
+        self._cost += size_bytes // _BYTES_PER_RESPONSE
 
     def enqueue(self, stream: Stream) -> None:
         """Queue a stream to be served by `step`."""

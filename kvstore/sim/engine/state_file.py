@@ -96,7 +96,7 @@ class StateFile:
         ]
 
     def read_progress(self, limits: Limits) -> tuple[int, bytes]:
-        """Return the applied end and state hash that a starting process would find."""
+        """Return the first unapplied slot and state hash that a starting process would find."""
         store = Store(self.connection, limits)
         return store.applied_end, store.state_hash
 

@@ -118,7 +118,7 @@ class LocalCluster:
         file = StateFile(data_dir)
         state, layout = file.read(), file.read_layout()
         if state is None or layout is None:
-            raise ClusterError(f"no cluster runs in {data_dir}: start one with kv-cluster up")
+            raise ClusterError(f"no cluster is running in {data_dir}: start one with kv-cluster up")
         cluster = cls(
             data_dir,
             nodes=1,
@@ -376,7 +376,7 @@ class LocalCluster:
     def _state(self) -> ClusterState:
         state = self._file.read()
         if state is None:
-            raise ClusterError(f"no cluster runs in {self.data_dir}: start one with kv-cluster up")
+            raise ClusterError(f"no cluster is running in {self.data_dir}: start one with kv-cluster up")
         return state
 
     def _client_port(self, node_id: int) -> int:
@@ -440,7 +440,7 @@ class LocalCluster:
 
     def _signal(self, node: NodeState, number: signal.Signals) -> Process:
         if node.process is None or not send_signal(node.process, number):
-            raise ClusterError(f"node {node.node_id} is dead already: kv-cluster restart {node.node_id} starts it")
+            raise ClusterError(f"node {node.node_id} is already dead: kv-cluster restart {node.node_id} starts it")
         return node.process
 
     def _poll_alive(self, process: Process) -> bool:

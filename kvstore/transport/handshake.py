@@ -2,7 +2,8 @@
 
 A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it (the
 Log integrity invariant). A wiped node has a new storage id. A restored node shows a lower log sequence than before:
-each node reports its sequence periodically, and its peers persist the highest value.
+each node reports its sequence periodically, and its peers persist the highest value. A node's *incarnation* counts its
+starts.
 
 Each side brings the newest configuration that it knows to be decided, and the higher epoch says who is a member. A
 lagging node thus admits a leader that it has never heard of, and a removed node learns of its removal when it dials.

@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 _HANDSHAKE_TIMEOUT_S: Final = 5.0
 _FIXED_FIELDS: Final = ("version", "cluster_id", "node_id", "storage_id", "incarnation", "to_node_id", "channel")
 _SHUTTING_DOWN: Final = "the node is shutting down"
-_NOT_BOOTSTRAPPED: Final = "the node has not joined a cluster yet"
+_STILL_STARTING: Final = "the node is still starting"
 
 
 class PeerListener:
@@ -133,13 +133,13 @@ class PeerListener:
 
     async def _join(self, request: pb.JoinRequest) -> pb.JoinReply:
         if not self._accepts_streams:
-            raise CallRejected(Code.UNAVAILABLE, _NOT_BOOTSTRAPPED)
+            raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         return await self._handle_join(request)
 
     def _check_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
         if self._closing:
             return HandshakeRejection(_SHUTTING_DOWN)
-        return self._verify(handshake) if self._accepts_streams else HandshakeRejection(_NOT_BOOTSTRAPPED)
+        return self._verify(handshake) if self._accepts_streams else HandshakeRejection(_STILL_STARTING)
 
     def _on_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
         if stream.handshake is None:
@@ -159,7 +159,7 @@ class PeerListener:
         if frame.messages:
             raise MalformedMessage(f"received {len(frame.messages)} messages before the handshake was accepted")
         if not self._accepts_streams:
-            raise CallRejected(Code.UNAVAILABLE, _NOT_BOOTSTRAPPED)
+            raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         rejection = self._check_handshake(handshake)
         response = pb.HandshakeReply(accepted=rejection is None, node_id=self._node_id, incarnation=self._incarnation)
         if rejection is not None:

@@ -61,7 +61,7 @@ async def test_streams_are_unavailable_before_bootstrap(caplog: pytest.LogCaptur
     async with listening(member=False) as (receiver, address):
         async with raw_stream(address) as call:
             await call.write(handshake_frame())
-            assert await final_status(call) == (grpc.StatusCode.UNAVAILABLE, "the node has not joined a cluster yet")
+            assert await final_status(call) == (grpc.StatusCode.UNAVAILABLE, "the node is still starting")
         assert receiver.handshakes == []
         async with dialing(address) as dialer:
             await until(lambda: dialer.link.stats().dials > 1)

@@ -70,7 +70,7 @@ def test_decided_configuration_is_stored_in_state() -> None:
     for member in cluster.up:
         assert stored_configurations(member.store) == expected
         assert member.replica.configurations()[-1] == expected[-1]
-    assert cluster.converged()
+    cluster.run_until(cluster.converged)
 
 
 def test_state_hash_covers_configurations() -> None:

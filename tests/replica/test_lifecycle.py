@@ -1,5 +1,7 @@
 """Leadership transfer, stored configurations, restarts and catch-up."""
 
+from dataclasses import replace
+
 import pytest
 
 from kvstore.paxos.durability import EffectiveConfiguration
@@ -61,7 +63,7 @@ def reconfigure(cluster: Cluster, leader: Member, configuration: Configuration) 
 def test_decided_configuration_is_stored_in_state() -> None:
     cluster = Cluster(paxos={"alpha": 8, "inflight_slots_max": 8})
     leader, *_ = cluster.elect()
-    second = Configuration(2, (NodeId(1), NodeId(2)), (NodeId(3),), {NodeId(1): "localhost:1"})
+    second = replace(cluster.initial_configuration, epoch=2, voters=(NodeId(1), NodeId(2)), learners=(NodeId(3),))
     slot = reconfigure(cluster, leader, second)
     expected = [
         EffectiveConfiguration(Slot(0), cluster.initial_configuration),
@@ -78,7 +80,9 @@ def test_state_hash_covers_configurations() -> None:
     for address in ("localhost:1", "localhost:2"):
         cluster = Cluster(1)
         (node,) = cluster.elect()
-        slot = reconfigure(cluster, node, Configuration(2, (NodeId(1),), (), {NodeId(1): address}))
+        slot = reconfigure(
+            cluster, node, replace(cluster.initial_configuration, epoch=2, addresses={NodeId(1): address})
+        )
         assert node.store.applied_end == slot + cluster.settings.paxos.alpha
         hashes.append(node.store.state_hash)
     assert hashes[0] != hashes[1]
@@ -87,7 +91,7 @@ def test_state_hash_covers_configurations() -> None:
 def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
     cluster = Cluster(paxos={"alpha": 4, "inflight_slots_max": 4})
     leader, *_ = cluster.elect()
-    second = Configuration(2, (NodeId(1), NodeId(2)), (NodeId(3),))
+    second = replace(cluster.initial_configuration, epoch=2, voters=(NodeId(1), NodeId(2)), learners=(NodeId(3),))
     cluster.hold_if = lambda packet: isinstance(packet.message, Accept) and packet.message.value == Noop()
     reconfigure(cluster, leader, second)
     cluster.hold_if = lambda _: False

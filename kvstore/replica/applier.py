@@ -1,4 +1,4 @@
-"""Applies decided slots in order, with a bounded amount of work per loop iteration.
+"""Applies decided slots (committed log entries) in order, with a bounded amount of work per loop iteration.
 
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
 of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.

@@ -20,12 +20,12 @@ class ReplicaConfig:
         retry_s: Minimum timeout of read index and lease requests, and the backoff after the leader rejects a request.
         resend_s: Time after which a forwarded write without a result is sent again.
         session_ttl_s: Minimum time before an unused session expires.
-        unary_max: Limit on pending writes from clients without a session.
+        sessionless_writes_max: Limit on pending writes from clients without a session.
         pending_max: Separate limit on each of pending local writes, forwarded writes, reads and lease requests.
-        log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
+        log_slots_max: Committed log entries retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
-        apply_work_max: Work units spent on applying per loop iteration.
+        apply_work_max: Work units (about one small row write each) spent on applying per loop iteration.
         backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
     """
 
@@ -34,7 +34,7 @@ class ReplicaConfig:
     retry_s: float = 0.3
     resend_s: float = 1.0
     session_ttl_s: float = 600.0
-    unary_max: int = 4096
+    sessionless_writes_max: int = 4096
     pending_max: int = 65536
     batch_entries_max: int = 512
     batch_bytes_max: int = 1 << 20

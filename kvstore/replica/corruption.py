@@ -1,4 +1,4 @@
-"""Corruption check: replicas compare their state hashes at the same slots.
+"""Corruption check: replicas compare their state hashes at the same slots (log positions).
 
 Equal logs produce equal states (the Determinism invariant), so a replica whose hash differs from that of a majority of
 voters is corrupt and must stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.

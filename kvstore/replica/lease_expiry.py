@@ -16,6 +16,9 @@ expiry in the backlog names.
 
 An expiry is proposed as soon as it is computed, and is never queued, retried or forwarded. A node that loses and
 regains leadership within one iteration has a new ballot, so it also restarts every lease.
+
+A ballot is the Paxos counterpart of a Raft term. The *apply backlog* holds log entries that are committed but not
+applied.
 """
 
 import heapq
@@ -27,9 +30,9 @@ from kvproto.command_pb2 import ExpireLeases
 from kvstore.paxos.types import Ballot
 from kvstore.state import Lease
 
-_EXPIRED_MAX = 256
-_SCANNED_MAX = 4096
-_SLEW_MAX_S = 1.0
+_EXPIRED_MAX = 256  # leases per `ExpireLeases` entry
+_SCANNED_MAX = 4096  # heap entries examined per `take_due`
+_SLEW_MAX_S = 1.0  # the largest offset that NTP corrects gradually
 _LONG_TERM_DRIFT = 0.001  # clock error as a fraction of the TTL
 
 

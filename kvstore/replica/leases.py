@@ -6,6 +6,8 @@ end a lease, the reply for that lease waits until the command is applied.
 
 A renewal does not wait for the apply backlog. Once leadership is confirmed, the leader renews every lease that exists
 and that no slot in the backlog may end: applying those slots could not change the response.
+
+The *apply backlog* holds the slots (log entries) that are committed but not yet applied.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -27,7 +29,7 @@ from kvstore.replica.writes import Overloaded
 from kvstore.state import Store
 
 _NO_LEASE = -1
-_RETRIED_MAX = 64
+_RETRIED_MAX = 64  # retried messages whose late replies still count
 
 
 @dataclass(slots=True)

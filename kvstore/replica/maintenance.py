@@ -18,7 +18,7 @@ from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.state.store import Store
 
-_SAMPLES_PER_AGE: Final = 8
+_SAMPLES_PER_AGE: Final = 8  # samples that a `CounterSampler` takes per `age_s`
 _REVISIONS_STEP_MIN: Final = 1000
 _QUOTA_CHECK_INTERVAL_S: Final = 0.1
 _ALARM_RETRY_S: Final = 2.0

@@ -29,7 +29,7 @@ class ForwardRejected:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """A follower's request for the `applied_end` at which it may serve its pending linearizable reads."""
+    """A follower's request for the applied index at which it may serve its pending linearizable reads."""
 
     request: int
 
@@ -75,7 +75,7 @@ class StateDigest:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRequest:
-    """A membership change for the leader to make once. `epoch` is the newest that the sender knew at the first try."""
+    """A membership change for the leader to make once. `epoch` numbers the sender's configuration at the first try."""
 
     change_id: str
     epoch: int

@@ -13,7 +13,7 @@ from kvstore.replica.steps import WriteApplied, WriteFailed, WriteOutcome
 from kvstore.replica.writes import Overloaded, WritePipeline, count_requests
 from kvstore.state.results import PutBatchResult, Rejection, Result
 
-_CANCELLED_MAX = 1024
+_CANCELLED_MAX = 1024  # cancelled writes tolerated in the queue before it is purged
 
 
 @dataclass(slots=True)

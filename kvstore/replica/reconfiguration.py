@@ -7,6 +7,9 @@ members would be needed again. Only a settled change is acknowledged or followed
 
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
+
+A slot is a position in the replicated log. α (`alpha`) is the fixed number of slots after which a decided membership
+change takes effect. An *epoch* is the sequence number of a membership configuration.
 """
 
 from collections.abc import Callable

@@ -4,6 +4,9 @@ Each iteration, like raft's Ready cycle, proposes queued writes, sends messages,
 slots and responds to clients. It yields `steps` for the driver to perform. Sending precedes the commit so that the
 followers' disks work in parallel with ours; the core releases only messages that are safe to send (the Persist before
 send invariant). Messages that the commit releases are sent before applying, because the leader is waiting for them.
+
+The *core* is `Paxos`. A slot is a log position; *decided* is Raft's *committed*. Here, to *commit* means to write to
+the local disk.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -113,7 +116,7 @@ class Replica:
             resend_s=config.resend_s,
         )
         self._node_session = NodeSession(
-            self.writes, window=store.limits.responses_per_session_max, pending_max=config.unary_max
+            self.writes, window=store.limits.responses_per_session_max, pending_max=config.sessionless_writes_max
         )
         self._reads = LinearizableReads(config.incarnation, pending_max=config.pending_max)
         self._maintenance = MaintenanceScheduler(
@@ -306,7 +309,7 @@ class Replica:
             self.quarantine(error)
 
     def _dispatch(self, now: float) -> None:
-        """Share the proposal window: a configuration goes before client writes, and padding after them."""
+        """Share the proposal window: a configuration goes before client writes, and no-ops after them."""
         if self.membership.is_active:
             self.membership.run(now)
         self._node_session.submit()

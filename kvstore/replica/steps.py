@@ -1,4 +1,7 @@
-"""The steps that `Replica.run_iteration` yields for its I/O driver to perform, and the responses to clients."""
+"""The steps that `Replica.run_iteration` yields for its I/O driver to perform, and the responses to clients.
+
+A slot is a log position; *decided* is Raft's *committed*. The `Commit` step is a local disk write.
+"""
 
 import enum
 from collections.abc import Mapping, Sequence

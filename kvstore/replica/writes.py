@@ -25,7 +25,7 @@ from kvstore.paxos.types import NodeId, ProposalId
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
 from kvstore.state.validation import LIMITS_VERSION, is_plain_put
 
-_CANCELLED_MAX = 1024
+_CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 
 
 class Overloaded(Exception):

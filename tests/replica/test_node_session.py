@@ -136,7 +136,7 @@ def test_put_batch_waits_until_it_fits_window() -> None:
 
 
 def test_pending_limit_counts_each_put_of_a_batch() -> None:
-    cluster = Cluster(unary_max=5)
+    cluster = Cluster(sessionless_writes_max=5)
     _, follower, _ = cluster.ready()
     cancelled = follower.replica.write(put_batch("a", "b", "c"))
     first = follower.replica.write(put("d"))

@@ -188,7 +188,7 @@ def test_follower_batches_forwards_without_a_timer(cluster: Cluster) -> None:
 
 
 def test_sessionless_writes_are_bounded() -> None:
-    cluster = Cluster(1, unary_max=3)
+    cluster = Cluster(1, sessionless_writes_max=3)
     (node,) = cluster.ready()
     for number in range(3):
         node.replica.write(put(f"k{number}"))

@@ -1,6 +1,6 @@
 """Builds etcd v3 requests and parses their responses, without I/O.
 
-The same `Call` can be sent as a unary RPC or on the session stream.
+The same `Call` can be sent as a unary RPC or on the session stream, kvstore's RPC for batched, exactly-once calls.
 """
 
 from collections.abc import Callable

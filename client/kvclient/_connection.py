@@ -2,6 +2,8 @@
 
 Key-value calls use the session stream if the server supports it; otherwise the client permanently falls back to
 standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
+
+The session stream is kvstore's RPC for batched, exactly-once calls. A `Pipeline` drives it.
 """
 
 import asyncio

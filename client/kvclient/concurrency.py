@@ -153,7 +153,7 @@ class AsyncLock(AsyncLeaseHolder):
 
     @property
     def fencing_token(self) -> int:
-        """A number that increases with each new holder. See `Lock.fencing_token`."""
+        """A number that increases with each new holder; RuntimeError until acquired. See `Lock.fencing_token`."""
         if not self._create_revision:
             raise RuntimeError("the lock has not been acquired; use a with block or call acquire()")
         return self._create_revision

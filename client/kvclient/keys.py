@@ -17,7 +17,11 @@ class KeyRange(NamedTuple):
 
 
 def to_bytes(text: Text) -> bytes:
-    """Encode a str as UTF-8 and pass bytes through. Surrogate escapes, as in `sys.argv`, become the original bytes."""
+    """Encode a str as UTF-8 and pass bytes through. Surrogate escapes, as in `sys.argv`, become the original bytes.
+
+    Raises:
+        TypeError: If `text` is neither a string nor bytes.
+    """
     if isinstance(text, bytes):
         return text
     if isinstance(text, str):

@@ -135,6 +135,10 @@ async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_
     """Execute a write that is safe to repeat, retrying even after an `UnknownOutcome`.
 
     `timeout_s` covers all attempts. They are only valid in the cluster `cluster_id`; 0 means the current one.
+
+    Raises:
+        UnknownOutcome: If time runs out, or the cluster id changes, after an attempt that may have been applied.
+        KvError: If the call fails otherwise.
     """
     deadline = clock() + timeout_s
     attempt_max_s = max(ATTEMPT_TIMEOUT_MIN_S, timeout_s / (len(connections.context.endpoints) + 1))

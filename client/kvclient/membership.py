@@ -1,4 +1,4 @@
-"""Membership changes through etcd's Cluster service: add, promote, move and remove members."""
+"""Membership changes through etcd's Cluster service: add, promote, update and remove members."""
 
 from typing import Final
 

@@ -150,7 +150,7 @@ class Member:
         role: "leader", "voter", "learner", "joining" (votes once it has caught up) or "leaving". etcd and
             `Membership.add` report only "voter" and "learner".
         is_reachable: Whether the member answers the leader; None if unknown.
-        lag_slots: How many log slots the member is behind the leader; None if unknown.
+        lag_slots: How many log entries (slots) the member is behind the leader; None if unknown.
     """
 
     member_id: int

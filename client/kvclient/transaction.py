@@ -146,7 +146,11 @@ class TransactionBuilder:
         self.failure: list[Operation] = []
 
     def when(self, *comparisons: Comparison) -> Self:
-        """Add comparisons. The `then` branch runs if all are true or there are none."""
+        """Add comparisons. The `then` branch runs if all are true or there are none.
+
+        Raises:
+            TypeError: If an argument is not a `Comparison`.
+        """
         for comparison in comparisons:
             if not isinstance(comparison, Comparison):
                 raise TypeError(f"when() takes comparisons such as Compare.value('k') == 'v', not {comparison!r}")

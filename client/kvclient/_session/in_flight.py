@@ -18,7 +18,7 @@ REQUESTS_MAX: Final = 4096  # caps the server's window, and thus the span of una
 DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
 DRAIN_TIMEOUT_S: Final = 0.5
 IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
-FAILOVER_AFTER_S: Final = 0.5
+FAILOVER_AFTER_S: Final = 0.5  # how long a server may keep rejecting calls before another is tried
 REJECTION_BACKOFF_MAX_S: Final = 0.25
 
 

@@ -1,7 +1,9 @@
 """A call on the session stream: its state, its encoding in a batch, and the errors that it can end with.
 
-Plain puts and single-key gets are the hot path. They are stored as bytes and encoded in columns, without a protobuf
+Plain puts and single-key gets are the hot path. They are stored as bytes and encoded in flat lists, without a protobuf
 message per call. Every other request carries a `Call`.
+
+The session stream is kvstore's RPC for batched calls. Its session deduplicates writes by sequence number.
 """
 
 import enum

@@ -1,4 +1,4 @@
-"""The asyncio driver that connects a `SessionEngine` to gRPC streams.
+"""The asyncio driver that connects a `SessionEngine` (batching and exactly-once retries) to gRPC streams.
 
 The writer task runs after the other tasks of the current loop iteration, so their calls share a batch; more calls
 accumulate while a batch is being written. Calls have no task or timer of their own: one timer tracks the earliest

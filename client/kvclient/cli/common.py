@@ -138,7 +138,7 @@ def _silence_stdout() -> None:
 
 
 def parse_lease_id(value: str) -> int:
-    """Parse a lease id, which is hexadecimal as in etcdctl."""
+    """Parse a lease id, which is hexadecimal as in etcdctl, or raise `click.BadParameter`."""
     try:
         number = int(value, 16)
     except ValueError:
@@ -191,7 +191,11 @@ def run_command(
     stdin: bytes | None = None,
     lock: LeaseHolder | None = None,
 ) -> int:
-    """Run a child process and return its shell-style exit code. It gets SIGTERM on `Terminated` or loss of `lock`."""
+    """Run a child process and return its shell-style exit code. It gets SIGTERM on `Terminated` or loss of `lock`.
+
+    Raises:
+        click.UsageError: If the command cannot be started.
+    """
     variables = {**os.environb, **{os.fsencode(name): value for name, value in environment.items()}}
     try:
         stdin_pipe = None if stdin is None else subprocess.PIPE

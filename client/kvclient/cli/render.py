@@ -32,7 +32,7 @@ from kvclient.results import (
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-PIPE_WIDTH = 10_000  # wide enough that piped tables are not wrapped
+PIPE_WIDTH = 10_000  # in characters; wide enough that piped tables are not wrapped
 KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")
 ALARM_COLUMNS = ("id", "alarm")

@@ -2,6 +2,9 @@
 
 A running node locks its acceptor log exclusively, so the log is verified on a copy. A copy taken during a checkpoint
 can be inconsistent, so a failed verification is retried while the node is running.
+
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
+in a separate file, to detect lost commits.
 """
 
 import itertools

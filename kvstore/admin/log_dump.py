@@ -2,6 +2,8 @@
 
 A corrupt log is dumped as far as it is readable. Each record is verified against its checksum and its predecessor's
 chain hash. The chain check is skipped after a corrupt record, so that one error is reported only once.
+
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. A slot is a position in the replicated log.
 """
 
 import sqlite3

@@ -37,7 +37,7 @@ class Salvage:
     """What was read from a survivor.
 
     Attributes:
-        replayed_slots: Slots that were applied from its acceptor log.
+        replayed_slots: Number of log positions that were applied from its acceptor log (its WAL).
         log_error: Why the log was unusable, or None.
         configurations: The memberships that the node knew, oldest first.
     """

@@ -207,7 +207,11 @@ def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress
 
 
 def reset_acceptor_log(data_dir: Path) -> None:
-    """Reset a stopped node's log. It then joins again as its own replacement (the Log integrity invariant)."""
+    """Reset a stopped node's log. It then joins again as its own replacement (the Log integrity invariant).
+
+    Raises:
+        AdminError: If the other voters are not a quorum, or the node's identity is unreadable.
+    """
     meta = try_read_meta(data_dir / "acceptor.db")
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
@@ -222,7 +226,12 @@ def reset_acceptor_log(data_dir: Path) -> None:
 
 
 def delete_state(data_dir: Path) -> None:
-    """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot."""
+    """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot.
+
+    Raises:
+        AdminError: If `data_dir` has no acceptor log.
+        StorageError: If the node is running or the directory is unusable.
+    """
     if not (data_dir / "acceptor.db").exists():
         raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
     directory = DataDirectory(data_dir)

@@ -1,6 +1,9 @@
 """The interface between the API handlers and the replica. `kvstore.server.node.Node` implements it.
 
 All methods are called on the event loop that owns the store, between replica iterations.
+
+An *iteration* is one pass of the replica's loop, like raft's Ready cycle. A slot is a position in the replicated log. A
+*session* deduplicates a client's writes by sequence number.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -35,10 +38,10 @@ class NodeStatus:
     """A node's view of consensus. `leader` is a member id, or None if no leader is known."""
 
     leader: int | None
-    decided_end: int
+    decided_end: int  # the first slot not known to be committed
     is_learner: bool
     pending_voters: tuple[int, ...] = ()
-    """Acceptors whose promotion is decided but not yet in effect. They cannot make up for a stopped voter."""
+    """Members whose promotion is decided but not yet in effect. They cannot make up for a stopped voter."""
     election_grace_s: float = 0.0
     """While there is no leader: seconds left until that counts as an outage rather than an ordinary election."""
 

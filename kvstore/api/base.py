@@ -1,4 +1,8 @@
-"""Shared machinery of the API services: call context, deadlines, no-leader detection and pacing of long reads."""
+"""Shared machinery of the API services: call context, deadlines, no-leader detection and pacing of long reads.
+
+`Work` is a pausable generator that yields its cost in units of about one small row write. A slot is a position in the
+replicated log.
+"""
 
 import asyncio
 import math

@@ -77,7 +77,11 @@ class ClusterService(Service):
         return self._fill_header(response)
 
     async def member_add(self, request: MemberAddRequest, context: Context) -> MemberAddResponse:
-        """Add a member, whose node is started afterwards."""
+        """Add a member, whose node is started afterwards.
+
+        Raises:
+            ApiError: If the request is invalid, or the change is refused or times out.
+        """
         await self._check_call(context)
         address = _parse_peer_urls(request.peerURLs, context)
         if request.ID > NODE_NUMBER_MAX:

@@ -287,7 +287,7 @@ class ElectionService:
         return CampaignResponse(header=header, leader=leader)
 
     async def proclaim(self, request: ProclaimRequest, context: Context) -> ProclaimResponse:
-        """Update the leader's value without a new election."""
+        """Update the leader's value without a new election. Raises `ApiError` if the caller is not the leader."""
         leader = request.leader
         put = PutRequest(key=leader.key, value=request.value, lease=leader.lease)
         response = await self._txn_if_leader(leader, RequestOp(request_put=put), context)
@@ -302,7 +302,7 @@ class ElectionService:
         return ResignResponse(header=response.header)
 
     async def leader(self, request: LeaderRequest, context: Context) -> LeaderResponse:
-        """Return the current leader's key and value."""
+        """Return the current leader's key and value, or raise `ApiError` if there is no leader."""
         query = _queue_range(request.name)
         query.sort_order, query.sort_target, query.limit = RangeRequest.ASCEND, RangeRequest.CREATE, 1
         response = await self._kv.range(query, context)

@@ -6,6 +6,8 @@ runs in steps, all of which see the revision at which it started.
 
 Per-call overhead dominates the cost of a plain put or get, so the frontend passes those that arrive together to
 `BatchedKvService`. Its puts share one log entry and its gets share one read barrier. The responses are the same.
+
+A *read barrier* waits until the local state has reached the leader's read index. Handlers raise `ApiError`.
 """
 
 from collections.abc import Callable, Coroutine, Iterator, Sequence

@@ -29,7 +29,7 @@ from kvstore.api.errors import ApiError
 from kvstore.state.errors import RequestRejected
 from kvstore.state.work import Work
 
-RENEWALS_MAX: Final = 1024
+RENEWALS_MAX: Final = 1024  # queued or unanswered renewals at which a stream stops reading
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
 

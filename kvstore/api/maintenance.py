@@ -36,7 +36,7 @@ class MaintenanceService(Service):
     """Handlers of `etcdserverpb.Maintenance`."""
 
     async def status(self, _request: StatusRequest, context: Context) -> StatusResponse:
-        """Return the local status, which needs no leader. Slot numbers are reported as Raft indexes."""
+        """Return the local status, which needs no leader. Paxos log positions (slots) are reported as Raft indexes."""
         await self._check_call(context)
         status = self._backend.status()
         store = self._backend.store
@@ -115,7 +115,11 @@ class MaintenanceService(Service):
             yield self._snapshot_response(digest.digest(), 0, revision)
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
-        """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader."""
+        """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
+
+        Raises:
+            ApiError: If this node is not the leader, the target is not a voter, or the transfer times out.
+        """
         await self._check_call(context)
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:

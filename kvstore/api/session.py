@@ -9,6 +9,9 @@ no token and cannot be resumed.
 
 **Flow control.** A client that exceeds `REQUESTS_MAX` or `BYTES_MAX` in flight loses its stream. While the replica is
 overloaded, the stream stops reading and HTTP/2 flow control blocks the client.
+
+A *read barrier* waits until the local state has reached the leader's read index. A slot is a position in the replicated
+log.
 """
 
 import asyncio

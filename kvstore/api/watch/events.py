@@ -1,4 +1,4 @@
-"""Building blocks of the watch hub: limits, event filters, event encoding and the history cache.
+"""Building blocks of the hub that matches changes to watches: limits, filters, event encoding, history cache.
 
 Each event is encoded once, as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated
 messages, so a response is built by joining an encoded header and any number of encoded events.

@@ -1,4 +1,4 @@
-"""etcd's Watch service: connects gRPC streams to the hub and paces the hub's steps.
+"""etcd's Watch service: connects gRPC streams to the hub, which matches changes to watches in steps.
 
 After each step the service pauses for as long as the step used the CPU, so watches take at most half of the event
 loop. That would still slow down writers when one event wakes thousands of watches. While writes are arriving, a step

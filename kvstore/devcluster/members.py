@@ -30,7 +30,7 @@ def has_joined(node_id: int, endpoint: str) -> bool:
 
 
 def remove_member(node_id: int, endpoints: Sequence[str]) -> None:
-    """Remove a node from the member list, unless it is not in it."""
+    """Remove a node from the member list, if it is listed."""
     try:
         with Client(endpoints, timeout=_TIMEOUT_S, pipelined=False) as client, suppress(NotFound):
             client.membership.remove(node_id)

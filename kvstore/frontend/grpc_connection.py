@@ -36,7 +36,7 @@ UNREAD_BYTES_MAX: Final = 64 << 20
 """A connection with more unsent response bytes than this has its reads rejected."""
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
-_LARGE_BYTES: Final = 64 << 10
+_LARGE_BYTES: Final = 64 << 10  # a larger response is flushed at once
 
 
 class _CallTasks:

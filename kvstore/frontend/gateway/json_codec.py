@@ -37,7 +37,7 @@ _HTTP_STATUS: Final = {
 }
 
 VALUES_MAX: Final = 1024  # JSON values in one request body
-_LARGE_BYTES: Final = 16 << 10
+_LARGE_BYTES: Final = 16 << 10  # messages of this size or more are converted in the worker thread
 _QUEUED_BYTES_MAX: Final = 128 << 20
 
 _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")

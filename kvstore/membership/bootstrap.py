@@ -10,6 +10,8 @@ contradiction. A node announces the cluster id only after persisting it, so a cr
 
 A node that reaches an already bootstrapped peer adopts its set if the set contains the node's own storage id. A
 different id means that its data directory was replaced, and it must not vote (the Log integrity invariant).
+
+A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated.
 """
 
 import asyncio

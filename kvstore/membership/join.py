@@ -6,6 +6,9 @@ the leader promotes it.
 
 A node that has reset its corrupt log joins in the same way. It is a new acceptor, so the promises that it has lost
 belong to an id that never votes again (the Stable identity invariant).
+
+A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
+id under which that log votes: the node number plus a count of its earlier logs.
 """
 
 import itertools

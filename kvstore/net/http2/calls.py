@@ -38,7 +38,7 @@ STREAMS_MAX: Final = 2048
 """SETTINGS_MAX_CONCURRENT_STREAMS. Clients queue any further calls."""
 
 _WINDOW_HEADROOM_BYTES: Final = 64 << 10
-_CLOSED_LOCALLY_MAX: Final = 1024
+_CLOSED_LOCALLY_MAX: Final = 1024  # ids remembered of streams that the server closed first
 _SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
 _RESET_COST: Final = 10  # in `FloodLimiter` tokens
 _QUOTA_GRANULARITY_BYTES: Final = 1024

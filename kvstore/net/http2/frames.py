@@ -30,8 +30,8 @@ FRAME_BYTES_MAX: Final = 16384
 unpack_frame_header: Final = Struct(">HBBBL").unpack_from
 """Returns (length >> 8, length & 255, type, flags, stream id including the reserved bit)."""
 
-WINDOW_DEFAULT: Final = 65535
-WINDOW_MAX: Final = 2**31 - 1
+WINDOW_DEFAULT: Final = 65535  # bytes
+WINDOW_MAX: Final = 2**31 - 1  # bytes
 _FRAME_BYTES_LIMIT: Final = 2**24 - 1
 
 _ENABLE_PUSH: Final = 2

@@ -38,7 +38,7 @@ HEADER_LIST_BYTES_MAX: Final = 64 << 10
 _CACHE_BYTES_MAX: Final = 64 << 10
 _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
 
-_INTERNED_MAX: Final = 8
+_INTERNED_MAX: Final = 8  # distinct `RequestHead` objects kept for reuse
 
 _FIELDS_PER_TOKEN: Final = 16
 """Header fields per flood limiter token. An ordinary request has fewer and is free."""

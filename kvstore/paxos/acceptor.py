@@ -2,6 +2,9 @@
 
 It enforces the Promise invariant: never promise or accept below the promised ballot. `Follower` turns its results into
 messages.
+
+A slot is a position in the replicated log. A ballot is the Paxos counterpart of a Raft term. A value is *chosen* once a
+quorum has accepted it, and *decided* on a node that knows this of its slot and all earlier ones.
 """
 
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord

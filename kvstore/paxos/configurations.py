@@ -5,6 +5,9 @@ leader always knows the voters of a slot that it proposes in.
 
 A configuration is *active* while it applies to an undecided slot. Phase 1 and leadership confirmation cover all
 undecided slots, so they need a *joint quorum*: a majority of every active configuration.
+
+α (`alpha`) is a number of slots, fixed at cluster bootstrap. `decided_end` is the first log position (slot) not known
+to be decided. An *epoch* is the sequence number of a membership configuration.
 """
 
 from collections.abc import Collection, Mapping

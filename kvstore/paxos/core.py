@@ -1,7 +1,11 @@
 """The consensus core: one node's proposer, acceptor and learner behind a single sans-I/O interface.
 
-A node's messages to itself pass through the same durability barrier as all others, so a leader's own vote counts only
+A node's messages to itself pass through the same wait for fsync as all others, so a leader's own vote counts only
 once it is on disk.
+
+A slot is a log position; *decided* is Raft's *committed*. A ballot is the Paxos counterpart of a Raft term. The
+*window* limits the proposed but undecided slots. α (`alpha`) is the fixed number of slots after which a decided
+membership change takes effect.
 """
 
 from random import Random

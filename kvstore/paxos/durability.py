@@ -2,6 +2,9 @@
 
 The Persist before send invariant requires that a Promise, an Accepted or a new ballot leaves a node only after it is on
 disk. The core enforces this itself: the driver does not see such a message until it has reported the write as durable.
+
+A slot is a position in the replicated log. A ballot is the Paxos counterpart of a Raft term. The *driver* is the caller
+that does the core's I/O.
 """
 
 from collections import deque

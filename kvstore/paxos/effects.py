@@ -110,7 +110,7 @@ class MemberReport(NamedTuple):
     sent_at: float
     decided_end: Slot
     lag_slots: int
-    durable_epoch: int
+    durable_epoch: int  # number of the oldest configuration in which the member could restart
     version: int
 
 

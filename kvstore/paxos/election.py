@@ -3,6 +3,8 @@
 A node campaigns only after a quorum has confirmed that it has no live leader either (pre-vote; Raft thesis, §9.6). A
 node returning from a partition therefore cannot depose a healthy leader, and a flapping link cannot inflate ballots.
 This module affects only liveness: clocks decide when to campaign, never what is chosen.
+
+A ballot is the Paxos counterpart of a Raft term. *Phase 1* is the campaign; a *Nack* rejects an outdated ballot.
 """
 
 from random import Random

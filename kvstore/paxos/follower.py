@@ -1,6 +1,9 @@
 """The follower side of the protocol: phases 1b and 2b ("Paxos Made Simple", §2.2), heartbeats and elections.
 
 Every node runs this code. A leader's own Prepare and Accept messages are handled here like any peer's.
+
+A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
+decided.
 """
 
 from kvstore.paxos.acceptor import Acceptor

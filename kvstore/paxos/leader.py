@@ -1,6 +1,9 @@
 """Per-ballot state of a candidate (`PhaseOne`) and of a leader (`LeaderState`).
 
 These classes count promises, votes and heartbeat replies. `Proposer` owns them and sends the messages.
+
+A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
+decided.
 """
 
 from collections.abc import Iterator

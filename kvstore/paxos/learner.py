@@ -5,6 +5,9 @@ A node learns that a value is chosen in one of three ways:
 - As leader, it counts a quorum of votes (`decide_chosen`).
 - As follower, it voted for the value and then receives the leader's `decided_end` (`decide_below`).
 - It fetches the value from a peer (`learn`), as directed by `CatchUpScheduler`.
+
+A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
+value and all earlier ones; `decided_end` is the first slot that is not.
 """
 
 from collections.abc import Callable

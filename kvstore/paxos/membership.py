@@ -9,6 +9,10 @@ identity invariant); a new disk for the same node number gets the next generatio
 that stays until the remaining voters no longer need its copy of the log.
 
 Changes name members by node number. `kvstore.replica.reconfiguration` decides when a change is safe to make.
+
+A *node number* is the operator's `--id`. With a *generation*, which counts that node's earlier disks, it forms the
+*acceptor id*. A *storage id* identifies one disk's log. An *epoch* is the sequence number of a membership
+configuration.
 """
 
 import enum
@@ -18,7 +22,7 @@ from typing import Final, assert_never
 from kvstore.paxos.types import NODE_NUMBER_MAX, VERSION, Configuration, NodeId, acceptor_id, generation_of, node_number
 
 MEMBERS_MAX: Final = 32
-CHANGE_IDS_MAX: Final = 16
+CHANGE_IDS_MAX: Final = 16  # latest requests that a configuration remembers, to detect duplicates
 _ADDRESS_LENGTH_MAX: Final = 300
 
 

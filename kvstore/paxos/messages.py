@@ -2,6 +2,8 @@
 
 A `decided_end` field is always the sender's first undecided slot. Prepare, Promise and Accepted wait for the sender's
 log write (see `durability`); all other messages are sent immediately.
+
+A slot is a log position; *decided* is Raft's *committed*. A ballot is the Paxos counterpart of a Raft term.
 """
 
 from dataclasses import dataclass

@@ -14,6 +14,8 @@ Heartbeats do not raise the promised ballot, so grants need rules of their own:
   change, other voters may have elected the new leader while the old one still relies on this grant.
 - Until then Prepare is ignored too, even for the promised ballot, since an Accept alone can raise the promise.
 - Grants are not persisted, so a restarted acceptor ignores all candidates for one full lease duration.
+
+A ballot is the Paxos counterpart of a Raft term. The *holder* is the ballot that has this acceptor's lease.
 """
 
 from kvstore.paxos.durability import DurabilityBarrier

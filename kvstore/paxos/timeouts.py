@@ -14,7 +14,7 @@ from typing import Final
 
 from kvstore.paxos.types import NodeId, PaxosConfig
 
-_SAMPLE_WINDOW: Final = 3
+_SAMPLE_WINDOW: Final = 3  # recent round trips whose minimum is used
 
 
 @dataclass(slots=True)

@@ -77,7 +77,7 @@ class Payload:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Cluster membership. A configuration decided in slot s takes effect at slot s + α.
+    """Cluster membership. A configuration decided in slot s takes effect at slot s + `PaxosConfig.alpha`.
 
     Attributes:
         epoch: One more than the epoch of the configuration that this one was derived from.

@@ -7,6 +7,8 @@ Any exception is fatal, because a replica in an unknown state must not vote.
 Log commits block the event loop on purpose. A commit thread costs a context switch and two GIL transfers per commit,
 and starves next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
 write is replaced. The task yields after sending or responding, so that the data is in flight during the next commit.
+
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
 """
 
 import asyncio
@@ -79,9 +81,9 @@ T = TypeVar("T")
 
 _LOG_PAGE_BYTES_MAX = 1 << 20
 _APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that gRPC's threads get the GIL
-_GATHER_PASSES_MAX = 16
+_GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
 _GATHER_ENTRIES_MAX = 512
-_INBOX_MAX = 65536
+_INBOX_MAX = 65536  # queued peer messages and events
 _BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
 _ELECTION_GRACE_TIMEOUTS = 3  # etcd ends require-leader streams after as many election timeouts
 
@@ -318,7 +320,11 @@ class Node:
                 return
 
     async def read_barrier(self) -> None:
-        """Wait until the local store is current enough for a linearizable read."""
+        """Wait until the local store is current enough for a linearizable read.
+
+        Raises:
+            ApiError: If the node is overloaded or quarantined.
+        """
         try:
             request_id = self.replica.read()
         except Overloaded:
@@ -349,7 +355,11 @@ class Node:
             self.replica.cancel_lease_request(request_id)
 
     async def change_members(self, change: Change) -> ChangeOutcome:
-        """Send `change` to the leader, and wait until it is in effect or refused."""
+        """Send `change` to the leader, and wait until it is in effect or refused.
+
+        Raises:
+            TooManyRequests: If too many changes are pending.
+        """
         try:
             request_id = self.replica.membership.request(change)
         except Overloaded:

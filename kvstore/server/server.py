@@ -9,6 +9,8 @@ Start-up order:
 
 A graceful stop transfers leadership, drains requests, and closes links and databases. After a fatal error the process
 exits without any cleanup, because its in-memory state cannot be trusted.
+
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
 """
 
 import asyncio

@@ -33,7 +33,7 @@ from kvstore.transport.wire import JOIN_METHOD, MalformedMessage, call_unary
 
 logger = logging.getLogger(__name__)
 
-_ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha
+_ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha  # log positions until a membership change takes effect
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
 _JOIN_ELECTION_TIMEOUTS: Final = 5  # the leader takes one to find out that the node to replace is down

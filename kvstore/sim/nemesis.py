@@ -1,4 +1,4 @@
-"""The nemesis, which injects the faults of a plan into a `World` and reverts them when they end."""
+"""The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end."""
 
 from collections.abc import Callable, Mapping
 from functools import partial

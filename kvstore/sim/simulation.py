@@ -1,6 +1,6 @@
 """One randomized run, drawn from a seed: a safety phase with faults, then a liveness phase without.
 
-In the safety phase, clients run while the nemesis executes a fault plan. Invariants are checked at every step.
+In the safety phase, clients run while the fault injector executes a fault plan. Invariants are checked at every step.
 
 The liveness phase heals either all nodes or only a random majority, leaving the rest crashed, paused or partitioned.
 Within `WorldConfig.liveness_bound_s`, each healed member must apply all chosen slots, complete a new write and resolve

@@ -2,6 +2,9 @@
 
 The checker observes durable writes and the messages that nodes send and receive. From these alone, never from a node's
 internal state, it computes which values are chosen, and validates each message, decision and read index.
+
+A value is *chosen* once a quorum has durably accepted it in one ballot (Raft: term). A node's *decided end* is the
+first slot (log position) whose chosen value it has not learned.
 """
 
 from collections import defaultdict

@@ -13,7 +13,7 @@ from kvstore.sim.engine.events import AnyMessage
 
 
 class IdentityChecker:
-    """Checks that each acceptor id has one log, and falls silent for good once that log is lost.
+    """Checks that each acceptor id has one log, and never votes again once that log is lost.
 
     Attributes:
         lost: The acceptors whose log was corrupted or destroyed.

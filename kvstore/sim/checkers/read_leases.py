@@ -1,4 +1,4 @@
-"""Checks of read leases, the one exception to the Clock independence invariant.
+"""Checks of read leases, which let a leader read without a quorum round trip and make safety depend on clocks.
 
 A grant starts when its HeartbeatReply leaves the acceptor, runs on that acceptor's clock, and survives restarts.
 

@@ -2,6 +2,8 @@
 
 The checker observes every applied slot, every commit and the state that each starting process finds, and compares them
 across replicas and with the decided values.
+
+A node's *applied end* and *decided end* are the first slots (log positions) that it has not applied and not decided.
 """
 
 import enum

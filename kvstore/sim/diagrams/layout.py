@@ -20,7 +20,7 @@ _LINE_PX: Final = 16
 _IDLE_MAX_PX: Final = 44
 _PX_PER_S: Final = 3000.0
 _NOTE_PX: Final = 34
-# For each kind of mark: the node state that it starts, and the states that it ends.
+# For each kind of mark (an event drawn on a lifeline): the node state that it starts, and the states that it ends.
 _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
     MarkKind.LEADER: ("leader", ("candidate", "leader")),
     MarkKind.CANDIDATE: ("candidate", ("candidate", "leader")),

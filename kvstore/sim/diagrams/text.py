@@ -7,8 +7,8 @@ import click
 from kvstore.sim.diagrams.labels import MessageKind
 from kvstore.sim.diagrams.recording import CAUSE_WINDOW_S, Arrow, FaultSpan, Item, Mark, MarkKind, Recorder
 
-_ROUTE_WIDTH: Final = 11
-_MESSAGE_WIDTH: Final = 45
+_ROUTE_WIDTH: Final = 11  # characters
+_MESSAGE_WIDTH: Final = 45  # characters
 HEADING: Final = f"{'time (ms)':>11}  {'from → to':<{_ROUTE_WIDTH}}  {'message':<{_MESSAGE_WIDTH}}  effect"
 _COLORS: Final = {
     MessageKind.PREPARE: "blue",

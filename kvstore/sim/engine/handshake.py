@@ -2,6 +2,8 @@
 
 A log that was rolled back together with its high-water mark passes local verification. Only peers can detect the
 rollback: each remembers the node's highest log sequence and rejects a lower one (the Log integrity invariant).
+
+The *high-water mark* records the log's end in a separate file, to detect lost commits.
 """
 
 from kvstore.paxos.types import NodeId

@@ -1,4 +1,4 @@
-"""One incarnation of a simulated node: the production replica in a loop that mirrors `kvstore.server.node`.
+"""A simulated node from start to crash: the production replica in a loop that mirrors `kvstore.server.node`.
 
 An iteration drains the inbox and performs the replica's steps in order. It starts shortly after an input arrives, or at
 the replica's next deadline on the node's clock. State that survives a crash belongs to `process.Process`.

@@ -1,4 +1,4 @@
-"""A simulated node across restarts: its disk, its clock and its current `node.Incarnation`."""
+"""A simulated node across restarts: its disk, its clock and its current incarnation (one run from start to crash)."""
 
 import contextlib
 import enum
@@ -34,7 +34,7 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
 
-_INBOX_MAX: Final = 2000
+_INBOX_MAX: Final = 2000  # queued inputs at which packets are dropped
 
 
 class ProcessState(enum.Enum):

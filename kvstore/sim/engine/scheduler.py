@@ -122,7 +122,7 @@ class _Handle:
 
 
 class SimulatedEventLoop:
-    """The part of `asyncio.AbstractEventLoop` that tasks, futures and timers need, for one incarnation.
+    """The part of `asyncio.AbstractEventLoop` that tasks, futures and timers need, for one run of a process.
 
     Ready callbacks run at the end of an iteration. Timers follow the node's clock and trigger an iteration.
     """

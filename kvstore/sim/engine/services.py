@@ -41,7 +41,7 @@ from kvstore.state.store import Store
 
 
 class RequestHandler:
-    """Passes client calls to one incarnation's replica, and reports requests and responses to the checker.
+    """Passes client calls to one process's replica, and reports requests and responses to the checker.
 
     Serializable reads complete at once, linearizable reads when the replica allows them, writes when they are applied
     locally, and lease renewals when the leader responds.

@@ -31,7 +31,7 @@ class WatchEvent(NamedTuple):
 
 
 class WatchServer:
-    """One incarnation's watch hub, with randomly small limits so that runs reach them."""
+    """One process's watch hub, with randomly small limits so that runs reach them."""
 
     def __init__(self, node_id: NodeId, store: Store, rng: Random) -> None:
         self.store = store

@@ -121,7 +121,7 @@ class SnapshotProvider(Protocol):
 
 
 class CachedSnapshot:
-    """An open snapshot file with at least the slots below `end`. Implements the transport's `SnapshotSource`."""
+    """An open snapshot with at least the log positions below `end`. Implements the transport's `SnapshotSource`."""
 
     def __init__(self, file: BufferedReader, header: SnapshotHeader, *, end: Slot) -> None:
         self._file = file

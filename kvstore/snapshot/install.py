@@ -171,7 +171,7 @@ class SnapshotFetcher:
         logger.info("installed snapshot", extra={"peer": peer, "applied_end": self._store.applied_end})
 
     def _prepare(self) -> int:
-        """Verify the download and test that it opens as a store. Return its applied end."""
+        """Verify the download and test that it opens as a store. Return its first unapplied log position."""
         self._incoming.verify()
         with closing(open_state(self._incoming.path)) as connection:
             store = Store(connection, self._store.limits)

@@ -1,6 +1,6 @@
 """The replicated state machine: etcd's MVCC data model, stored in SQLite.
 
-`Store` applies decided slots and serves reads, and `open_state` opens its database. Other packages also use
+`Store` applies committed log entries and serves reads, and `open_state` opens its database. Other packages also use
 `validation` for stateless request checks and `errors` for the exceptions.
 """
 

@@ -1,9 +1,9 @@
-"""Limits on how much one command, and one slot, may read and return (invariant: Total apply).
+"""Limits on how much one command, and one slot (the batch of commands at a log position), may read and return.
 
 A command is measured before it writes anything, so a rejection needs no rollback. The measurement reads lengths
 instead of values, stops at the first limit, and gives an upper bound on what the command then costs.
 
-Every replica must reach the same verdict (invariant: Determinism). Only logical quantities are therefore counted: live
+Every replica must get the same result (the Determinism invariant). Only logical quantities are therefore counted: live
 keys, the lengths of keys and values, and history since the compacted revision. Rows awaiting garbage collection, caches
 and encoded sizes never count. Any change to a limit or to the way of counting needs a new `LIMITS_VERSION`, and
 batches that carry an older one must keep their outcome.

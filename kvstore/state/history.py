@@ -1,4 +1,7 @@
-"""Scans of the MVCC history in revision order: garbage collection, the change feed for watches, and HashKV."""
+"""Scans of the MVCC history in revision order: garbage collection, the change feed for watches, and HashKV.
+
+A key's *head* is its newest row in the `revisions` table. A *pinned* revision is one that a running read still needs.
+"""
 
 from contextlib import closing
 from dataclasses import dataclass

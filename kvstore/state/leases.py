@@ -2,6 +2,8 @@
 
 A key is attached to the lease of its latest put. Leases are stored only on disk, so the quota bounds their number.
 This module reads no clock (the Determinism invariant): the leader runs the timers and proposes expiry through the log.
+
+A ballot is the Paxos counterpart of a Raft term. `applied_end` is the first log position (slot) not yet applied.
 """
 
 import sqlite3

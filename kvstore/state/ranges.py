@@ -125,7 +125,7 @@ class RangeScan:
         self._count_from: bytes | None = None if self._rows_wanted else self._start
 
     def step(self) -> bool:
-        """Read one page and return whether `response` is complete."""
+        """Read one page and return whether `response` is complete. A `limited` scan may raise `LimitExceeded`."""
         if self._is_point:
             self.response_bytes = _read_key(self._revisions, self._request, self.response)
             self.cost = 1 + self.response_bytes // BYTES_PER_UNIT

@@ -30,9 +30,9 @@ from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
-MILESTONE_EVERY = 64
+MILESTONE_EVERY = 64  # rows of one key
 
-_PENDING_MAX = 4096
+_PENDING_MAX = 4096  # buffered rows that trigger a flush
 _PENDING_BYTES_MAX = 4 << 20
 _PAGE_ROWS = 512
 _PAGE_BYTES = 1 << 20

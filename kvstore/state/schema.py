@@ -42,13 +42,13 @@ _STORED_LIMIT_NAMES = {  # fields of `Limits` that have another name in the file
 class Progress(NamedTuple):
     """The row of the `progress` table, in column order. Fields ending in `_end` are exclusive bounds."""
 
-    applied_end: int = 0
+    applied_end: int = 0  # the first log position (slot) not yet applied
     revision: int = 1  # so that 0 can mean "now" in requests
     compacted_revision: int = 0
-    gc_revision: int = 0
+    gc_revision: int = 0  # revision of the last completed garbage collection
     rows_end: int = 1  # so that 0 can mean "none"
     sessions_opened: int = 0
-    leader_round: int = 0
+    leader_round: int = 0  # with `leader_node`, the highest Paxos ballot of an applied batch
     leader_node: int = 0
     state_hash: str = EMPTY_DIGEST.hex()
     hash_version: int = HASH_VERSION

@@ -290,7 +290,7 @@ class Sessions:
         return session_id in self._sessions
 
     def expire(self, unused_since_slot: int) -> SessionsExpired:
-        """Drop the sessions that were last used before `unused_since_slot`."""
+        """Drop the sessions that were last used before the log position `unused_since_slot`."""
         unused = takewhile(lambda session: session.last_slot < unused_since_slot, self._sessions.values())
         expired = sorted(unused, key=lambda session: session.id)
         for session in expired:

@@ -1,4 +1,4 @@
-"""A running hash that replicas compare to detect divergence.
+"""A running hash that replicas compare to detect divergence. It advances once per slot (log position).
 
 Each slot's digest covers the previous digest, the slot number and the slot's effects in order, so it does not depend on
 how slots are grouped into transactions. Effects are hashed in a tagged encoding defined here, never as protobuf or file
@@ -19,7 +19,7 @@ HASH_VERSION = 1
 RESTART_INTERVAL_SLOTS = 1_000_000
 """A multiple of the comparison interval, so that a divergence is detected before the restart erases it."""
 
-DIGEST_SIZE = 32
+DIGEST_SIZE = 32  # bytes
 EMPTY_DIGEST = bytes(DIGEST_SIZE)
 
 _ROW = struct.Struct("<BQQQQqQQ")  # tag, row, revision, create_revision, version, lease, length of key, of value

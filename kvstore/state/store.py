@@ -206,6 +206,9 @@ class Store:
 
         Returns:
             One result per entry of the batch.
+
+        Raises:
+            UnknownCommand: If the batch needs a newer release.
         """
         assert self._in_iteration, "apply outside an iteration"
         assert slot == self._applied_end, f"slot {slot} applied out of order, expected {self._applied_end}"

@@ -1,6 +1,6 @@
 """Request limits, key intervals, and the request checks that need no state.
 
-The API runs the checks before proposing, so an invalid request never takes a slot. They run again on apply, because
+The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
 another release may have proposed the entry. Their order follows etcd, so a request with several faults gets the same
 error as there. Every `check_` function raises a subclass of `RequestRejected`.
 """
@@ -50,7 +50,7 @@ CACHED_BYTES_MAX: Final = 256 << 20
 """Logical size of the responses cached by all sessions, beyond which a large response evicts the oldest ones."""
 
 BUFFER_BYTES_MAX: Final = 8 << 20
-"""Size at which a buffer that grows during a slot is flushed to SQLite."""
+"""Size at which a buffer that grows while a log entry is applied is flushed to SQLite."""
 
 RANGE_BYTES_MAX: Final = 256 << 20
 """Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""

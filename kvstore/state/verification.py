@@ -3,7 +3,7 @@
 Rows are checked against their checksums. A corrupt SQLite page can also hide rows silently, which only shows as a
 dangling reference, so the tables are checked against each other too:
 
-- Every key with rows in `revisions` has a head, which points to its newest row.
+- Every key with rows in `revisions` has an entry in `head`, which points to its newest row.
 - After the compacted revision, row ids have no gaps and each row's predecessor exists.
 - `lease_keys` lists exactly the live keys that have a lease, and those leases exist.
 - The counters in `progress` match the tables.

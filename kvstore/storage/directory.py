@@ -3,7 +3,7 @@
 The directory contains:
 
     lock         holds the pid; locked with flock until the process exits
-    acceptor.db  the acceptor log
+    acceptor.db  the acceptor log: Paxos promises and votes, like etcd's WAL
     high-water   the last known end of the acceptor log
     state.db     the state machine database
 """

@@ -1,6 +1,9 @@
 """Storage errors. Each message is one line for the operator: what happened, the values involved and what to do.
 
 The acceptor log converts every `sqlite3.Error` and `OSError` into one of these.
+
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
+in a separate file, to detect lost commits.
 """
 
 from pathlib import Path

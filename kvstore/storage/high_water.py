@@ -46,11 +46,11 @@ class HighWaterMark:
     """The identity and end of a log. `highest_accepted` is the last recorded slot, or -1 in a new log."""
 
     node_id: NodeId
-    storage_id: bytes
-    incarnation: int
+    storage_id: bytes  # identifies the log; changes if it is recreated
+    incarnation: int  # how often the log has been opened
     cluster_id: bytes | None
-    sequence: int
-    chain: bytes
+    sequence: int  # number of the last record
+    chain: bytes  # hash over all records up to `sequence`
     promised: Ballot
     highest_accepted: int
     first_slot: Slot

@@ -23,7 +23,7 @@ class Identity:
     """The owner of a log.
 
     Attributes:
-        node_id: The node number, without a generation.
+        node_id: The node's `--id`.
         storage_id: Generated when the data directory is initialized, so that peers can detect a replaced disk.
         incarnation: Incremented each time the log is opened.
         cluster_id: None until the node has bootstrapped or joined a cluster.
@@ -44,7 +44,7 @@ class ClusterInfo:
         alpha: Number of slots after which a decided configuration takes effect.
         lease_ms: Read lease duration; 0 disables lease reads.
         version: The initial cluster version.
-        generation: The generation of this log's acceptor id.
+        generation: How many earlier logs had this node's number. The two together form the acceptor id.
         latest: The newest configuration known to be decided, if the membership has changed. It is kept here because
             a node that has lost its state database must still find its peers.
     """

@@ -2,6 +2,9 @@
 
 `MemoryDisk` holds the same rows, metadata and high-water mark as a data directory, so it can be corrupted in the same
 ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
+
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
+in a separate file, to detect lost commits.
 """
 
 from dataclasses import dataclass, field, replace
@@ -73,7 +76,11 @@ class MemoryAcceptorLog:
 
     @classmethod
     def open(cls, disk: MemoryDisk, *, node_id: NodeId, rng: Random) -> "MemoryAcceptorLog":
-        """Initialize or verify the log like `SqliteAcceptorLog.open`. `rng` generates a new disk's storage id."""
+        """Initialize or verify the log like `SqliteAcceptorLog.open`. `rng` generates a new disk's storage id.
+
+        Raises:
+            StorageError: If the log is corrupt or belongs to another node.
+        """
         if disk.meta is None and disk.high_water.mark is None:
             storage_id = rng.randbytes(STORAGE_ID_BYTES)
             disk.meta = Meta(

@@ -1,6 +1,9 @@
 """The acceptor log's metadata, stored as checksummed JSON rows in the `meta` table.
 
 Writers run inside the caller's transaction. The reader scans the whole table, so that it never trusts an on-disk index.
+
+The *incarnation* counts a node's starts. A *storage id* identifies one acceptor log (a node's WAL) and changes if that
+log is recreated.
 """
 
 import json

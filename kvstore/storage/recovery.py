@@ -2,6 +2,9 @@
 
 A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an empty log with a
 new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
+
+The *high-water mark* records the log's end in a separate file, to detect lost commits. The *anchor* summarizes the
+log's truncated prefix. The *incarnation* counts a node's starts.
 """
 
 import secrets

@@ -194,7 +194,7 @@ class InProcessCluster:
         """Crash a node if it is running, delete its data, and wait until a replacement with the same id has joined.
 
         Raises:
-            ClusterError: If the other running nodes are no quorum. Nothing is changed.
+            ClusterError: If the other running nodes are not a quorum. Nothing is changed.
         """
         member = self._member(node_id)
         check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)})
@@ -205,7 +205,7 @@ class InProcessCluster:
         """Remove a running or dead node from the cluster, and delete its data.
 
         Raises:
-            ClusterError: If the node is the last voter, or the running nodes would be no quorum.
+            ClusterError: If the node is the last voter, or the running nodes would not be a quorum.
         """
         member, own = self._member(node_id), self.endpoint(node_id)
         remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own))

@@ -3,6 +3,8 @@
 A `Link` stream delivers messages only after its handshake is accepted. It replaces the peer's previous stream on the
 same channel and all streams of older incarnations, so messages from before a restart never follow newer ones. Invalid
 input ends only the call that sent it.
+
+The *incarnation* counts a node's starts. Each peer has two *channels*: protocol (votes, heartbeats) and bulk.
 """
 
 import asyncio

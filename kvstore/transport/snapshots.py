@@ -1,6 +1,6 @@
 """Snapshot transfer between nodes. `kvstore.snapshot` creates, verifies and installs the snapshots.
 
-A transfer is rate-limited and has its own connection, so that it delays neither heartbeats nor forwards. Each chunk has
+A transfer is rate-limited and has its own connection, so that it delays neither heartbeats nor writes. Each chunk has
 a CRC and the snapshot has a digest. An interrupted transfer resumes if the sender still has the same snapshot.
 """
 
@@ -31,7 +31,7 @@ DIGEST_BYTES: Final = 32
 _CHUNK_BYTES: Final = 512 << 10
 _FIRST_CHUNK_BYTES: Final = 4 << 10
 """Chunks start small and double, so that the receiver can estimate from each how long the next will take."""
-_CHUNK_WAIT_FACTOR: Final = 3
+_CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
 _CHUNK_TIMEOUT_S: Final = 60.0  # includes creating the snapshot before the first chunk
 
 
@@ -182,7 +182,7 @@ class SnapshotHandler:
         self._task: asyncio.Task[None] | None = None
 
     def on_message(self, message: bytes) -> None:
-        """Start the transfer."""
+        """Start the transfer, or raise `CallRejected` if the request is invalid or repeated."""
         if self._task is not None:
             raise CallRejected(Code.INVALID_ARGUMENT, "a second SnapshotRequest in one call")
         self._task = self._sender.start_transfer(message, self._reply)

@@ -3,6 +3,9 @@
 The newest known configuration says which peers to dial and admit. A peer that has moved announces its new address in
 its handshake, so that it is reachable before the configuration has that address. Addresses never matter for safety:
 the handshake verifies who is at the other end.
+
+The *channels* are protocol (votes, heartbeats) and bulk (catch-up, forwarded writes). The *incarnation* counts a node's
+starts. Its *log sequence* is the number of its last durable log record.
 """
 
 import asyncio

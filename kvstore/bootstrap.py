@@ -3,6 +3,9 @@
 `open_log` and `open_store` open the two databases of a data directory, replacing one that is corrupt.
 `recover_replica` reconciles the two and builds the replica. It needs no files, clock or network of its own, so the
 server, the simulator and the tests all run the same recovery.
+
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *state* is the key-value database built
+from it. A slot is a position in the replicated log.
 """
 
 import logging
@@ -59,7 +62,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
     says whether the flags name other nodes, which matters only if the log's own member list is unreadable.
 
     Raises:
-        UnrecoverableLog: If the log needs a reset, but the peers are no quorum or the node's identity is lost too.
+        UnrecoverableLog: If the log needs a reset, but the peers lack a quorum or the node's identity is lost too.
         StorageError: If the directory is unusable, or belongs to another node or cluster.
     """
     with translate_os_errors(directory):
@@ -128,7 +131,7 @@ def mark_state_corrupt(directory: Path) -> None:
 
 
 def is_state_marked_corrupt(directory: Path) -> bool:
-    """Return whether the state in a data directory was quarantined and has not been rebuilt since."""
+    """Return whether the state in a data directory was found corrupt and has not been rebuilt since."""
     return (directory / _CORRUPT_STATE_MARKER).exists()
 
 
@@ -189,8 +192,8 @@ def recover_replica(
     Args:
         log: The open log of a bootstrapped cluster. It is truncated if the state is ahead of it.
         store: The open state machine.
-        paxos_config: Consensus settings. The node id and alpha are taken from the log.
-        replica_config: Replica settings. The node id and incarnation are taken from the log.
+        paxos_config: Consensus settings. The node id and alpha (reconfiguration delay) are taken from the log.
+        replica_config: Replica settings. The node id and incarnation (start count) are taken from the log.
         rng: Source of election jitter.
         now: Monotonic time in seconds.
         initial: Membership for a state that has none yet. By default all founding nodes vote.

@@ -6,6 +6,8 @@ serving from it. It skips this step if a clean shutdown left a marker with the f
 The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
 Nothing is repaired here: a corrupt state quarantines the node until it is rebuilt, and a corrupt log stops the node
 from voting (the Log integrity invariant).
+
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
 """
 
 import asyncio

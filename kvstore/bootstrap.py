@@ -184,7 +184,6 @@ def recover_replica(
     replica_config: ReplicaConfig,
     rng: Random,
     now: float,
-    initial: Configuration | None = None,
     make_paxos: Callable[..., Paxos] = Paxos,
 ) -> Replica:
     """Build a replica from its acceptor log and its state.
@@ -196,7 +195,6 @@ def recover_replica(
         replica_config: Replica settings. The node id and incarnation (start count) are taken from the log.
         rng: Source of election jitter.
         now: Monotonic time in seconds.
-        initial: Membership for a state that has none yet. By default all founding nodes vote.
         make_paxos: Called like `Paxos`; the simulator passes an instrumented subclass.
 
     Raises:
@@ -207,9 +205,9 @@ def recover_replica(
     assert cluster is not None, "the cluster is not bootstrapped"
     recovered = _reconcile(log, store)
     if not store.configurations():
-        if initial is None and not cluster.is_founder(identity):
+        if not cluster.is_founder(identity):
             raise SnapshotNeeded(applied_end=Slot(store.applied_end), first_slot=Slot(store.applied_end + 1))
-        first = EffectiveConfiguration(Slot(0), initial or cluster.initial_configuration)
+        first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
         store.begin()
         store.set_configurations(_encode_configurations([first]))
         store.commit()
@@ -225,7 +223,7 @@ def recover_replica(
         make_paxos(replace(paxos_config, node_id=log.acceptor_id, alpha=cluster.alpha), durable, rng=rng, now=now),
         store,
         configurations=durable.configurations,
-        known_configuration=cluster.latest or initial or cluster.initial_configuration,
+        known_configuration=cluster.configuration,
         encode_configurations=_encode_configurations,
         log_bytes=log.stats().bytes_on_disk,
     )

@@ -60,7 +60,9 @@ class FaultKind(enum.Enum):
     POWER_LOSS = "power loss"
     CLUSTER_POWER_LOSS = "cluster power loss"
     LEADERSHIP_TRANSFER = "leadership transfer"
+    # The administrator
     MEMBERSHIP = "membership"
+    REPLACEMENT = "replacement"
     # Disks and clocks
     SLOW_DISK = "slow disk"
     DISK_STALL = "disk stall"
@@ -68,6 +70,7 @@ class FaultKind(enum.Enum):
     CLOCK_DRIFT = "clock drift"
     CLOCK_JUMP = "clock jump"
     # Log corruption
+    LOST_DISK = "lost disk"
     LOST_FILE = "lost file"
     BIT_FLIP = "bit flip"
     TRUNCATED_LOG = "truncated log"
@@ -76,7 +79,11 @@ class FaultKind(enum.Enum):
     DIRECTORY_ROLLBACK = "directory rollback"
 
 
+CHANGES: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
+"""Faults that change the membership and need spare machines."""
+
 CORRUPTIONS: Final = (
+    FaultKind.LOST_DISK,
     FaultKind.LOST_FILE,
     FaultKind.BIT_FLIP,
     FaultKind.TRUNCATED_LOG,
@@ -84,7 +91,7 @@ CORRUPTIONS: Final = (
     FaultKind.LOG_ROLLBACK,
     FaultKind.DIRECTORY_ROLLBACK,
 )
-"""Faults after which a node's log fails verification, either locally or in the peer handshake."""
+"""Faults after which a node's log is gone or fails verification, either locally or in the peer handshake."""
 
 
 _LINK_FAULTS: Final = (
@@ -101,6 +108,7 @@ _WEIGHTS: Final = {
     FaultKind.CLUSTER_POWER_LOSS: 0.3,
     FaultKind.CLIENT_LOSS: 0.5,
     FaultKind.FAILPOINT: 3.0,
+    FaultKind.MEMBERSHIP: 6.0,
     FaultKind.HALF_CLOSE: 0.5,
     FaultKind.STREAM_STALL: 0.5,
     FaultKind.BLACK_HOLE: 0.5,
@@ -179,17 +187,18 @@ def draw_plan(
     end_s: float,
     timeout_s: float,
     clock_drift: float = 0.0,
+    counts: tuple[int, ...] = (12, 20, 30, 45),
 ) -> tuple[Fault, ...]:
     """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout `timeout_s`.
 
     Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
-    bounds the relative difference between two clocks' rates.
+    bounds the relative difference between two clocks' rates. One of `counts` is the expected number of faults.
     """
     if not kinds:
         return ()
     mixture = [kind for kind in kinds if rng.random() < rng.choice((0.3, 0.6, 0.9))] or [rng.choice(kinds)]
     weights = [_WEIGHTS.get(kind, 1.0) for kind in mixture]
-    gap_s = end_s / rng.choice((12, 20, 30, 45))
+    gap_s = end_s / rng.choice(counts)
     length_s = timeout_s * rng.choice((0.3, 1.0, 2.0))
     plan: list[Fault] = []
     at = timeout_s * rng.uniform(0.2, 1.0)
@@ -206,32 +215,25 @@ def draw_plan(
     return tuple(plan)
 
 
-def draw_corruptions(
+def draw_changes(
     rng: Random,
     *,
     nodes: tuple[NodeId, ...],
     kinds: tuple[FaultKind, ...],
+    count: int,
     first_number: int,
     end_s: float,
     timeout_s: float,
 ) -> tuple[Fault, ...]:
-    """Draw log corruptions to append to a plan, numbered from `first_number`.
-
-    They concentrate on two nodes, because the nemesis skips a corruption while a different node is recovering.
-    """
-    targets = rng.sample(nodes, min(2, len(nodes)))
-    times = sorted(rng.uniform(timeout_s, 0.95 * end_s) for _ in range(rng.randint(3, 9)))
-    return tuple(
-        Fault(
-            number=number,
-            kind=rng.choice(kinds),
-            at=at,
-            until=min(at + timeout_s * rng.uniform(0.01, 0.5), end_s),
-            node=rng.choice(targets),
-            targets_leader=rng.random() < 0.2,
-        )
-        for number, at in enumerate(times, first_number)
-    )
+    """Draw `count` membership changes or log corruptions to append to a plan, numbered from `first_number`."""
+    faults = []
+    for number, at in enumerate(sorted(rng.uniform(timeout_s, 0.95 * end_s) for _ in range(count)), first_number):
+        kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1.0) for kind in kinds])[0]
+        # A node is replaced only after it has been silent for an election timeout.
+        length_s = timeout_s * (rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5))
+        fault = _draw(rng, kind, nodes, number=number, at=at, until=min(at + length_s, end_s), timeout_s=timeout_s)
+        faults.append(replace(fault, targets_leader=rng.random() < 0.25))
+    return tuple(faults)
 
 
 def _draw(

@@ -1,15 +1,18 @@
 """The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Final, assert_never
 
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import NodeId, node_number
+from kvstore.sim.administrator import Administrator
 from kvstore.sim.engine.disk import LogFiles
 from kvstore.sim.engine.events import FaultBegan, FaultEnded
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.engine.process import Process, ProcessState
+from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.faults import Fault, FaultKind, Links
 from kvstore.sim.world import World
 
@@ -31,6 +34,7 @@ class Nemesis:
     def __init__(self, world: World, plan: tuple[Fault, ...]) -> None:
         self._world = world
         self._plan = plan
+        self._administrator = Administrator(world)
         self._active: dict[int, tuple[Fault, _Undo]] = {}
         self._stopped = False
         self.fired: dict[FaultKind, int] = dict.fromkeys(FaultKind, 0)
@@ -53,7 +57,8 @@ class Nemesis:
         if self._stopped:
             return
         node = self._world.leader() if fault.targets_leader else None
-        undo = self._inject(fault, fault.node if node is None else node)
+        in_service = [host for host, process in self._world.processes.items() if process.is_in_service]
+        undo = self._inject(fault, node or in_service[(fault.node - 1) % len(in_service)])
         if undo is None:
             return
         self.fired[fault.kind] += 1
@@ -122,7 +127,11 @@ class Nemesis:
                 process.transfer_leadership()
                 return _no_undo
             case FaultKind.MEMBERSHIP:
-                return self._reconfigure(fault)
+                return _no_undo if self._administrator.change_membership(process, self._rng(fault)) else None
+            case FaultKind.REPLACEMENT:
+                return self._replace(fault, process)
+            case FaultKind.LOST_DISK:
+                return self._lose_disk(process)
             case (
                 FaultKind.LOST_FILE
                 | FaultKind.BIT_FLIP
@@ -218,27 +227,28 @@ class Nemesis:
     # Processes
 
     def _kill(self, process: Process, reason: str, *, power_lost: bool = False) -> _Undo | None:
-        if not process.is_up:
+        if process.state is ProcessState.DOWN:
             return None
         process.kill(reason, power_lost=power_lost)
         return lambda: _ensure_started(process)
 
     def _corrupt(self, fault: Fault, process: Process) -> _Undo | None:
-        """Corrupt a log, unless another node is recovering: two recovering nodes would wait for each other forever."""
-        others = [other for other in self._world.processes.values() if other is not process]
-        recovering = self._world.consensus.recovery.recovering
-        if not process.is_up or not others or any(other.node_id in recovering for other in others):
+        """Corrupt a log, unless the other nodes would be no quorum to admit its replacement."""
+        if process.acceptor_id is None or not self._administrator.can_lose_log(process):
             return None
-        peer_sequence = min(other.disk.peer_sequence(process.node_id) for other in others)
+        others = [other for other in self._world.processes.values() if other is not process and other.is_in_service]
+        lost = self._world.consensus.identity.lost
+        peer_sequence = min(0 if o.acceptor_id in lost else o.disk.peer_sequence(process.acceptor_id) for o in others)
         corruptor = _CORRUPTORS.get(fault.kind) or partial(LogFiles.roll_back_directory, peer_sequence=peer_sequence)
         process.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
         if process.disk.corrupt(corruptor, self._rng(fault)):
+            process.disk.is_rolled_back = fault.kind is FaultKind.DIRECTORY_ROLLBACK
             return lambda: _ensure_started(process)
         process.start()  # There was nothing to corrupt, so this was an ordinary crash.
         return None
 
     def _restart_loop(self, fault: Fault, process: Process) -> _Undo | None:
-        if not process.is_up:
+        if process.state is ProcessState.DOWN:
             return None
         rng = self._rng(fault)
         scale_s = self._world.config.election_timeout_s
@@ -279,18 +289,20 @@ class Nemesis:
 
         return restart_all
 
-    def _reconfigure(self, fault: Fault) -> _Undo | None:
-        """Have the leader propose random voters and learners, and another read lease duration if leases are on."""
-        leader = self._world.leader()
-        if leader is None:
+    def _lose_disk(self, process: Process) -> _Undo | None:
+        """Erase a node's disk, and later start it with `--replace`."""
+        if process.acceptor_id is None or not self._administrator.can_lose_log(process):
             return None
+        process.provision(node_number(process.acceptor_id), JoinOptions(replace=True))
+        return lambda: _ensure_started(process)
+
+    def _replace(self, fault: Fault, process: Process) -> _Undo | None:
+        """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
         rng = self._rng(fault)
-        nodes = self._world.node_ids
-        members = rng.sample(nodes, rng.randint(min(2, len(nodes)), len(nodes)))
-        voters = rng.randint((len(members) + 1) // 2, len(members))
-        lease_ms = round(self._world.config.lease_ms * rng.choice((0, 0.3, 1, 1)))
-        self._world.reconfigure(leader, voters=members[:voters], learners=members[voters:], lease_ms=lease_ms)
-        return _no_undo
+        if not self._administrator.replace_elsewhere(process, rng):
+            return self._lose_disk(process)  # Without a spare machine, replace it in place.
+        kind = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATION))
+        return self._inject(replace(fault, kind=kind), process.node_id) or _no_undo
 
     def _rng(self, fault: Fault) -> Random:
         return self._world.rng(f"fault {fault.number}")
@@ -301,7 +313,7 @@ def _no_undo() -> None:
 
 
 def _ensure_started(process: Process) -> None:
-    if not process.is_up:
+    if process.is_in_service and process.state is ProcessState.DOWN:
         process.start()
 
 

@@ -6,12 +6,16 @@ The liveness phase heals either all nodes or only a random majority, leaving the
 Within `WorldConfig.liveness_bound_s`, each healed member must apply all chosen slots, complete a new write and resolve
 all earlier requests. Half of the runs then wait for all leases to expire. Finally the client histories are checked.
 
+Runs that change the membership or corrupt logs heal all nodes. Every join, replacement and removal that has begun must
+then finish without the administrator's help.
+
 A quarter of the runs use read leases. Their safety depends on clocks, so in these runs clocks never jump, and drift as
 far as the configured bound allows.
 """
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -19,7 +23,8 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
 from kvstore.sim.engine.events import Event, LeadershipChanged, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.faults import CORRUPTIONS, Fault, FaultKind, draw_corruptions, draw_plan
+from kvstore.sim.engine.startup import CALL_ELECTION_TIMEOUTS
+from kvstore.sim.faults import CHANGES, CORRUPTIONS, Fault, FaultKind, draw_changes, draw_plan
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.workloads.clients import PREFIX, Client, Worker, probe
@@ -31,7 +36,8 @@ _READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5
 _COMPACTIONS_CHANCE: Final = 0.5
 _LEASE_EXPIRY_CHANCE: Final = 0.5
-_CORRUPTION_CHANCE: Final = 0.6
+_CHANGES_CHANCE: Final = 0.3
+_CORRUPTION_CHANCE: Final = 0.4
 _CLOCK_DRIFT: Final = 0.1
 """Relative drift between two clocks in runs with read leases: the most that the nodes tolerate."""
 
@@ -55,24 +61,31 @@ class SimulationConfig:
     clients: int
     keys: int
     think_s: float
+    lease_holders: int = _LEASE_HOLDERS
     heal_majority_only: bool = False
     await_lease_expiry: bool = True
 
     @classmethod
     def draw(
-        cls, seed: int, *, nodes: Sequence[int] = (3, 5, 5, 7), kinds: Iterable[FaultKind] = FaultKind
+        cls,
+        seed: int,
+        *,
+        nodes: Sequence[int] = (3, 5, 5, 7),
+        kinds: Iterable[FaultKind] = FaultKind,
+        dense: bool = False,
     ) -> "SimulationConfig":
-        """Draw a configuration with one of the cluster sizes in `nodes` and only faults of the given `kinds`."""
+        """Draw a configuration with one of the cluster sizes in `nodes` and only faults of the given `kinds`.
+
+        A `dense` run is short and has few client operations, but always changes the membership.
+        """
         rng = Random(f"{seed} configuration")  # noqa: S311
         allowed = tuple(kinds)
         kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
-        changes_members = FaultKind.MEMBERSHIP in kinds and (len(kinds) == 1 or rng.random() < 0.3)
-        if not changes_members:
-            kinds = tuple(kind for kind in kinds if kind is not FaultKind.MEMBERSHIP)
-        corruptions = tuple(kind for kind in kinds if kind in CORRUPTIONS and not changes_members)
-        corruptions_only = corruptions == kinds
-        kinds = tuple(kind for kind in kinds if kind not in CORRUPTIONS)
-        world = _draw_world(rng, rng.choice(list(nodes)), changes_members=changes_members)
+        changes = tuple(kind for kind in kinds if kind in CHANGES)
+        corruptions = tuple(kind for kind in kinds if kind in CORRUPTIONS)
+        kinds = tuple(kind for kind in kinds if kind not in CHANGES + CORRUPTIONS)
+        changes_members = bool(changes) and (dense or not kinds or rng.random() < _CHANGES_CHANCE)
+        world = _draw_world(rng, rng.choice(list(nodes)), changes_members=changes_members, dense=dense)
         if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _READ_LEASE_CHANCE:  # noqa: S311
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
             world = replace(world, lease_ms=_lease_ms(world), clock_drift=_CLOCK_DRIFT)
@@ -81,7 +94,7 @@ class SimulationConfig:
             world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
         if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
             world = replace(world, history_s=2 * world.election_timeout_s)
-        safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0)
+        safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if dense else 1.0)
         clients = rng.randint(4, 10)
         node_ids = tuple(NodeId(n) for n in range(1, world.nodes + 1))
         plan = draw_plan(
@@ -91,6 +104,7 @@ class SimulationConfig:
             end_s=safety_s,
             timeout_s=world.election_timeout_s,
             clock_drift=world.clock_drift,
+            counts=(5, 8, 14) if dense else (12, 20, 30, 45),
         )
         config = cls(
             world=world,
@@ -102,21 +116,16 @@ class SimulationConfig:
             heal_majority_only=world.inline_commits and not changes_members and rng.random() < 0.3,
             await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
         )
-        option_rng = Random(f"{seed} damages")  # noqa: S311  the label is part of the seed
-        if not corruptions or not (
-            corruptions_only or (world.inline_commits and option_rng.random() < _CORRUPTION_CHANCE)
-        ):
-            return config
-        plan += draw_corruptions(
-            option_rng,
-            nodes=node_ids,
-            kinds=corruptions,
-            first_number=len(plan) + 1,
-            end_s=safety_s,
-            timeout_s=world.election_timeout_s,
-        )
-        # Acceptor recovery needs every other voter, so all nodes must be healed.
-        return replace(config, world=replace(world, inline_commits=True), plan=plan, heal_majority_only=False)
+        if dense:
+            config = replace(config, clients=2, lease_holders=0, think_s=safety_s / 20)
+        option_rng = Random(f"{seed} changes")  # noqa: S311
+        draw = partial(draw_changes, option_rng, nodes=node_ids, end_s=safety_s, timeout_s=world.election_timeout_s)
+        if changes_members:
+            plan += draw(kinds=changes, count=option_rng.randint(5, 10), first_number=len(plan) + 1)
+        if corruptions and (dense or not kinds or option_rng.random() < _CORRUPTION_CHANCE):
+            count = option_rng.randint(1, 4) if dense else option_rng.randint(3, 9)
+            plan += draw(kinds=corruptions, count=count, first_number=len(plan) + 1)
+        return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,6 +137,7 @@ class Report:
         counts: Number of trace events by type.
         completed: Number of client operations that got a response.
         decided: Number of decided slots.
+        changes: Number of decided membership changes by kind.
         checks: Number of checks by invariant.
         lease_ms: Duration of the read lease; 0 if disabled.
         lease_reads: Number of reads confirmed by a lease alone.
@@ -144,6 +154,7 @@ class Report:
     decided: int
     leader_changes: int
     faults: dict[FaultKind, int]
+    changes: dict[str, int]
     checks: dict[str, int]
     simulated_s: float
     lease_ms: int
@@ -184,6 +195,11 @@ class Simulation:
         self._probes: list[Client] = []
         self._leaders = _LeaderHistory()
         self.trace.subscribe(self._leaders.on_event)
+        self._liveness_bound_s = self.config.world.liveness_bound_s
+        if any(fault.kind in CHANGES + CORRUPTIONS for fault in self.config.plan):
+            # A joining node may have to wait out a lost call, and a removed leader causes another election.
+            self._liveness_bound_s *= 2
+            self._liveness_bound_s += CALL_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
         self._started = False
         self._healed_at = 0.0
         self._recovered_s: float | None = None
@@ -239,7 +255,7 @@ class Simulation:
                 self.world.tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
                 )
-        if next_at > leases_until + bounds.liveness_bound_s:
+        if next_at > leases_until + self._liveness_bound_s:
             self.world.tracker.fail("Liveness", self._describe_stall())
 
     def report(self) -> Report:
@@ -258,6 +274,7 @@ class Simulation:
             decided=self.world.consensus.decided_end,
             leader_changes=self._leaders.changes,
             faults=self.nemesis.fired,
+            changes=self.world.changes.completed,
             checks=self.world.tracker.checks,
             simulated_s=self.world.scheduler.now,
             lease_ms=self.config.world.lease_ms,
@@ -273,7 +290,7 @@ class Simulation:
         self.world.start()
         self.nemesis.start()
         timeout_s = self.config.world.election_timeout_s
-        for number in range(1, self.config.clients - _LEASE_HOLDERS + 1):
+        for number in range(1, self.config.clients - self.config.lease_holders + 1):
             client = self.world.client(f"client{number}")
             self._workers.append(client)
             worker = Worker(
@@ -284,7 +301,7 @@ class Simulation:
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             client.run(worker.script())
-        for number in range(1, _LEASE_HOLDERS + 1):
+        for number in range(1, self.config.lease_holders + 1):
             holder = LeaseHolder(
                 number,
                 self.world.client,
@@ -348,15 +365,16 @@ class Simulation:
             and self.world.caught_up(members)
             and all(self.world.processes[node_id].pending_requests == 0 for node_id in members)
             and not self._watchers_behind()
-            and not any(node_id in members for node_id in self.world.consensus.recovery.recovering)
+            and not self.world.unfinished_changes()
         )
 
     def _watchers_behind(self) -> list[str]:
-        revision = max(self.world.processes[node_id].store.revision for node_id in self._healed_members())
+        processes = [self.world.processes[node_id] for node_id in self._healed_members()]
+        revision = max((process.store.revision for process in processes if process.is_up), default=0)
         return [watcher.name for watcher in self.world.watchers if watcher.revision < revision]
 
     def _healed_members(self) -> tuple[NodeId, ...]:
-        members = self.world.consensus.members()
+        members = self.world.members()
         return tuple(node_id for node_id in self.healed_nodes if node_id in members)
 
     def _describe_stall(self) -> str:
@@ -373,9 +391,9 @@ class Simulation:
         }
         consensus = self.world.consensus
         return (
-            f"{self.config.world.liveness_bound_s:g} s after healing nodes {self.healed_nodes}: "
+            f"{self._liveness_bound_s:g} s after healing nodes {self.healed_nodes}: "
             f"unfinished probes: {waiting}, "
-            f"recovering acceptors: {self.world.consensus.recovery.recovering}, "
+            f"unfinished changes: {self.world.unfinished_changes()}, "
             f"pending requests: {pending}, watchers behind: {self._watchers_behind()}, "
             f"chosen below {consensus.chosen_end}, decided below {consensus.decided_end}; {states}"
         )
@@ -390,13 +408,13 @@ def _lease_ms(world: WorldConfig) -> int:
     return round(world.election_timeout_s * 1000) // 2
 
 
-def _draw_world(rng: Random, nodes: int, *, changes_members: bool) -> WorldConfig:
+def _draw_world(rng: Random, nodes: int, *, changes_members: bool, dense: bool) -> WorldConfig:
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
-    alpha = rng.choice((2, 4, 16, 64))
+    alpha = rng.choice((2, 2, 3, 4) if dense else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,
-        voters=rng.randint((nodes + 1) // 2, nodes) if changes_members else None,
-        heartbeat_s=election_timeout_s / rng.choice((4, 6, 10)),
+        voters=rng.randint((nodes + 1) // 2, max(1, nodes - 1)) if changes_members else None,
+        heartbeat_s=election_timeout_s / rng.choice((4, 5) if dense else (4, 6, 10)),
         election_timeout_s=election_timeout_s,
         alpha=alpha,
         inflight_slots_max=rng.randint(1, alpha),

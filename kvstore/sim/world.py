@@ -12,20 +12,24 @@ from random import Random
 from typing import Final
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
+from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.paxos.types import NodeId, PaxosConfig
 from kvstore.replica.config import APPLY_WORK_MAX, ReplicaConfig
 from kvstore.replica.maintenance import HistoryRetention
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
 from kvstore.sim.checkers.leases import LockChecker
+from kvstore.sim.checkers.membership import ChangeChecker
 from kvstore.sim.checkers.post_run import PostRunChecker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
+from kvstore.sim.engine.handshake import bootstrapped_cluster, host_of
 from kvstore.sim.engine.network import LinkFault, Network
 from kvstore.sim.engine.node import ProcessSettings
 from kvstore.sim.engine.process import Process, ProcessState
 from kvstore.sim.engine.scheduler import Scheduler, vary_clock_rate
+from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import History, Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
@@ -41,7 +45,8 @@ class WorldConfig:
     """Cluster settings. Most fields are passed to `PaxosConfig` or `ReplicaConfig`.
 
     Attributes:
-        voters: Number of initial members; None for all nodes. The other nodes run and can be added later.
+        nodes: Number of machines.
+        voters: Number of founding members; None for all. The other machines are empty until a node joins on them.
         latency_s: Mean one-way network latency.
         commit_s: Mean latency of a log write.
         inline_commits: Whether nodes block on log writes.
@@ -106,17 +111,18 @@ class World:
         self.tracker = InvariantTracker()
         self.recorder = Recorder()
         self.node_ids = tuple(NodeId(n) for n in range(1, config.nodes + 1))
-        addresses = {node_id: f"node{node_id}:2380" for node_id in self.node_ids}
-        voters = self.node_ids[: config.voters]
-        initial = Configuration(epoch=1, voters=voters, addresses=addresses, lease_ms=config.lease_ms)
-        self.consensus = ConsensusChecker(
+        self.founders = self.node_ids[: config.voters]
+        cluster = bootstrapped_cluster(self.founders, alpha=config.alpha, lease_ms=config.lease_ms)
+        self.consensus: ConsensusChecker = ConsensusChecker(
             self.tracker,
-            self.node_ids,
-            initial,
+            self.founders,
+            cluster.initial_configuration,
             alpha=config.alpha,
             inflight_slots_max=config.inflight_slots_max,
-            elapsed_s=lambda node_id: self.processes[node_id].clock.elapsed_s,
+            elapsed_s=lambda node_id: self.processes[self.consensus.identity.host_of(node_id)].clock.elapsed_s,
         )
+        self.changes = ChangeChecker(self.tracker, self.consensus.configurations)
+        self.trace.subscribe(self.changes.on_event)
         self.states = StateChecker(
             self.tracker, self.node_ids, self.consensus, config.limits, read_clocks=self._read_clocks
         )
@@ -133,17 +139,17 @@ class World:
             link_lost=lambda node_id, peer: self.processes[node_id].link_lost(peer),
         )
         settings = _settings(config)
-        self.processes = {
+        self.processes: dict[NodeId, Process] = {}
+        self.processes |= {
             node_id: Process(
                 node_id,
                 settings=settings,
-                initial=initial,
+                hosts=self.processes,
                 scheduler=self.scheduler,
                 network=self.network,
                 disk=SimulatedDisk(
                     node_id,
-                    alpha=config.alpha,
-                    peers=addresses,
+                    cluster=cluster,
                     scheduler=self.scheduler,
                     rng=self.rng(f"disk {node_id}"),
                     trace=self.trace,
@@ -167,8 +173,6 @@ class World:
         self.lock = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
         self._snapshot_rng = self.rng("snapshots")
         self._calls = count(1)
-        self._epochs = initial.epoch
-        self._addresses = addresses
 
     def rng(self, purpose: str) -> Random:
         """Return an independent random generator. Changing the `purpose` label changes the run of every seed."""
@@ -177,11 +181,12 @@ class World:
     # Control
 
     def start(self) -> None:
-        """Start all nodes."""
+        """Start the founders."""
         drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
         with self.reporting_violations():
             for node_id, process in self.processes.items():
-                process.start()
+                if node_id in self.founders:
+                    process.start()
                 if drift:
                     rng = self.rng(f"clock {node_id}")
                     vary_clock_rate(self.scheduler, rng, process.set_clock_rate, drift=drift, period_s=period_s)
@@ -217,19 +222,19 @@ class World:
         with self.reporting_violations():
             self.processes[NodeId(node_id)].start()
 
-    def reconfigure(
-        self, node_id: int, *, voters: Iterable[int], learners: Iterable[int] = (), lease_ms: int | None = None
-    ) -> None:
-        """Have a node propose a configuration, if it is the leader and its window is not full."""
-        self._epochs += 1
-        configuration = Configuration(
-            epoch=self._epochs,
-            voters=tuple(sorted(map(NodeId, voters))),
-            learners=tuple(sorted(map(NodeId, learners))),
-            addresses=self._addresses,
-            lease_ms=self.config.lease_ms if lease_ms is None else lease_ms,
-        )
-        self.processes[NodeId(node_id)].propose_configuration(configuration)
+    def join(self, host: int, *, number: int | None = None, is_learner: bool = False, replace: bool = False) -> None:
+        """Erase a machine and start a node on it with `--join`. By default the node has the machine's number."""
+        process = self.processes[NodeId(host)]
+        with self.reporting_violations():
+            options = JoinOptions(seeds=tuple(self.up), is_learner=is_learner, replace=replace)
+            process.provision(NodeId(number or host), options)
+            process.start()
+
+    def change_membership(self, node_id: int, change: Change) -> list[ChangeOutcome | None]:
+        """Request a change through a running node. Return a list that will get the outcome, or None on a timeout."""
+        outcomes: list[ChangeOutcome | None] = []
+        self.processes[NodeId(node_id)].change_membership(change, outcomes.append)
+        return outcomes
 
     def pause(self, node_id: int) -> None:
         """Suspend a node's process."""
@@ -337,6 +342,29 @@ class World:
     def up(self) -> list[NodeId]:
         """The nodes that are running or paused."""
         return [node_id for node_id, process in self.processes.items() if process.is_up]
+
+    def members(self) -> dict[NodeId, NodeId]:
+        """Return the acceptor on each machine according to the newest configuration, except unstarted members."""
+        newest = self.consensus.newest
+        return {host_of(newest.addresses[member]): member for member in newest.members if member in newest.storage_ids}
+
+    def unfinished_changes(self) -> list[str]:
+        """Describe what remains until all joins, replacements and removals are complete."""
+        newest, members = self.consensus.newest, self.members()
+        remaining = [] if self.changes.is_settled(newest) else [f"configuration {newest.epoch} is not settled"]
+        for host, process in self.processes.items():
+            member = members.get(host)
+            if process.state is ProcessState.STARTING:
+                remaining.append(f"node {host} is starting")
+            elif member is None:
+                # A removed node can find out only if it still knows the address of a member.
+                if process.is_up and any(peer in members for peer in process.current.routes.values()):
+                    remaining.append(f"node {host} has not exited")
+            elif member != process.acceptor_id or member in self.consensus.identity.lost:
+                remaining.append(f"node {host} is not replaced")
+            elif member in newest.promoting + newest.leaving:
+                remaining.append(f"node {host} is still a learner")
+        return remaining
 
     def leaders(self) -> list[NodeId]:
         """Return the running nodes that consider themselves leader."""

@@ -16,13 +16,14 @@ from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.messages import Accept, Message
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Payload
+from kvstore.paxos.types import NodeId, PaxosConfig, Payload
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward, ReplicaMessage
 from kvstore.replica.steps import (
     ClientResponse,
     LeadershipStep,
     LeaseTtlResult,
+    MembershipChanged,
     ReadAllowed,
     Respond,
     SessionReady,
@@ -38,6 +39,7 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
+from kvstore.sim.engine.handshake import bootstrapped_cluster
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.node import ProcessSettings
 from kvstore.sim.engine.process import Process
@@ -83,13 +85,12 @@ class Member(Process):
         super().__init__(
             node_id,
             settings=cluster.settings,
-            initial=cluster.initial_configuration,
+            hosts={},
             scheduler=cluster.scheduler,
             network=cast("Network", cluster),
             disk=SimulatedDisk(
                 node_id,
-                alpha=cluster.settings.paxos.alpha,
-                peers={peer: f"node{peer}:2380" for peer in cluster.initial_configuration.voters},
+                cluster=cluster.info,
                 scheduler=self._disk_events,
                 rng=rng,
                 trace=trace,
@@ -129,7 +130,7 @@ class Member(Process):
         self.iterations.append([])
         while not stalled and self._disk_events.step():
             pass
-        self._current.run_iteration(inline_commits=not stalled)
+        self.current.run_iteration(inline_commits=not stalled)
         while not stalled and self._disk_events.step():
             pass
         return self.iterations[-1] or self.iterations.pop()
@@ -147,6 +148,8 @@ class Member(Process):
                 self.leadership_changes.append(change)
             case StateQuarantined():
                 self.quarantine_steps.append(step)
+            case MembershipChanged():
+                pass  # The links of a scripted cluster are fixed.
             case _:
                 return False
         return True
@@ -176,7 +179,7 @@ class Member(Process):
 
     @property
     def log(self) -> MemoryAcceptorLog:
-        return self._current.log
+        return self.current.log
 
     @property
     def connection(self) -> sqlite3.Connection:
@@ -224,8 +227,9 @@ class Cluster:
         self.sent: list[Packet] = []
         """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
-        self.initial_configuration = Configuration(1, nodes)
         core = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
+        self.info = bootstrapped_cluster(nodes, alpha=core.alpha)
+        self.initial_configuration = self.info.initial_configuration
         self.settings = ProcessSettings(
             paxos=core,
             replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]

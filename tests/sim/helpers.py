@@ -35,11 +35,11 @@ def wait(world: World, condition: Callable[[], bool]) -> None:
 
 
 def catch_up(world: World) -> None:
-    wait(world, lambda: world.caught_up(world.node_ids))
+    wait(world, lambda: world.caught_up(world.members()))
 
 
 def any_follower(world: World) -> NodeId:
-    return next(n for n in world.node_ids if n != world.leader())
+    return next(n for n in world.members() if n != world.leader())
 
 
 def record(world: World, *kinds: type[Event]) -> list[Event]:
@@ -54,8 +54,10 @@ def elect(world: World) -> NodeId:
 
     def has_leader() -> bool:
         leader = world.leader()
-        members = [n for n in world.up if n in world.consensus.members()]
-        return leader is not None and all(world.processes[n].status().leader == leader for n in members)
+        members = [n for n in world.up if n in world.members()]
+        return leader is not None and all(
+            world.processes[n].status().leader == world.processes[leader].acceptor_id for n in members
+        )
 
     wait(world, has_leader)
     leader = world.leader()

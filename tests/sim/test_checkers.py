@@ -11,7 +11,7 @@ from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, R
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, ReadId, Slot, Value, WriteId
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, Payload, ReadId, Slot, Value, WriteId
 from kvstore.sim import InvariantViolation, Simulation
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
@@ -93,16 +93,21 @@ def test_detects_promise_lost_in_restart(harness: CheckerHarness) -> None:
 
 def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarness) -> None:
     with pytest.raises(CheckFailed, match="Persist before send"):
-        harness.consensus.on_log_reset(N3)
+        harness.consensus.identity.on_log_reset(N3)
     harness.persist(N3, PromiseRecord(B2))
-    harness.consensus.recovery.on_corruption(N3)
+    harness.consensus.identity.lost.add(N3)
     harness.consensus.on_start(N3, promised=B1, decided_end=S0)
     with pytest.raises(CheckFailed, match="Log integrity"):
         harness.consensus.on_send(N3, HeartbeatReply(B2, 1, 0.0, S0))
-    harness.consensus.on_log_reset(N3)
-    harness.consensus.on_start(N3, promised=ZERO_BALLOT, decided_end=S0)
-    with pytest.raises(CheckFailed, match="Log integrity"):
-        harness.persist(N3, AcceptRecord(S0, B2, V))
+    harness.consensus.identity.on_log_reset(N3)
+
+
+def test_detects_a_second_disk_for_one_acceptor(harness: CheckerHarness) -> None:
+    identity = harness.consensus.identity
+    identity.on_start(N3, host=N3, log_number=1)
+    identity.on_start(N3, host=N3, log_number=1)
+    with pytest.raises(CheckFailed, match="Stable identity"):
+        identity.on_start(N3, host=N3, log_number=2)
 
 
 def test_detects_reused_or_foreign_ballot(harness: CheckerHarness) -> None:
@@ -269,8 +274,8 @@ def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
 def _commit_without_progress(patch: pytest.MonkeyPatch) -> None:
     original = Store.apply_in_steps
 
-    def apply(self: Store, slot: int, batch: CommandBatch | None, *, configuration: bytes | None = None) -> Any:
-        results = yield from original(self, slot, batch, configuration=configuration)
+    def apply(self: Store, slot: int, batch: CommandBatch | None, **options: Any) -> Any:
+        results = yield from original(self, slot, batch, **options)
         self._revisions.flush()
         self._sessions.flush()
         self._connection.execute("COMMIT")

@@ -10,7 +10,8 @@ from kvstore.paxos.types import NodeId
 from kvstore.sim import World
 from kvstore.sim.engine.disk import LogFiles
 from kvstore.sim.engine.events import CommitLost, CommitPersisted, LogReset
-from tests.sim.helpers import any_follower, catch_up, elect, read, record, start_world, wait, write
+from kvstore.sim.linearizability.model import Put
+from tests.sim.helpers import any_follower, catch_up, elect, read, record, send, start_world, wait, write
 
 Corruptor = Callable[[LogFiles, Random], bool]
 
@@ -38,8 +39,8 @@ def follower_with_history(world: World) -> NodeId:
 
 
 def assert_recovers(world: World, node_id: NodeId) -> None:
-    """Wait for acceptor recovery, then crash another node so that this node's vote is needed."""
-    wait(world, lambda: not world.consensus.recovery.recovering)
+    """Wait until the node has replaced itself, then crash another node so that this node's vote is needed."""
+    wait(world, lambda: not world.unfinished_changes())
     world.crash(next(n for n in world.node_ids if n not in (node_id, world.leader())))
     write(world, node_id, b"k", b"after")
     assert read(world, node_id, b"k") == b"after"
@@ -55,7 +56,7 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     resets = record(world, LogReset)
     world.crash(follower)
     assert world.processes[follower].disk.corrupt(corruptor, Random(seed))
-    assert world.consensus.recovery.recovering == (follower,)
+    assert world.consensus.identity.lost == {follower}
     world.restart(follower)
     (event,) = resets
     assert isinstance(event, LogReset)
@@ -70,7 +71,7 @@ def test_interrupted_write_is_not_corruption() -> None:
         leader = elect(world)
         events = record(world, CommitLost, CommitPersisted, LogReset)
         commits = world.trace.counts["CommitStarted"]
-        world.reconfigure(leader, voters=world.node_ids)
+        send(world, leader, Put(b"k", b"v"))
         assert world.run_until(lambda: world.trace.counts["CommitStarted"] > commits, within_s=1.0)  # noqa: B023
         world.crash(leader, power_lost=True)
         (event,) = events

@@ -112,7 +112,7 @@ def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
 
 @_TEN_SEEDS
 def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
-    """Leaders are cut off while they hold a lease, grantors restart, and the members and lease duration change."""
+    """Leaders are cut off while they hold a lease, grantors restart, and the members change."""
     kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
     config = SimulationConfig.draw(seed, nodes=(3, 4, 5), kinds=kinds[:1])
     plan = tuple(
@@ -149,7 +149,11 @@ def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
     timeout_s = config.world.election_timeout_s
     simulation = Simulation(seed, replace(config, world=replace(config.world, history_s=2 * timeout_s)))
     simulation.run()
-    stores = [simulation.world.processes[node_id].store for node_id in simulation.healed_nodes]
+    stores = [
+        simulation.world.processes[node_id].store
+        for node_id in simulation.healed_nodes
+        if node_id in simulation.world.up
+    ]
     ends = {store.applied_end for store in stores}
     same = [store for store in stores if store.applied_end == max(ends)]
     assert len(same) >= 2

@@ -248,29 +248,6 @@ def test_disk_error_crashes_process() -> None:
     catch_up(world)
 
 
-def test_add_voter_and_remove_leader() -> None:
-    world = start_world(nodes=4, voters=3, alpha=4, inflight_slots_max=2)
-    leader = elect(world)
-    write(world, leader, b"k", b"before")
-    world.reconfigure(leader, voters=world.node_ids)
-    for number in range(6):
-        write(world, leader, b"k", b"%d" % number)
-    catch_up(world)
-    assert world.consensus.members() == world.node_ids
-    others = [n for n in world.node_ids if n != leader]
-    world.reconfigure(leader, voters=others)
-    for number in range(6):
-        send(world, others[number % 3], Put(b"k", b"%d" % number), timeout_s=1.0)
-        world.run_for(0.5)
-    wait(world, lambda: list(world.consensus.members()) == others)
-    world.crash(leader)
-    assert elect(world) in others
-    write(world, others[0], b"k", b"after")
-    wait(world, lambda: world.caught_up(others))
-    assert read(world, others[2], b"k", serializable=True) == b"after"
-    world.check_histories()
-
-
 def test_connect_only_replaces_topology() -> None:
     world = start_world()
     elect(world)

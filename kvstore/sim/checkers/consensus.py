@@ -150,19 +150,14 @@ class ConsensusChecker:
         """The configuration chosen last, which may not be in effect yet."""
         return self.configurations[-1].configuration
 
-    def members(self) -> tuple[NodeId, ...]:
-        """Return the members of the current and all pending configurations."""
-        end = self.chosen_end
-        later = (g.configuration for g in self.configurations if g.from_slot > end)
-        return tuple(sorted(dict.fromkeys(m for c in (self.configuration_at(end), *later) for m in c.members)))
-
     def on_start(self, node_id: NodeId, *, promised: Ballot, decided_end: Slot) -> None:
         """Check that a starting process recovered its durable promise."""
         node = self._nodes[node_id]
         self._checks["Persist before send"] += 1
         if promised != node.promised and node_id not in self.identity.lost:
             self._fail("Persist before send", f"node {node_id} recovered promise {promised}, not {node.promised}")
-        self.logs.setdefault(node_id, {})
+        if node_id not in self.logs:
+            self.logs[node_id] = {slot: value for slot, value in self.decided.items() if slot < decided_end}
         node.recovered_ballot = promised
         node.decided_end = decided_end
         node.acked_rounds.clear()

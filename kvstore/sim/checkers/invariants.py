@@ -19,6 +19,7 @@ INVARIANTS: Final = {
     "Safe truncation": "a slot leaves the log only when a durable state contains it",
     "Log integrity": "an acceptor whose log is corrupt never votes again",
     "Stable identity": "an acceptor id belongs to one disk, and is never reused",
+    "Reconfiguration": "a membership change is durably in effect before it is acknowledged or followed by another",
     "Exactly once": "a retried request gets the first response and is never applied twice",
     "Bounded resources": "the proposal window and the session tables stay within their limits",
     "Clock independence": "a read lease blocks higher ballots; a lease read needs a quorum of unexpired grants",

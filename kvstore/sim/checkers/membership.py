@@ -1,15 +1,20 @@
-"""Checks of the Stable identity and Log integrity invariants.
+"""Checks of the Stable identity, Log integrity and Reconfiguration invariants.
 
 The simulated disk reports every loss when it is injected, and numbers each log that it creates. The checks therefore
 rely neither on a node detecting the loss nor on the storage ids that the production code generates.
 """
 
-from collections.abc import Hashable
+from collections.abc import Sequence
+from typing import Final
 
+from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.membership import ListMembers
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
 from kvstore.paxos.types import Configuration, NodeId
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import AnyMessage
+from kvstore.sim.engine.events import AnyMessage, ChangeAnswered, Event, StateCheckpointed
+
+CHANGE_KINDS: Final = ("joins", "promotions", "removals", "replacements")
 
 
 class IdentityChecker:
@@ -22,15 +27,25 @@ class IdentityChecker:
     def __init__(self, tracker: InvariantTracker) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
-        self._logs: dict[NodeId, Hashable] = {}
+        self._logs: dict[NodeId, tuple[NodeId, int]] = {}
         self._retired: set[NodeId] = set()
         self.lost: set[NodeId] = set()
 
-    def on_start(self, node_id: NodeId, log: Hashable) -> None:
+    def host_of(self, node_id: NodeId) -> NodeId:
+        """Return the machine on which an acceptor runs or ran."""
+        return self._logs[node_id][0] if node_id in self._logs else node_id
+
+    def on_start(self, node_id: NodeId, *, host: NodeId, log_number: int) -> None:
         """Check that an acceptor runs on the log that it first ran on."""
         self._checks["Stable identity"] += 1
-        if self._logs.setdefault(node_id, log) != log:
-            self._fail("Stable identity", f"acceptor {node_id} ran on log {self._logs[node_id]}, and now on log {log}")
+        if self._logs.setdefault(node_id, (host, log_number)) != (host, log_number):
+            self._fail("Stable identity", f"acceptor {node_id} starts with a new log on machine {host}")
+
+    def on_log_reset(self, node_id: NodeId | None) -> None:
+        """Check that a discarded log was corrupt. Its votes still count toward chosen values."""
+        self._checks["Persist before send"] += 1
+        if node_id not in self.lost:
+            self._fail("Persist before send", f"node {node_id} reset an intact log")
 
     def on_configuration(self, previous: Configuration, chosen: Configuration) -> None:
         """Check that a chosen configuration neither rebinds an acceptor to another disk nor revives a removed one."""
@@ -50,3 +65,66 @@ class IdentityChecker:
         self._checks["Log integrity"] += 1
         if node_id in self.lost and isinstance(message, Promise | Accepted | HeartbeatReply):
             self._fail("Log integrity", f"acceptor {node_id} has lost its log, but sends {message}")
+
+
+class ChangeChecker:
+    """Checks the Reconfiguration invariant. Subscribe `on_event` to the trace.
+
+    Args:
+        tracker: Counts the checks.
+        configurations: The growing list of chosen configurations.
+
+    Attributes:
+        completed: Number of decided changes by kind.
+    """
+
+    def __init__(self, tracker: InvariantTracker, configurations: Sequence[EffectiveConfiguration]) -> None:
+        self._fail = tracker.fail
+        self._checks = tracker.checks
+        self._configurations = configurations
+        self._checked = 1
+        self._durable_ends: dict[NodeId, int] = {}
+        self.completed = dict.fromkeys(CHANGE_KINDS, 0)
+
+    def is_settled(self, configuration: Configuration) -> bool:
+        """Return whether a chosen configuration stays in effect on a majority of its voters after a power loss."""
+        return 2 * sum(self._is_durable(configuration, voter) for voter in configuration.voters) > len(
+            configuration.voters
+        )
+
+    def on_event(self, event: Event) -> None:
+        """Check newly chosen configurations, and acknowledgements."""
+        while self._checked < len(self._configurations):
+            previous, chosen = self._configurations[self._checked - 1 : self._checked + 1]
+            self._checked += 1
+            self._check_step(previous.configuration, chosen.configuration)
+        if type(event) is StateCheckpointed:
+            self._durable_ends[event.acceptor] = event.end
+        elif type(event) is ChangeAnswered and not (event.outcome.refusal or isinstance(event.change, ListMembers)):
+            self._check_acknowledgement(event.acceptor, event.outcome.configuration)
+
+    def _is_durable(self, configuration: Configuration, node_id: NodeId) -> bool:
+        return self._durable_ends.get(node_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
+
+    def _check_step(self, previous: Configuration, chosen: Configuration) -> None:
+        self._checks["Reconfiguration"] += 1
+        name = f"configuration {chosen.epoch}"
+        if chosen.epoch != previous.epoch + 1 or not self.is_settled(previous):
+            self._fail("Reconfiguration", f"{name} is chosen before its predecessor is durably in effect")
+        if chosen.change_ids[-1] and chosen.change_ids[-1] in previous.change_ids:
+            self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]} again")
+        for voter in set(chosen.voters) - set(previous.voters):
+            self.completed["promotions"] += 1
+            if voter not in previous.learners or not self._is_durable(previous, voter):
+                self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
+        has_joined = bool(chosen.storage_ids.keys() - previous.storage_ids.keys())
+        if set(previous.members) - set(chosen.members):
+            self.completed["replacements" if has_joined else "removals"] += 1
+        elif has_joined:
+            self.completed["joins"] += 1
+
+    def _check_acknowledgement(self, node_id: NodeId, configuration: Configuration) -> None:
+        self._checks["Reconfiguration"] += 1
+        # A node that is dropped answers at once, because it exits. It was no longer a voter.
+        if node_id in configuration.members and (configuration.leaving or not self.is_settled(configuration)):
+            self._fail("Reconfiguration", f"a change is acknowledged early, in configuration {configuration.epoch}")

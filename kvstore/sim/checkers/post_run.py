@@ -69,7 +69,7 @@ class PostRunChecker:
 
     def _decided_logs(self, consensus: ConsensusChecker) -> dict[Hashable, list[LoggedSlot]]:
         logged: dict[Slot, list[tuple[Value, LoggedSlot]]] = {}
-        applied_end = max(map(self._states.applied_end, consensus.logs))
+        applied_end = self._states.highest_applied_end
         logs: dict[Hashable, list[LoggedSlot]] = {}
         for node_id, decided in consensus.logs.items():
             logs[node_id] = log = []

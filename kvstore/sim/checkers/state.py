@@ -210,6 +210,10 @@ class StateChecker:
         node.reads.clear()
         node.confirming.clear()
 
+    def on_disk_destroyed(self, node_id: NodeId) -> None:
+        """Record that the machine's next process starts without a state."""
+        self._nodes[node_id] = _Node()
+
     def check_log_start(self, node_id: NodeId, slot: Slot, *, applied_end: int) -> None:
         """Check that a recovered log starting at `slot` leaves no gap after the state."""
         self._checks["Safe truncation"] += 1
@@ -225,14 +229,22 @@ class StateChecker:
 
     # Applying
 
-    def on_apply(self, node_id: NodeId, slot: Slot, batch: CommandBatch | None, results: list[Result]) -> None:
+    def on_apply(
+        self,
+        node_id: NodeId,
+        slot: Slot,
+        batch: CommandBatch | None,
+        results: list[Result],
+        *,
+        acceptor_id: NodeId | None = None,
+    ) -> None:
         """Check that a node applies its next decided slot, with the same results as the other replicas."""
         node = self._nodes[node_id]
         self._checks["Apply order"] += 1
         if slot != node.applied_end:
             self._fail("Apply order", f"node {node_id} applies slot {slot} instead of {node.applied_end}")
         node.applied_end = slot + 1
-        decided = self._consensus.logs[node_id].get(slot)
+        decided = self._consensus.logs[acceptor_id or node_id].get(slot)
         if not _is_same(decided, batch):
             self._fail("Apply order", f"node {node_id} applies an undecided value in slot {slot}: {batch}")
         if batch is not None:
@@ -255,7 +267,7 @@ class StateChecker:
             if isinstance(result, SessionOpened) and entry.open_session.node_id:
                 self._node_sessions[result.session] = None
             if (entry.session, entry.sequence) not in self._responses:
-                self.leases.on_apply(NodeId(batch.origin.node_id), entry, result)
+                self.leases.on_apply(self._consensus.identity.host_of(NodeId(batch.origin.node_id)), entry, result)
             error = self._sessions.apply(slot, entry, result)
             if error is not None:
                 self._fail("Exactly once", f"slot {slot}: {error}; node {node_id} returned {response}")
@@ -313,6 +325,11 @@ class StateChecker:
     def applied_end(self, node_id: NodeId) -> int:
         """Return the first slot that the node has not applied."""
         return self._nodes[node_id].applied_end
+
+    @property
+    def highest_applied_end(self) -> int:
+        """The first slot that no node has applied."""
+        return max(node.applied_end for node in self._nodes.values())
 
     def committed_end(self, node_id: NodeId) -> int:
         """Return the applied end of the node's last commit."""

@@ -19,6 +19,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemaining
 from rich.table import Column, Table
 
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation, Report, Simulation, SimulationConfig
+from kvstore.sim.checkers.membership import CHANGE_KINDS
 from kvstore.sim.cli import common
 
 # Assertions run inside the code under test, where the simulator cannot count them.
@@ -33,9 +34,10 @@ class _Job:
     nodes: tuple[int, ...]
     faults: tuple[FaultKind, ...]
     plan: tuple[int, ...] | None
+    dense: bool
 
     def draw_config(self) -> SimulationConfig:
-        config = SimulationConfig.draw(self.seed, nodes=self.nodes, kinds=self.faults)
+        config = SimulationConfig.draw(self.seed, nodes=self.nodes, kinds=self.faults, dense=self.dense)
         if self.plan is None:
             return config
         return replace(config, plan=tuple(fault for fault in config.plan if fault.number in self.plan))
@@ -43,7 +45,8 @@ class _Job:
     def format_command(self) -> str:
         nodes, faults = ",".join(map(str, self.nodes)), common.format_faults(self.faults)
         plan = "" if self.plan is None else f" --plan {','.join(map(str, self.plan)) or repr('')}"
-        return f"kv-sim check --nodes {nodes} --faults {faults} --from {self.seed} --seeds 1{plan}"
+        profile = " --profile membership" if self.dense else ""
+        return f"kv-sim check{profile} --nodes {nodes} --faults {faults} --from {self.seed} --seeds 1{plan}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +68,7 @@ class _Coverage:
     events: int
     faults: dict[str, int]
     checks: dict[str, int]
+    changes: dict[str, int]
     lease_seeds: int
     lease_reads: int
     medians: dict[str, float]
@@ -86,11 +90,19 @@ def _parse_numbers(
 Examples:
   kv-sim check --seeds 5000 --fired-min 100      # also require fault coverage
   kv-sim check --from 4711 --seeds 1 --minimize  # reduce a failing seed
+  kv-sim check --profile membership --nodes 4,5  # joins, removals, replacements
   kv-sim check --faults crash,power-loss --nodes 3"""
 )
 @click.option("--seeds", type=click.IntRange(min=1), default=1000, show_default=True, help="Number of seeds to run.")
 @click.option("--from", "first_seed", type=int, default=1, show_default=True, help="First seed.")
 @common.jobs_option
+@click.option(
+    "--profile",
+    type=click.Choice(["general", "membership"]),
+    default="general",
+    show_default=True,
+    help="Kind of run. Membership runs are short, with few client operations and many membership changes.",
+)
 @click.option(
     "--nodes",
     callback=partial(_parse_numbers, maximum=common.NODES_MAX),
@@ -121,6 +133,7 @@ def check(
     seeds: int,
     first_seed: int,
     jobs: int,
+    profile: str,
     nodes: tuple[int, ...],
     faults: tuple[FaultKind, ...],
     plan: tuple[int, ...] | None,
@@ -134,7 +147,8 @@ def check(
     the last events and gives a command that reproduces the failure.
     """
     started_at = time.monotonic()
-    reports, failure, cpu_s = _run_seeds(_Job(first_seed, nodes, faults, plan), seeds, processes=min(jobs, seeds))
+    first = _Job(first_seed, nodes, faults, plan, dense=profile == "membership")
+    reports, failure, cpu_s = _run_seeds(first, seeds, processes=min(jobs, seeds))
     coverage = _summarize(reports, faults)
     gaps = _find_coverage_gaps(coverage, fired_min) if fired_min and not failure else []
     ok = not failure and not gaps
@@ -237,6 +251,7 @@ def _summarize(reports: list[Report], faults: tuple[FaultKind, ...]) -> _Coverag
         "client operations": [report.operations for report in reports],
         "faults": [sum(report.faults.values()) for report in reports],
         "leader changes": [report.leader_changes for report in reports],
+        "membership changes": [sum(report.changes.values()) for report in reports],
         "slots decided": [report.decided for report in reports],
         "simulated seconds": [report.simulated_s for report in reports],
         "seconds to recover after faults end": [report.recovered_s for report in reports],
@@ -246,6 +261,7 @@ def _summarize(reports: list[Report], faults: tuple[FaultKind, ...]) -> _Coverag
         events=sum(report.events for report in reports),
         faults={common.FAULT_NAMES[kind]: sum(report.faults.get(kind, 0) for report in reports) for kind in faults},
         checks={name: sum(report.checks.get(name, 0) for report in reports) for name in INVARIANTS},
+        changes={kind: sum(report.changes[kind] for report in reports) for kind in CHANGE_KINDS},
         lease_seeds=sum(report.lease_ms > 0 for report in reports),
         lease_reads=sum(report.lease_reads for report in reports),
         medians={name: statistics.median(values) if values else 0.0 for name, values in samples.items()},
@@ -270,6 +286,7 @@ def _print_coverage(coverage: _Coverage, *, wall_s: float, cpu_s: float) -> None
     for name, value in coverage.medians.items():
         medians.add_row(name, f"{value:,.3f}" if "seconds" in name else f"{value:,.0f}")
     common.make_console().print(faults, invariants, medians)
+    click.echo(f"Membership changes: {', '.join(f'{count:,} {kind}' for kind, count in coverage.changes.items())}.")
     click.echo(f"{coverage.lease_seeds:,} seeds used read leases and served {coverage.lease_reads:,} lease reads.")
     click.echo(
         f"{coverage.seeds:,} seeds, {coverage.events:,} events in {wall_s:.1f} s: "

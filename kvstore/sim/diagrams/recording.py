@@ -26,7 +26,7 @@ from kvstore.sim.diagrams.labels import (
     format_value,
 )
 from kvstore.sim.engine import events
-from kvstore.sim.engine.event_text import describe_message
+from kvstore.sim.engine.event_text import describe_change, describe_change_outcome, describe_message
 from kvstore.sim.engine.events import AnyMessage, Event
 
 # A state change is attributed to a message only if it follows the delivery within this time.
@@ -172,17 +172,6 @@ class Recorder:
                 self._add_mark(event.node, MarkKind.RESUMED, f"installs a snapshot from node {event.source}")
             case events.LeadershipChanged():
                 self._record_role_change(event)
-            case events.ProcessStarted() if event.incarnation > 1:
-                text = f"restarts: promised {event.promised}, applied below {event.decided_end}"
-                self._add_mark(event.node, MarkKind.STARTED, text)
-            case events.ProcessCrashed():
-                self._deliveries[str(event.node)].clear()
-                reason = "" if event.reason == "manual" else f" ({event.reason})"
-                self._add_mark(event.node, MarkKind.CRASHED, f"crashes{reason}")
-            case events.ProcessPaused():
-                self._add_mark(event.node, MarkKind.PAUSED, "pauses")
-            case events.ProcessResumed():
-                self._add_mark(event.node, MarkKind.RESUMED, "resumes")
             case events.FaultBegan():
                 self.faults.append(FaultSpan(event.number, event.kind, event.text, event.at))
                 self.timeline.append(self.faults[-1])
@@ -196,6 +185,8 @@ class Recorder:
                 self._add_client_arrow(event.client, str(event.node), format_action(event.action))
             case events.ClientReturned():
                 self._add_client_arrow(str(event.node), event.client, format_outcome(event.outcome))
+            case _:
+                self._record_lifecycle(event)
 
     def add_note(self, text: str) -> None:
         """Insert an explanatory note at the current time."""
@@ -213,6 +204,26 @@ class Recorder:
         self.faults.clear()
         self.timeline.clear()
         self._in_flight.clear()
+
+    def _record_lifecycle(self, event: Event) -> None:
+        match event:
+            case events.ProcessStarted() if event.incarnation > 1:
+                text = f"restarts: promised {event.promised}, applied below {event.decided_end}"
+                self._add_mark(event.node, MarkKind.STARTED, text)
+            case events.ProcessCrashed():
+                self._deliveries[str(event.node)].clear()
+                reason = "" if event.reason == "manual" else f" ({event.reason})"
+                self._add_mark(event.node, MarkKind.CRASHED, f"crashes{reason}")
+            case events.ProcessExited():
+                self._add_mark(event.node, MarkKind.CRASHED, f"exits: {event.reason.partition(';')[0]}")
+            case events.ChangeRequested():
+                self._add_mark(event.node, MarkKind.LEARNED, f"is asked to {describe_change(event.change)}")
+            case events.ChangeAnswered():
+                self._add_mark(event.node, MarkKind.LEARNED, f"answers: {describe_change_outcome(event.outcome)}")
+            case events.ProcessPaused():
+                self._add_mark(event.node, MarkKind.PAUSED, "pauses")
+            case events.ProcessResumed():
+                self._add_mark(event.node, MarkKind.RESUMED, "resumes")
 
     def _record_send(self, number: int, event: events.MessageSent | events.MessageDuplicated, suffix: str = "") -> None:
         message = event.message

@@ -9,7 +9,7 @@ milliseconds late, so a real drive that lost both the latest synced commits and 
 """
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple
 
@@ -20,12 +20,11 @@ from kvstore.sim.engine.events import CommitLost, CommitPersisted, CommitStarted
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.high_water import HighWaterMark
-from kvstore.storage.interface import ClusterInfo
+from kvstore.storage.interface import ClusterInfo, Identity
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
 from kvstore.storage.meta import Meta
-from kvstore.storage.records import Row, build_rows
+from kvstore.storage.records import Row, build_rows, initial_anchor
 
-_CLUSTER_ID: Final = b"simulated clust."
 _CHECKPOINT_COMMITS: Final = 64
 _BACKUPS_MAX: Final = 4
 _MARKS_SYNCED_WITHIN_S: Final = 0.01
@@ -88,7 +87,7 @@ class LogFiles:
         self._wal: list[int] = []
         """The first sequence of each commit since the last checkpoint."""
         self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
-        """Taken at each start, for rollback faults."""
+        """Taken at each start as a member, for rollback faults."""
 
     @property
     def first_slot(self) -> Slot:
@@ -97,18 +96,30 @@ class LogFiles:
 
     def peer_sequence(self, node_id: NodeId) -> int:
         """Return the highest log sequence durably recorded for a peer."""
-        return self._meta.peer_sequences.get(node_id, 0)
+        return 0 if self._disk.meta is None else self._meta.peer_sequences.get(node_id, 0)
+
+    def bootstrap(self, cluster: ClusterInfo) -> None:
+        """Create the log of a founding member."""
+        node_id, storage_id = self._node_id, cluster.storage_ids[self._node_id]
+        self._disk.meta = Meta(
+            identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
+            anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
+            cluster_info=cluster,
+            peer_sequences={},
+        )
 
     def open(self, rng: Random) -> MemoryAcceptorLog:
         """Open the log. Raises `StorageError` if verification fails."""
         log = MemoryAcceptorLog.open(self._disk, node_id=self._node_id, rng=rng)
         self._wal.clear()
-        self._backups.append(self._back_up())
+        if log.cluster_info is not None:
+            self._backups.append(self._back_up())
         return log
 
-    def reset(self) -> None:
-        """Discard the log. Milliseconds are passed as seconds, because simulated resets come in quick succession."""
-        self._disk.reset_log(self._node_id, now_s=int(1000 * self._scheduler.now))
+    def reset(self, rng: Random) -> None:
+        """Replace the log with an empty one that has a new storage id."""
+        self._disk.reset_log(self._node_id, rng=rng)
+        self._backups.clear()
 
     def append(self, log: MemoryAcceptorLog, write: Write) -> None:
         """Commit a write to the WAL, and checkpoint if it is full."""
@@ -234,15 +245,19 @@ def _flip_bit(row: Row, rng: Random) -> Row:
 class SimulatedDisk:
     """Makes log writes durable in order, each after `commit_s` seconds on average.
 
-    `checker` is notified of every durable write, even if the process crashes before the write returns.
+    `checker` is notified of every durable write, even if the process crashes before the write returns. The disk is
+    empty unless the machine `node_id` is a founder of `cluster`.
+
+    Attributes:
+        acceptor_id: The acceptor that has run on the current log, if any.
+        is_rolled_back: Whether the log is an old copy that only peers can detect.
     """
 
     def __init__(
         self,
         node_id: NodeId,
         *,
-        alpha: int,
-        peers: Mapping[NodeId, str],
+        cluster: ClusterInfo,
         scheduler: Scheduler,
         rng: Random,
         trace: Trace,
@@ -250,14 +265,17 @@ class SimulatedDisk:
         commit_s: float,
     ) -> None:
         self._node_id = node_id
-        self._alpha = alpha
-        self._peers = dict(peers)
         self._scheduler = scheduler
         self._rng = rng
         self._trace = trace
         self._checker = checker
         self._commit_s = commit_s
         self._files = LogFiles(node_id, scheduler)
+        if node_id in cluster.peers:
+            self._files.bootstrap(cluster)
+        self._log_number = 1
+        self.acceptor_id: NodeId | None = None
+        self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
         self._pending: deque[tuple[Write, Callable[[], None]]] = deque()
         self._busy_until = 0.0
@@ -279,17 +297,33 @@ class SimulatedDisk:
             if not error.is_corruption:
                 raise
             self._trace.emit(LogReset(self._scheduler.now, self._node_id, str(error)))
-            self._checker.on_log_reset(self._node_id)
-            self._files.reset()
+            self._checker.identity.on_log_reset(self.acceptor_id)
+            self._forget_log()
+            self._files.reset(self._rng)
             log = self._files.open(self._rng)
-        storage_ids = {node_id: bytes([node_id]) * 16 for node_id in self._peers} | {
-            self._node_id: log.identity.storage_id
-        }
-        log.store_cluster_info(
-            ClusterInfo(cluster_id=_CLUSTER_ID, storage_ids=storage_ids, peers=self._peers, alpha=self._alpha)
-        )
         self._log = log
         return log
+
+    def on_acceptor_started(self, acceptor_id: NodeId) -> None:
+        """Record the id under which the open log votes."""
+        self.acceptor_id = acceptor_id
+        self._checker.identity.on_start(acceptor_id, host=self._node_id, log_number=self._log_number)
+
+    def erase(self, number: NodeId) -> None:
+        """Replace the closed log with an empty directory for the node `number`."""
+        assert self._log is None, "the log is open"
+        self._forget_log()
+        self._files = LogFiles(number, self._scheduler)
+
+    def _forget_log(self) -> None:
+        self._report_loss()
+        self._log_number += 1
+        self.acceptor_id = None
+        self.is_rolled_back = False
+
+    def _report_loss(self) -> None:
+        if self.acceptor_id is not None:
+            self._checker.identity.lost.add(self.acceptor_id)
 
     def commit(self, write: Write, *, then: Callable[[], None]) -> bool:
         """Start a write and call `then` once it is durable. Return False on an I/O error, which is fatal."""
@@ -337,7 +371,8 @@ class SimulatedDisk:
                 continue
             self._files.append_without_mark(write)
             self._trace.emit(CommitPersisted(now, self._node_id, write, reported=False))
-            self._checker.on_durable(self._node_id, write)
+            assert self.acceptor_id is not None
+            self._checker.on_durable(self.acceptor_id, write)
         if power_lost:
             self._files.lose_power(self._rng)
         self._pending.clear()
@@ -349,7 +384,7 @@ class SimulatedDisk:
         assert self._log is None, "the log is open"
         corrupted = corruptor(self._files, rng)
         if corrupted:
-            self._checker.recovery.on_corruption(self._node_id)
+            self._report_loss()
         return corrupted
 
     def mark_stale(self, reason: str) -> None:
@@ -368,5 +403,5 @@ class SimulatedDisk:
         assert durable is write, "writes must complete in order"
         self._files.append(log, write)
         self._trace.emit(CommitPersisted(self._scheduler.now, self._node_id, write, reported=True))
-        self._checker.on_durable(self._node_id, write)
+        self._checker.on_durable(log.acceptor_id, write)
         then()

@@ -69,6 +69,14 @@ def _describe_event(event: events.Event) -> str:
             )
         case events.ProcessCrashed():
             return f"{event.node} crashes ({event.reason}); its state is at {event.applied_end}"
+        case events.ProcessExited():
+            return f"{event.node} exits: {event.reason}"
+        case events.StateCheckpointed():
+            return f"{event.node} has checkpointed its state below slot {event.end}"
+        case events.ChangeRequested():
+            return f"{event.node} is asked to {describe_change(event.change)}"
+        case events.ChangeAnswered():
+            return f"{event.node} answers '{describe_change(event.change)}': {describe_change_outcome(event.outcome)}"
         case events.ProcessPaused():
             return f"{event.node} is paused"
         case events.ProcessResumed():
@@ -180,7 +188,7 @@ def describe_change(change: membership.Change) -> str:
         case membership.AddMember():
             return f"add {change.address}"
         case membership.Join():
-            return f"{'replace' if change.replace or change.was_member else 'join as'} node {change.number}"
+            return f"{'replace' if change.replace or change.was_member else 'admit'} node {change.number}"
         case membership.PromoteMember(number):
             return f"promote node {number}"
         case membership.RemoveMember(number):

@@ -1,7 +1,7 @@
 """Trace events, the `Trace` that publishes them, and the client calls that they describe.
 
 In every event, `at` is the simulated time in seconds. A message keeps its `number` from sending to delivery. Events are
-formatted only on demand, by `event_text`.
+formatted only on demand, by `event_text`. Nodes are named by the number of their machine.
 """
 
 import enum
@@ -23,6 +23,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import Role
+from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Message
 from kvstore.paxos.types import Ballot, NodeId, Slot, Value
 from kvstore.replica.messages import ReplicaMessage
@@ -230,6 +231,45 @@ class ProcessCrashed:
 
 
 @dataclass(frozen=True, slots=True)
+class ProcessExited:
+    """A process stopped for good, because it was removed, replaced or refused."""
+
+    at: float
+    node: NodeId
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class StateCheckpointed:
+    """A node's state below the slot `end` will survive a power loss."""
+
+    at: float
+    node: NodeId
+    acceptor: NodeId
+    end: Slot
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeRequested:
+    """A node received a membership request from the administrator or from a joining node."""
+
+    at: float
+    node: NodeId
+    change: Change
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeAnswered:
+    """A node acknowledged or refused a membership request."""
+
+    at: float
+    node: NodeId
+    acceptor: NodeId
+    change: Change
+    outcome: ChangeOutcome
+
+
+@dataclass(frozen=True, slots=True)
 class ProcessPaused:
     """A process was suspended."""
 
@@ -331,6 +371,10 @@ Event = (
     | LeadershipChanged
     | ProcessStarted
     | ProcessCrashed
+    | ProcessExited
+    | StateCheckpointed
+    | ChangeRequested
+    | ChangeAnswered
     | ProcessPaused
     | ProcessResumed
     | LinkUp

@@ -1,4 +1,4 @@
-"""The production peer handshake, without the wire encoding.
+"""The production peer handshake, without the wire encoding, and the addresses of simulated machines.
 
 A log that was rolled back together with its high-water mark passes local verification. Only peers can detect the
 rollback: each remembers the node's highest log sequence and rejects a lower one (the Log integrity invariant).
@@ -6,9 +6,40 @@ rollback: each remembers the node's highest log sequence and rejects a lower one
 The *high-water mark* records the log's end in a separate file, to detect lost commits.
 """
 
+from collections.abc import Sequence
+
 from kvstore.paxos.types import NodeId
+from kvstore.storage.interface import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Channel, Handshake, HandshakeContext, PeerHistory, verify_handshake
+from kvstore.transport.handshake import (
+    Channel,
+    Handshake,
+    HandshakeContext,
+    HandshakeRejection,
+    PeerHistory,
+    verify_handshake,
+)
+
+
+def address_of(host: int) -> str:
+    """Return the peer address of a machine."""
+    return f"node{host}:2380"
+
+
+def host_of(address: str) -> NodeId:
+    """Return the machine that has a peer address."""
+    return NodeId(int(address.removeprefix("node").partition(":")[0]))
+
+
+def bootstrapped_cluster(founders: Sequence[NodeId], *, alpha: int, lease_ms: int = 0) -> ClusterInfo:
+    """Return the outcome of a cluster bootstrap in which each founder runs on the machine with its number."""
+    return ClusterInfo(
+        cluster_id=b"simulate",
+        storage_ids={node_id: bytes([node_id]) * STORAGE_ID_BYTES for node_id in founders},
+        peers={node_id: address_of(node_id) for node_id in founders},
+        alpha=alpha,
+        lease_ms=lease_ms,
+    )
 
 
 class Handshaker:
@@ -16,40 +47,49 @@ class Handshaker:
 
     def __init__(self, log: MemoryAcceptorLog) -> None:
         self._log = log
-        self._memory = PeerHistory(
+        self._history = PeerHistory(
             load_sequence=log.peer_sequence,
             store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
         )
 
+    @property
+    def cluster(self) -> ClusterInfo:
+        """The node's cluster, with the newest configuration that it has stored."""
+        assert self._log.cluster_info is not None, "the node has not joined"
+        return self._log.cluster_info
+
+    def routes(self) -> dict[NodeId, NodeId]:
+        """Return the machine of each acceptor that this node dials."""
+        configuration = self.cluster.configuration
+        return {
+            member: host_of(configuration.addresses[member])
+            for member in configuration.members
+            if member != self._log.acceptor_id and member in configuration.storage_ids
+        }
+
     def create(self, to: NodeId) -> Handshake:
-        """Return this node's handshake for the peer `to`."""
-        identity = self._log.identity
-        assert identity.cluster_id is not None, "all nodes of a world belong to one cluster"
+        """Return this node's handshake for the acceptor `to`."""
         return Handshake(
-            cluster_id=identity.cluster_id,
-            node_id=identity.node_id,
-            storage_id=identity.storage_id,
-            incarnation=identity.incarnation,
-            configuration_epoch=0,
+            cluster_id=self.cluster.cluster_id,
+            node_id=self._log.acceptor_id,
+            storage_id=self._log.identity.storage_id,
+            incarnation=self._log.identity.incarnation,
+            configuration=self.cluster.configuration,
             log_sequence=self._log.sequence,
             to_node_id=to,
             channel=Channel.PROTOCOL,
         )
 
-    def verify(self, peer: Handshake) -> str | None:
-        """Return the reason for rejecting a peer's handshake, or None if it is accepted."""
-        identity = self._log.identity
-        assert identity.cluster_id is not None
-        expected = HandshakeContext(
-            node_id=identity.node_id,
-            cluster_id=identity.cluster_id,
-            members=(peer.node_id,),
-            storage_ids={peer.node_id: peer.storage_id},
-            incarnation_seen=self._memory.incarnation(peer.node_id),
-            log_sequence_seen=self._memory.log_sequence(peer.node_id),
+    def verify(self, peer: Handshake) -> HandshakeRejection | None:
+        """Return the rejection of a peer's handshake, or None if it is accepted."""
+        context = HandshakeContext(
+            node_id=self._log.acceptor_id,
+            cluster_id=self.cluster.cluster_id,
+            configuration=self.cluster.configuration,
+            incarnation_seen=self._history.incarnation(peer.node_id),
+            log_sequence_seen=self._history.log_sequence(peer.node_id),
         )
-        rejection = verify_handshake(peer, expected)
-        if rejection is not None:
-            return rejection.reason
-        self._memory.record(peer)
-        return None
+        rejection = verify_handshake(peer, context)
+        if rejection is None:
+            self._history.record(peer)
+        return rejection

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from random import Random
+from typing import Final
 
 from kvstore.paxos.types import NodeId
 from kvstore.sim.engine.events import (
@@ -28,6 +29,8 @@ from kvstore.sim.engine.events import (
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.transport import handshake
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
+
+_STALL_POLL_S: Final = 0.05
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -163,6 +166,15 @@ class Network:
                 copy = Packet(next(self._numbers), sender, to, message, now, connection.number)
                 self._trace.emit(MessageDuplicated(now, number, copy.number, sender, to, message))
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
+
+    def carry(self, sender: NodeId, to: NodeId, *, deliver: Callable[[], None], fail: Callable[[], None]) -> None:
+        """Carry a request or reply of a call that has its own connection. A cut or a loss fails the call."""
+        effect = self.links[sender, to].effect
+        if effect.stalled:
+            self._scheduler.after(_STALL_POLL_S, partial(self.carry, sender, to, deliver=deliver, fail=fail))
+        else:
+            is_lost = effect.cut or self._rng.random() < effect.loss
+            self._scheduler.after(self._latency() + effect.delay_s, fail if is_lost else deliver)
 
     def _dispatch(self, link: Link, packet: Packet) -> None:
         arrival = self._scheduler.now + self._latency() + link.effect.delay_s
@@ -342,7 +354,7 @@ class Network:
         if self.links[one, other].effect.cut or self.links[other, one].effect.cut:
             return  # `clear` tries again
         if not self._shake_hands(one, other):
-            return  # The rejected node restarts, which triggers a redial.
+            return  # A restart or a new configuration triggers a redial.
         for connection in dialed:
             self._close_at_sender(connection)
         for connection in dialed:

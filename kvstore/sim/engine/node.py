@@ -13,6 +13,7 @@ from typing import Final, assert_never
 from kvstore.bootstrap import load_configurations, recover_replica
 from kvstore.paxos.durability import DurableState, Write
 from kvstore.paxos.effects import Effects
+from kvstore.paxos.membership import exit_reason
 from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
@@ -37,6 +38,7 @@ from kvstore.sim.engine.events import (
     LeadershipChanged,
     SlotsApplied,
     SnapshotInstalled,
+    StateCheckpointed,
     TimerFired,
     Trace,
 )
@@ -49,6 +51,8 @@ from kvstore.sim.engine.state_file import StateFile, applied_end_of
 from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.validation import Limits
+from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.transport.handshake import Handshake, HandshakeRejection
 
 _LOG_PAGE_BYTES_MAX: Final = 1 << 20
 _WAKE_S: Final = 1e-4
@@ -77,9 +81,14 @@ class Incarnation:
     """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
 
     Args:
+        node_id: The machine. The consensus core and its checker use the acceptor id of `log` instead.
         kill: Crashes this process, given a reason.
-        fetch_snapshot: Requests a snapshot from the given peer.
+        shut_down: Stops this node for good, given a reason.
+        fetch_snapshot: Requests a snapshot from the given machine.
         intercept: Sees each step first, and returns True if it has handled the step itself.
+
+    Raises:
+        SnapshotNeeded: If the node has no usable state yet.
     """
 
     def __init__(
@@ -87,7 +96,7 @@ class Incarnation:
         node_id: NodeId,
         *,
         settings: ProcessSettings,
-        initial: Configuration,
+        log: MemoryAcceptorLog,
         scheduler: Scheduler,
         clock: Clock,
         network: Network,
@@ -99,6 +108,7 @@ class Incarnation:
         rng: Random,
         watch_rng: Random,
         kill: Callable[[str], None],
+        shut_down: Callable[[str], None],
         fetch_snapshot: Callable[[NodeId], None],
         intercept: Callable[[Step], bool],
     ) -> None:
@@ -114,12 +124,18 @@ class Incarnation:
         self._kill = kill
         self._fetch_snapshot = fetch_snapshot
         self._intercept = intercept
-        self.log = disk.open()
+        self._shut_down = shut_down
+        self._state_file = state_file
+        self._durable_end = 0
+        self.log = log
+        self._acceptor_id = log.acceptor_id
         self.store = InstrumentedStore(
             state_file,
             settings.limits,
             after_slot=lambda: self._hit_failpoint("apply.middle"),
-            on_apply=lambda slot, batch, results: state_checker.on_apply(node_id, Slot(slot), batch, results),
+            on_apply=lambda slot, batch, results: state_checker.on_apply(
+                node_id, Slot(slot), batch, results, acceptor_id=self._acceptor_id
+            ),
             on_iteration_end=self._on_applied,
             on_commit=lambda end, digest: state_checker.on_commit(node_id, applied_end=end, state_hash=digest),
         )
@@ -131,7 +147,6 @@ class Incarnation:
             replica_config=settings.replica,
             rng=rng,
             now=clock.now(),
-            initial=initial,
             make_paxos=self._make_paxos,
         )
         self.handler = RequestHandler(node_id, self.replica, self.store, state_checker)
@@ -139,6 +154,9 @@ class Incarnation:
         loop = SimulatedEventLoop(scheduler, clock, self.post)
         self.locks = LockHandler(node_id, self.store, self.handler, loop, self.post)
         self.handshaker = Handshaker(self.log)
+        self.routes = self.handshaker.routes()
+        self.acceptors: dict[NodeId, NodeId] = {}
+        """The acceptor that was last connected on each machine."""
         self.failpoint = Failpoint()
         self._ended = False
         self.is_paused = False
@@ -190,10 +208,36 @@ class Incarnation:
             return
         store.install(content)
         end = self._applied_from = Slot(store.applied_end)
-        self._consensus.on_snapshot_installed(self._node_id, end)
+        self._consensus.on_snapshot_installed(self._acceptor_id, end)
         self._states.on_snapshot_installed(self._node_id, applied_end=end, state_hash=store.state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self._node_id, source, end))
         self.replica.on_snapshot_installed(load_configurations(store), now)
+
+    # Membership
+
+    def admit(self, handshake: Handshake) -> HandshakeRejection | None:
+        """Verify a peer's handshake, and learn its configuration if it is accepted."""
+        rejection = self.handshaker.verify(handshake)
+        if rejection is None:
+            self.learn(handshake.configuration)
+        return rejection
+
+    def learn(self, configuration: Configuration | None) -> None:
+        """Pass the configuration from a handshake or a rejection to the replica, if it differs from the known one."""
+        if configuration != self.replica.membership.configuration:
+            self.post(lambda _now: self.replica.membership.learn(configuration))
+
+    def _adopt(self, configuration: Configuration) -> None:
+        self._hit_failpoint("commit.before")
+        self.log.store_configuration(configuration)
+        if reason := exit_reason(configuration, self._acceptor_id):
+            self._shut_down(reason)
+            return
+        previous, self.routes = self.routes, self.handshaker.routes()
+        for member, host in previous.items():
+            if member not in self.routes:
+                self._network.break_connection(self._node_id, host, detected_after_s=0.0)
+        self._network.reconnect()
 
     # The loop
 
@@ -229,6 +273,9 @@ class Incarnation:
         self._iteration_scheduled = False
         self._timer_id += 1
         now = self._clock.now()
+        if self._durable_end != self._state_file.durable_end:
+            end = self._durable_end = Slot(self._state_file.durable_end)
+            self._trace.emit(StateCheckpointed(self._scheduler.now, self._node_id, self._acceptor_id, end))
         if not self._inbox:
             self._trace.emit(TimerFired(self._scheduler.now, self._node_id))
         causes: list[int] = []
@@ -236,7 +283,7 @@ class Incarnation:
             item = self._inbox.popleft()
             if isinstance(item, Packet):
                 causes.append(item.number)
-                self._consensus.on_receive(self._node_id, item.sender, item.message)
+                self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
                 self.replica.receive(item.sender, item.message, now)
             else:
                 item(now)
@@ -279,16 +326,18 @@ class Incarnation:
                 for response in responses:
                     self.handler.complete(response)
             case LeadershipStep(change):
+                leader = change.leader and self._consensus.identity.host_of(change.leader)
                 self._trace.emit(
-                    LeadershipChanged(self._scheduler.now, self._node_id, change.role, change.leader, change.ballot)
+                    LeadershipChanged(self._scheduler.now, self._node_id, change.role, leader, change.ballot)
                 )
             case TruncateLog(first_slot):
                 self._hit_failpoint("truncate.before")
                 self._disk.truncate(first_slot)
             case FetchSnapshot(source):
-                self._fetch_snapshot(source)
+                if source in self.routes:
+                    self._fetch_snapshot(self.routes[source])
             case MembershipChanged(configuration):
-                self.log.store_configuration(configuration)
+                self._adopt(configuration)
             case StateQuarantined(reason):
                 raise AssertionError(f"state quarantined although no fault corrupts it: {reason}")
             case _:
@@ -297,8 +346,9 @@ class Incarnation:
     def _send(self, messages: Sequence[Envelope[AnyMessage]]) -> None:
         self._hit_failpoint("send.before")
         for envelope in messages:
-            self._consensus.on_send(self._node_id, envelope.message)
-            self._network.send(self._node_id, envelope.to, envelope.message, causes=self._causes)
+            self._consensus.on_send(self._acceptor_id, envelope.message)
+            if envelope.to in self.routes:
+                self._network.send(self._node_id, self.routes[envelope.to], envelope.message, causes=self._causes)
             self._hit_failpoint("send.middle")
         self._hit_failpoint("send.after")
 
@@ -333,16 +383,16 @@ class Incarnation:
     # Hooks for the checkers
 
     def _on_effects(self, effects: Effects) -> None:
-        decided_before = self._consensus.decided_end_of(self._node_id)
+        decided_before = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
-            self._consensus.on_decide(self._node_id, decided)
+            self._consensus.on_decide(self._acceptor_id, decided)
             self._trace.emit(Decided(self._scheduler.now, self._node_id, decided.slot, decided.value))
         for ready in effects.reads_ready:
-            self._consensus.on_read_ready(self._node_id, ready, decided_before=decided_before)
+            self._consensus.on_read_ready(self._acceptor_id, ready, decided_before=decided_before)
             self._states.on_confirmed(self._node_id, ready.read_id)
 
     def _on_confirm(self, read_id: ReadId) -> None:
-        self._consensus.on_confirm_requested(self._node_id, read_id)
+        self._consensus.on_confirm_requested(self._acceptor_id, read_id)
         self._states.on_confirm_requested(self._node_id, read_id)
 
     def _on_applied(self, applied_end: int, state_hash: bytes) -> None:

@@ -1,16 +1,26 @@
-"""A simulated node across restarts: its disk, its clock and its current incarnation (one run from start to crash)."""
+"""A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
+
+The network, clients and the trace address machines. A founder's machine, node number and acceptor id are all equal, but
+a node that joins later can have any number, so an old node and its replacement can run at the same time.
+"""
 
 import contextlib
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Final
 
+from kvproto import paxos_pb2 as pb
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 
+from kvstore.bootstrap import SnapshotNeeded
+from kvstore.membership.join import JoinFailed, join_reply, parse_join
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import Configuration, NodeId, NotLeader, Slot, WindowFull
+from kvstore.paxos.membership import Change, ChangeOutcome, exit_reason
+from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -18,21 +28,29 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import (
     Call,
+    ChangeAnswered,
+    ChangeRequested,
     LinkLost,
     LinkUp,
     ProcessCrashed,
+    ProcessExited,
     ProcessPaused,
     ProcessResumed,
     ProcessStarted,
+    SnapshotInstalled,
     Trace,
 )
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
 from kvstore.sim.engine.node import Incarnation, ProcessSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
-from kvstore.sim.engine.state_file import StateFile
+from kvstore.sim.engine.startup import CALL_ELECTION_TIMEOUTS, JoinOptions, PeerCall, Steps, fetch_state, join
+from kvstore.sim.engine.state_file import StateFile, applied_end_of
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
+from kvstore.state.store import Store
+from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.transport.handshake import Handshake
 
 _INBOX_MAX: Final = 2000  # queued inputs at which packets are dropped
 
@@ -40,6 +58,7 @@ _INBOX_MAX: Final = 2000  # queued inputs at which packets are dropped
 class ProcessState(enum.Enum):
     """The operating system's view of a process."""
 
+    STARTING = "starting"  # joining, or fetching its first snapshot
     RUNNING = "running"
     PAUSED = "paused"
     DOWN = "down"
@@ -48,7 +67,11 @@ class ProcessState(enum.Enum):
 class Process:
     """A node that can be started, killed and paused. Inputs to a stopped node are dropped.
 
-    `fetch_snapshot(to, source)` requests a snapshot, which arrives through `receive_snapshot`.
+    `fetch_snapshot(to, source)` requests a snapshot, which arrives through `receive_snapshot`. `hosts` are all
+    machines, for the calls that a node makes while it starts.
+
+    Attributes:
+        is_in_service: Whether the machine has a node that should be running, even if it is down now.
     """
 
     def __init__(
@@ -56,7 +79,7 @@ class Process:
         node_id: NodeId,
         *,
         settings: ProcessSettings,
-        initial: Configuration,
+        hosts: Mapping[NodeId, "Process"],
         scheduler: Scheduler,
         network: Network,
         disk: SimulatedDisk,
@@ -72,7 +95,10 @@ class Process:
         self.disk = disk
         self.clock = Clock(scheduler)
         self._settings = settings
-        self._initial = initial
+        self._hosts = hosts
+        self._options = JoinOptions()
+        self._startup: Steps | None = None
+        self.is_in_service = False
         self._scheduler = scheduler
         self._network = network
         self._state_file = state_file
@@ -88,7 +114,7 @@ class Process:
     # Lifecycle
 
     def start(self) -> None:
-        """Start a new incarnation from the contents of the disk."""
+        """Start the node from the contents of the disk. It first joins the cluster if it is not a member."""
         assert self.state is ProcessState.DOWN, f"node {self.node_id} is {self.state.value}"
         self.clock.reset(self._rng.uniform(0.0, 1000.0))
         applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
@@ -101,10 +127,86 @@ class Process:
             exceeded_limits=self._state_file.exceeded_limits(self._settings.limits),
         )
         self._power_lost = False
+        self.is_in_service = True
+        self._startup = self._start_up(self.disk.open())
+        self._continue_startup(self._startup)
+
+    def provision(self, number: NodeId, options: JoinOptions) -> None:
+        """Destroy the machine's node, and give it an empty directory and the flags to join as node `number`."""
+        self.kill("disk destroyed", power_lost=True)
+        self.disk.erase(number)
+        self._state_file.erase()
+        self._states.on_disk_destroyed(self.node_id)
+        self._options = options
+        self.is_in_service = True
+
+    def destroy(self) -> None:
+        """Switch the machine off and erase its disk."""
+        self.provision(self.node_id, JoinOptions())
+        self.is_in_service = False
+
+    def _start_up(self, log: MemoryAcceptorLog) -> Steps:
+        if log.cluster_info is None:
+            options = replace(self._options, seeds=(*self._options.seeds, *self._hosts))
+            yield from join(log, Store(self._state_file.connection, self._settings.limits), self.node_id, options)
+        assert log.cluster_info is not None
+        while not (reason := exit_reason(log.cluster_info.configuration, log.acceptor_id)):
+            # No fault destroys only the state, so a snapshot must never be needed to fill a gap before the log.
+            applied_end = self._states.applied_end(self.node_id)
+            self._states.check_log_start(self.node_id, self.disk.first_slot, applied_end=applied_end)
+            with contextlib.suppress(SnapshotNeeded):
+                self._run(log)
+                return
+            yield from fetch_state(log, self._install_first_snapshot)
+        self._shut_down(reason)
+
+    def _continue_startup(self, startup: Steps, reply: object = None) -> None:
+        if startup is not self._startup:
+            return  # The process has crashed since.
+        try:
+            call = startup.send(reply)
+        except StopIteration:
+            self._startup = None
+        except JoinFailed as error:
+            self._shut_down(str(error))
+        else:
+            if call is None:
+                self._scheduler.after(self._settings.paxos.heartbeat_s / 2, partial(self._continue_startup, startup))
+            else:
+                self._call_peer(call, partial(self._continue_startup, startup))
+
+    def _call_peer(self, call: PeerCall, then: Callable[[object], None]) -> None:
+        waiting = [then]
+
+        def finish(reply: object = None) -> None:
+            if waiting:
+                waiting.pop()(reply)
+
+        def respond(reply: object) -> None:
+            self._network.carry(call.host, self.node_id, deliver=partial(finish, reply), fail=finish)
+
+        serve = partial(self._hosts[call.host].serve_peer, call.request, respond)
+        self._network.carry(self.node_id, call.host, deliver=serve, fail=finish)
+        self._scheduler.after(self._call_timeout_s, finish)
+
+    @property
+    def _call_timeout_s(self) -> float:
+        return CALL_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
+
+    def _install_first_snapshot(self, source: NodeId, content: bytes) -> bool:
+        if not applied_end_of(content):
+            return False
+        self._state_file.replace(content)
+        end, state_hash = self._state_file.read_progress(self._settings.limits)
+        self._states.on_snapshot_installed(self.node_id, applied_end=end, state_hash=state_hash)
+        self._trace.emit(SnapshotInstalled(self._scheduler.now, self.node_id, source, Slot(end)))
+        return True
+
+    def _run(self, log: MemoryAcceptorLog) -> None:
         self._incarnation = incarnation = Incarnation(
             self.node_id,
             settings=self._settings,
-            initial=self._initial,
+            log=log,
             scheduler=self._scheduler,
             clock=self.clock,
             network=self._network,
@@ -116,12 +218,14 @@ class Process:
             rng=Random(self._rng.getrandbits(64)),  # noqa: S311
             watch_rng=self._watch_rng,
             kill=self.kill,
+            shut_down=self._shut_down,
             fetch_snapshot=lambda source: self._fetch_snapshot(self.node_id, source),
             intercept=self.intercept,
         )
         recovered = incarnation.recovered
-        self._states.check_log_start(self.node_id, recovered.first_slot, applied_end=applied_end)
-        self._consensus.on_start(self.node_id, promised=recovered.promised, decided_end=recovered.decided_end)
+        self._states.check_log_start(self.node_id, recovered.first_slot, applied_end=recovered.decided_end)
+        self.disk.on_acceptor_started(log.acceptor_id)
+        self._consensus.on_start(log.acceptor_id, promised=recovered.promised, decided_end=recovered.decided_end)
         self._trace.emit(
             ProcessStarted(
                 self._scheduler.now,
@@ -135,20 +239,30 @@ class Process:
         incarnation.wake()
 
     def kill(self, reason: str, *, power_lost: bool = False) -> None:
-        """Crash the process if it is up. With `power_lost`, unsynced data may be lost too."""
-        incarnation, self._incarnation = self._incarnation, None
-        if incarnation is None:
-            return
-        lock_calls = incarnation.locks.calls
-        incarnation.end()
+        """Crash the process unless it is down. With `power_lost`, unsynced data may be lost too."""
+        if self.state is not ProcessState.DOWN:
+            self._stop(power_lost=power_lost)
+            applied_end, _ = self._state_file.read_progress(self._settings.limits)
+            self._trace.emit(ProcessCrashed(self._scheduler.now, self.node_id, reason, Slot(applied_end)))
+
+    def _shut_down(self, reason: str) -> None:
+        self._stop(power_lost=False)
+        self.is_in_service = False
+        self._trace.emit(ProcessExited(self._scheduler.now, self.node_id, reason))
+
+    def _stop(self, *, power_lost: bool) -> None:
+        incarnation, self._incarnation, self._startup = self._incarnation, None, None
+        lock_calls = [] if incarnation is None else incarnation.locks.calls
+        if incarnation is not None:
+            incarnation.end()
         self.disk.crash(power_lost=power_lost)
         if power_lost:
             self._state_file.lose_power()
         else:
             self._state_file.crash()
         self._power_lost = power_lost
-        applied_end, _ = self._state_file.read_progress(self._settings.limits)
-        self._trace.emit(ProcessCrashed(self._scheduler.now, self.node_id, reason, Slot(applied_end)))
+        if incarnation is None:
+            return
         self._network.process_ended(self.node_id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
         if not power_lost:  # After a power loss, clients see no connection reset.
             incarnation.handler.process_ended()
@@ -166,7 +280,7 @@ class Process:
 
     def kill_at(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
         """Crash when the failpoint `point` has been reached `hits` times, and then call `then`."""
-        self._current.failpoint.arm(point, hits, then)
+        self.current.failpoint.arm(point, hits, then)
 
     def disarm_failpoint(self) -> None:
         """Cancel `kill_at`."""
@@ -203,9 +317,9 @@ class Process:
 
     @property
     def state(self) -> ProcessState:
-        """Whether the process is running, paused or down."""
+        """Whether the process is starting, running, paused or down."""
         if self._incarnation is None:
-            return ProcessState.DOWN
+            return ProcessState.DOWN if self._startup is None else ProcessState.STARTING
         return ProcessState.PAUSED if self._incarnation.is_paused else ProcessState.RUNNING
 
     @property
@@ -214,22 +328,28 @@ class Process:
         return self._incarnation is not None
 
     @property
+    def acceptor_id(self) -> NodeId | None:
+        """The acceptor that has run on the machine's current log, if any."""
+        return self.disk.acceptor_id
+
+    @property
     def replica(self) -> Replica:
         """The current incarnation's replica."""
-        return self._current.replica
+        return self.current.replica
 
     @property
     def paxos(self) -> Paxos:
         """The current incarnation's consensus core."""
-        return self._current.paxos
+        return self.current.paxos
 
     @property
     def store(self) -> InstrumentedStore:
         """The current incarnation's state machine."""
-        return self._current.store
+        return self.current.store
 
     @property
-    def _current(self) -> Incarnation:
+    def current(self) -> Incarnation:
+        """The current incarnation."""
         assert self._incarnation is not None, f"node {self.node_id} is down"
         return self._incarnation
 
@@ -246,35 +366,66 @@ class Process:
 
     def deliver(self, packet: Packet) -> bool:
         """Put a packet in the inbox. Return False if the inbox is full."""
-        incarnation = self._current
+        incarnation = self.current
         if incarnation.inbox_size >= _INBOX_MAX:
             return False
-        incarnation.post(packet)
+        sender = incarnation.acceptors[packet.sender]
+        incarnation.post(packet if sender == packet.sender else replace(packet, sender=sender))
         return True
 
     def shake_hands(self, other: "Process") -> bool:
-        """Return whether both nodes accept each other. A rejected node restarts and resets its stale log."""
-        for dialer, listener in ((self, other), (other, self)):
-            handshake = dialer._current.handshaker.create(listener.node_id)  # noqa: SLF001
-            rejection = listener._current.handshaker.verify(handshake)  # noqa: SLF001
-            if rejection is not None:
-                dialer.kill(f"handshake rejected by node {listener.node_id}")
-                dialer.disk.mark_stale(rejection)
-                dialer.start()
-                return False
-        return True
+        """Let two nodes dial each other, and return whether both were accepted."""
+        accepted = [self.dial(other), other.dial(self)]
+        if all(accepted):
+            self.current.acceptors[other.node_id] = other.current.log.acceptor_id
+            other.current.acceptors[self.node_id] = self.current.log.acceptor_id
+        return all(accepted)
+
+    def dial(self, listener: "Process") -> bool:
+        """Send a handshake if a member is expected on that machine. Restart if it reveals that the log is stale."""
+        if not (self.is_up and listener.is_up):
+            return False
+        member = next((member for member, host in self.current.routes.items() if host == listener.node_id), None)
+        if member is None:
+            return False
+        rejection = listener.current.admit(self.current.handshaker.create(member))
+        if rejection is None:
+            return True
+        self.current.learn(rejection.configuration)
+        if rejection.log_sequence_seen or rejection.incarnation_seen:
+            self.kill(f"handshake rejected by node {listener.node_id}")
+            self.disk.mark_stale(rejection.reason)
+            self.start()
+        return False
+
+    def serve_peer(self, request: pb.JoinRequest | Handshake, respond: Callable[[object], None]) -> None:
+        """Answer a starting node's `PeerCall`."""
+        if self.state is not ProcessState.RUNNING:
+            respond(None)
+        elif isinstance(request, Handshake):
+            is_available = self.current.admit(request) is None and not self.store.is_applying
+            respond(self.committed_state() if is_available else None)
+        else:
+            cluster = self.current.handshaker.cluster
+            step = parse_join(request, cluster)
+            if isinstance(step, pb.JoinReply):
+                respond(step)
+            else:
+                self.change_membership(step, lambda outcome: respond(outcome and join_reply(cluster, outcome)))
 
     def link_up(self, peer: NodeId) -> None:
         """Notify the replica that `peer` is connected."""
         if self.is_up:
             self._trace.emit(LinkUp(self._scheduler.now, self.node_id, peer))
-            self.inject(lambda replica, _now: replica.link_up(peer))
+            acceptor = self.current.acceptors[peer]
+            self.inject(lambda replica, _now: replica.link_up(acceptor))
 
     def link_lost(self, peer: NodeId) -> None:
         """Notify the replica that `peer` is disconnected."""
         if self.is_up:
             self._trace.emit(LinkLost(self._scheduler.now, self.node_id, peer))
-            self.inject(lambda replica, now: replica.link_lost(peer, now))
+            acceptor = self.current.acceptors[peer]
+            self.inject(lambda replica, now: replica.link_lost(acceptor, now))
 
     def commit_state(self) -> None:
         """Commit all applied slots, so that they survive a process crash."""
@@ -296,14 +447,20 @@ class Process:
         """Start a leadership transfer if this node is the leader."""
         self.inject(lambda replica, now: replica.transfer_leadership(now))
 
-    def propose_configuration(self, configuration: Configuration) -> None:
-        """Propose a configuration if this node is the leader and its window is not full."""
+    def change_membership(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> None:
+        """Request a change through this node, which must be up. `respond` gets None if the outcome is unknown."""
+        incarnation = self.current
+        handler, acceptor_id = incarnation.handler, incarnation.log.acceptor_id
 
-        def propose(_replica: Replica, now: float) -> None:
-            with contextlib.suppress(NotLeader, WindowFull):
-                self.paxos.propose_configuration(configuration, now)
+        def answer(outcome: ChangeOutcome | None) -> None:
+            if outcome is not None:
+                self._trace.emit(ChangeAnswered(self._scheduler.now, self.node_id, acceptor_id, change, outcome))
+            respond(outcome)
 
-        self.inject(propose)
+        self._trace.emit(ChangeRequested(self._scheduler.now, self.node_id, change))
+        request_id = handler.request_change(change, answer)
+        self._scheduler.after(self._call_timeout_s, partial(handler.cancel_change, request_id))
+        incarnation.wake()
 
     def inject(self, action: Callable[[Replica, float], object]) -> None:
         """Call `action(replica, now)` in the next iteration."""

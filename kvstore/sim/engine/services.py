@@ -18,11 +18,13 @@ from kvstore.api.errors import ApiError
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
+from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import NodeId
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     ClientResponse,
     LeaseTtlResult,
+    MembershipResult,
     ReadAllowed,
     SessionReady,
     SessionResults,
@@ -59,6 +61,19 @@ class RequestHandler:
         self._session_opens: dict[int, Call] = {}
         self._reads: dict[int, Call] = {}
         self._renewals: dict[int, Call] = {}
+        self._changes: dict[int, Callable[[ChangeOutcome | None], None]] = {}
+
+    def request_change(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> int:
+        """Start a membership change and return its request id. `respond` gets None if the outcome is unknown."""
+        request_id = self._replica.membership.request(change)
+        self._changes[request_id] = respond
+        return request_id
+
+    def cancel_change(self, request_id: int) -> None:
+        """Give up on a membership change, unless it has been answered."""
+        if request_id in self._changes:
+            self._replica.membership.cancel(request_id)
+            self._changes.pop(request_id)(None)
 
     def register(self, call: Call) -> None:
         """Record a call on arrival, so that it fails if the process crashes before `handle`."""
@@ -133,6 +148,9 @@ class RequestHandler:
                 self._checker.on_renewal_response(self._node_id, call.number, found=ttl_s >= 0)
                 if call in self._waiting:
                     self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
+            case MembershipResult(request_id, outcome):
+                if request_id in self._changes:
+                    self._changes.pop(request_id)(outcome)
             case ReadAllowed(request_id):
                 self._checker.on_read_allowed(self._node_id, request_id, applied_end=self._store.applied_end)
                 call = self._reads.pop(request_id)
@@ -146,12 +164,14 @@ class RequestHandler:
     def pending_requests(self) -> int:
         """The number of requests that the replica has accepted and not completed, including abandoned ones."""
         reads = len(self._reads) + len(self._renewals)
-        return len(self._writes) + len(self._session_writes) + len(self._session_opens) + reads
+        return len(self._writes) + len(self._session_writes) + len(self._session_opens) + len(self._changes) + reads
 
     def process_ended(self) -> None:
         """Fail all waiting calls with an unknown outcome."""
         for call in list(self._waiting):
             self._respond(call, Unknown("the node's process ended"))
+        for request_id in list(self._changes):
+            self.cancel_change(request_id)
 
     def _submit(self, call: Call, entry: Entry) -> None:
         self._replica.writes.attach(entry.session)

@@ -23,6 +23,14 @@ class StateFile:
         self._checkpoint_chance = checkpoint_chance
         self.connection = _open(None)
         self._checkpoints: list[bytes] = []
+        self.durable_end = 0
+        """The applied end at the last checkpoint that the node asked for."""
+
+    def erase(self) -> None:
+        """Start again with an empty database."""
+        self._reopen(None)
+        self._checkpoints.clear()
+        self.durable_end = 0
 
     def on_commit(self) -> None:
         """Possibly take a background checkpoint."""
@@ -33,6 +41,7 @@ class StateFile:
     def on_checkpoint(self) -> None:
         """Make all commits so far survive a power loss."""
         self._checkpoints = [self.connection.serialize()] * _CHECKPOINTS_MAX
+        (self.durable_end,) = self.connection.execute("SELECT applied_end FROM progress").fetchone()
 
     def replace(self, content: bytes) -> None:
         """Durably replace the database with a snapshot, and mark it as installed."""

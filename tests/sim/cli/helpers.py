@@ -14,6 +14,7 @@ from kvstore.paxos.types import Slot
 from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
 from kvstore.sim.cli.main import cli
 from kvstore.sim.cli.run import RunResult, run_script
+from kvstore.sim.cli.scenarios import SCENARIOS
 
 
 def invoke(arguments: str, *, exit_code: int = 0) -> str:
@@ -30,7 +31,8 @@ def invoke_subprocess(arguments: str, **environment: str) -> bytes:
 
 def simulate(script: Callable[[ScriptedCluster], None], seed: int, nodes: int = 3) -> tuple[RunResult, ScriptedCluster]:
     """Run a script and check that it violates no invariant."""
-    cluster = ScriptedCluster(seed, make_trace_config(nodes))
+    config = next((s.config for s in SCENARIOS.values() if s.script is script), make_trace_config(nodes))
+    cluster = ScriptedCluster(seed, config)
     result = run_script(cluster, script)
     assert result.ok, result.last_events
     return result, cluster

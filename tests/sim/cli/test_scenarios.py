@@ -31,6 +31,14 @@ def test_clean_run_needs_one_phase_one(seed: int) -> None:
 
 
 @each_seed
+def test_reconfiguration_replaces_the_leader_step_by_step(seed: int) -> None:
+    result, cluster = simulate(SCENARIOS["reconfiguration"].script, seed)
+    steps = [command for command in list_commands(result) if command != "no-op"]
+    assert steps == ["voters 1 2 3 +4", "voters 1 2 3 4", "voters 2 3 4 +1", "voters 2 3 4", "put x=1"]
+    assert cluster.world.up == [2, 3, 4]
+
+
+@each_seed
 def test_duel_decides_both_values(seed: int) -> None:
     result = run_scenario("duel", seed)
     assert any("Accept " in line and "rejects" in line for line in result.trace)
@@ -86,8 +94,9 @@ def test_competing_proposers_all_commit(seed: int) -> None:
 
 @each_seed
 def test_rounds_converge_after_faults(seed: int) -> None:
-    result, _ = simulate(Rounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind)), seed)
-    assert {row.decided_by for row in result.log} == {(1, 2, 3)}
+    result, cluster = simulate(Rounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind)), seed)
+    assert result.log
+    assert all(set(row.decided_by) >= set(cluster.world.members()) for row in result.log)
 
 
 @pytest.mark.slow

@@ -1,0 +1,103 @@
+"""A simulated administrator, who adds, promotes, removes and replaces nodes at random while faults are active.
+
+The administrator is careless: requests overlap, go to any node and ignore the cluster's health, so the production code
+has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
+acknowledged. Only the loss of a member's disk is rationed, because no protocol survives the loss of a majority.
+"""
+
+from itertools import count
+from random import Random
+
+from kvstore.paxos.membership import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
+from kvstore.paxos.types import NodeId, node_number
+from kvstore.sim.engine.handshake import address_of
+from kvstore.sim.engine.process import Process
+from kvstore.sim.world import World
+
+
+class Administrator:
+    """Changes the membership of `world`."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._departing: set[NodeId] = set()
+        """Acceptors whose removal or replacement was requested. Even a request that timed out may still succeed."""
+
+    def change_membership(self, target: Process, rng: Random) -> bool:
+        """Start a random change, and return False if none is possible. A removal prefers `target`."""
+        world, configuration = self._world, self._world.consensus.newest
+        if not world.up or self._has_undetected_rollback():
+            return False
+        member = target.acceptor_id
+        if member is None or member not in configuration.members or rng.random() < 0.2:
+            member = rng.choice(configuration.members)
+        spares = self._spare_hosts()
+        read_replicas = [learner for learner in configuration.learners if learner not in configuration.promoting]
+        weights = {
+            "join": 6 * len(spares),
+            "add": len(spares),
+            "promote": 4 * len(read_replicas) + len(configuration.promoting),
+            "remove": 1 + 4 * max(0, len(configuration.members) - 3) + 2 * (not spares),
+        }
+        match rng.choices(list(weights), list(weights.values()))[0]:
+            case "join":
+                host = rng.choice(spares)
+                world.join(host, number=self._number_for(host), is_learner=rng.random() < 0.2)
+            case "add":
+                self._request(AddMember(address_of(rng.choice(spares)), is_learner=rng.random() < 0.3), rng)
+            case "promote":
+                self._request(PromoteMember(node_number(rng.choice(configuration.learners))), rng)
+            case "remove":
+                self._departing.add(member)
+                self._request(RemoveMember(node_number(member)), rng)
+        return True
+
+    def replace_elsewhere(self, process: Process, rng: Random) -> bool:
+        """Start a replacement for a node on a spare machine, and return False if there is none."""
+        spares = self._spare_hosts()
+        if process.acceptor_id is None or not spares or self._has_undetected_rollback():
+            return False
+        self._departing.add(process.acceptor_id)
+        self._world.join(rng.choice(spares), number=node_number(process.acceptor_id), replace=True)
+        return True
+
+    def can_lose_log(self, process: Process) -> bool:
+        """Return whether a quorum survives the loss of a running node's log, whichever pending changes are made."""
+        consensus = self._world.consensus
+        if not process.is_up or self._has_undetected_rollback():
+            return False
+        lost = consensus.identity.lost | {process.acceptor_id}
+        needed = consensus.configurations[-1 if self._world.changes.is_settled(consensus.newest) else -2 :]
+        return all(
+            len(set(entry.configuration.voters) - lost - self._departing) > len(lost & set(entry.configuration.members))
+            for entry in needed
+        )
+
+    def _has_undetected_rollback(self) -> bool:
+        """Return whether no node may join, because it would have no record by which to detect the rollback."""
+        return any(process.disk.is_rolled_back for process in self._world.processes.values() if process.is_in_service)
+
+    def _spare_hosts(self) -> list[NodeId]:
+        return [host for host, process in self._world.processes.items() if not process.is_in_service]
+
+    def _number_for(self, host: NodeId) -> int:
+        """Return the number reserved for a machine, or else the first free one from its own number on."""
+        configuration = self._world.consensus.newest
+        if (reserved := configuration.find_address(address_of(host))) is not None:
+            return node_number(reserved)
+        return next(number for number in count(host) if configuration.find(number) is None)
+
+    def _request(self, change: Change, rng: Random) -> None:
+        world = self._world
+        before = {host: process.acceptor_id for host, process in world.processes.items()}
+
+        def destroy_removed(outcome: ChangeOutcome) -> None:
+            for host, acceptor in before.items():
+                if acceptor in outcome.configuration.removed and world.processes[host].acceptor_id == acceptor:
+                    world.processes[host].destroy()
+
+        def on_outcome(outcome: ChangeOutcome | None) -> None:
+            if outcome and not outcome.refusal and isinstance(change, RemoveMember) and rng.random() < 0.5:
+                world.client_link.send(lambda: destroy_removed(outcome))
+
+        world.processes[rng.choice(world.up)].change_membership(change, on_outcome)

@@ -1,0 +1,72 @@
+"""The start-up steps that wait for other nodes, mirroring `kvstore.server.startup`: joining and the first snapshot.
+
+Each step is a generator that yields calls to other machines and is sent their replies. A crash drops the generator, so
+start-up can be interrupted at every call.
+"""
+
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvproto import paxos_pb2 as pb
+
+from kvstore.bootstrap import load_configurations
+from kvstore.membership.join import Joiner, refresh_membership
+from kvstore.paxos.types import NodeId
+from kvstore.sim.engine.handshake import Handshaker, address_of, host_of
+from kvstore.state.store import Store
+from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.transport.handshake import Handshake
+
+CALL_ELECTION_TIMEOUTS: Final = 5
+"""The time limit of a `PeerCall`, in election timeouts."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JoinOptions:
+    """A node's `--join`, `--learner` and `--replace` flags, which it keeps across restarts. `seeds` are machines."""
+
+    seeds: tuple[NodeId, ...] = ()
+    is_learner: bool = False
+    replace: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PeerCall:
+    """A call to a machine's peer port. A handshake requests a snapshot. The reply is None if the call fails."""
+
+    host: NodeId
+    request: pb.JoinRequest | Handshake
+
+
+Steps = Generator[PeerCall | None, Any, None]
+"""Yields None to pause before a retry."""
+
+
+def join(log: MemoryAcceptorLog, store: Store, host: NodeId, options: JoinOptions) -> Steps:
+    """Ask members to admit the node until one does. Raises `JoinFailed` if the cluster refuses it for good."""
+    joiner = Joiner(
+        log,
+        address=address_of(host),
+        seeds=[address_of(seed) for seed in options.seeds],
+        state=load_configurations(store),
+        has_data=store.applied_end > 0,
+        is_learner=options.is_learner,
+        replace=options.replace,
+    )
+    while not joiner.on_reply((yield PeerCall(host_of(joiner.next_address()), joiner.request))):
+        yield None
+
+
+def fetch_state(log: MemoryAcceptorLog, install: Callable[[NodeId, bytes], bool]) -> Steps:
+    """Ask each member for a snapshot until `install` takes one. If none has any, refresh the member list."""
+    handshaker = Handshaker(log)
+    routes = handshaker.routes()
+    for member, host in routes.items():
+        content = yield PeerCall(host, handshaker.create(member))
+        if content is not None and install(host, content):
+            return
+    for host in routes.values():
+        if (reply := (yield PeerCall(host, pb.JoinRequest()))) is not None:
+            refresh_membership(log, reply)
+    yield None

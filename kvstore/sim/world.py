@@ -112,7 +112,10 @@ class World:
         self.recorder = Recorder()
         self.node_ids = tuple(NodeId(n) for n in range(1, config.nodes + 1))
         self.founders = self.node_ids[: config.voters]
-        cluster = bootstrapped_cluster(self.founders, alpha=config.alpha, lease_ms=config.lease_ms)
+        disk_rngs = {node_id: self.rng(f"disk {node_id}") for node_id in self.node_ids}
+        cluster = bootstrapped_cluster(
+            {node_id: disk_rngs[node_id] for node_id in self.founders}, alpha=config.alpha, lease_ms=config.lease_ms
+        )
         self.consensus: ConsensusChecker = ConsensusChecker(
             self.tracker,
             self.founders,
@@ -151,7 +154,7 @@ class World:
                     node_id,
                     cluster=cluster,
                     scheduler=self.scheduler,
-                    rng=self.rng(f"disk {node_id}"),
+                    rng=disk_rngs[node_id],
                     trace=self.trace,
                     checker=self.consensus,
                     commit_s=config.commit_s,

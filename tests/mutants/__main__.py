@@ -67,7 +67,7 @@ def _check(mutant: Mutant, options: argparse.Namespace) -> _Outcome:
     detection = find_seed(mutant, load_seeds().get(mutant.description), seeds)
     if detection is None:
         return _Outcome(False, f"survives; continue with --first-seed {seeds.stop}, or use --find-test")
-    if fails_unmutated(detection.seed):
+    if fails_unmutated(mutant, detection.seed):
         return _Outcome(False, f"seed {detection.seed} fails without the mutant too")
     return _Outcome(
         True, detection.text if options.verbose else f"seed {detection.seed}, {detection.invariant}", detection.seed

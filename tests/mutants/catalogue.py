@@ -9,6 +9,7 @@ from tests.mutants import (
     corruption,
     durability,
     leases_and_locks,
+    membership,
     read_leases,
     replication,
     restore,
@@ -24,6 +25,7 @@ _MODULES = (
     read_leases,
     watches,
     leases_and_locks,
+    membership,
     restore,
 )
 MUTANTS: Final[tuple[Mutant, ...]] = tuple(mutant for module in _MODULES for mutant in module.MUTANTS)

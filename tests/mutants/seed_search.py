@@ -1,4 +1,7 @@
-"""Search for a simulation seed that catches a mutant."""
+"""Search for a simulation seed that catches a mutant.
+
+Membership mutants get the runs of `kv-sim check --profile membership --nodes 4,5`, and all others the default runs.
+"""
 
 import signal
 from collections.abc import Iterable, Iterator
@@ -7,7 +10,8 @@ from dataclasses import dataclass
 from functools import cache
 from types import FrameType
 
-from kvstore.sim import InvariantViolation, Simulation
+from kvstore.sim import InvariantViolation, Simulation, SimulationConfig
+from tests.mutants import membership
 from tests.mutants.mutant import Mutant
 
 SEEDS_MAX = 200
@@ -33,21 +37,25 @@ def find_seed(mutant: Mutant, saved_seed: int | None, seeds: Iterable[int]) -> D
     """Try `saved_seed` and then `seeds`; return the first detection, or None if the mutant survives."""
     with mutant.activate():
         candidates = seeds if saved_seed is None else dict.fromkeys((saved_seed, *seeds))
-        return next(filter(None, map(_run, candidates)), None)
+        return next(filter(None, (_run(seed, dense=mutant in membership.MUTANTS) for seed in candidates)), None)
+
+
+def fails_unmutated(mutant: Mutant, seed: int) -> bool:
+    """Return whether a seed fails on the real code too, in which case it proves nothing about a mutant."""
+    return _fails(seed, dense=mutant in membership.MUTANTS)
 
 
 @cache
-def fails_unmutated(seed: int) -> bool:
-    """Return whether a seed fails on the real code too, in which case it proves nothing about a mutant."""
-    return _run(seed) is not None
+def _fails(seed: int, *, dense: bool) -> bool:
+    return _run(seed, dense=dense) is not None
 
 
 class _StepTimeout(BaseException):
     """Not an `Exception`, so that the code under test cannot swallow it."""
 
 
-def _run(seed: int) -> Detection | None:
-    simulation = Simulation(seed)
+def _run(seed: int, *, dense: bool) -> Detection | None:
+    simulation = Simulation(seed, SimulationConfig.draw(seed, nodes=(4, 5), dense=True) if dense else None)
     try:
         with _cpu_timer():
             for _ in range(_STEPS_MAX):

@@ -228,7 +228,7 @@ class Cluster:
         """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
         core = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
-        self.info = bootstrapped_cluster(nodes, alpha=core.alpha)
+        self.info = bootstrapped_cluster(dict.fromkeys(nodes, Random(seed)), alpha=core.alpha)
         self.initial_configuration = self.info.initial_configuration
         self.settings = ProcessSettings(
             paxos=core,

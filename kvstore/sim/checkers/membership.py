@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.membership import ListMembers
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
-from kvstore.paxos.types import Configuration, NodeId
+from kvstore.paxos.types import Configuration, NodeId, node_number
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import AnyMessage, ChangeAnswered, Event, StateCheckpointed
 
@@ -117,6 +117,9 @@ class ChangeChecker:
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
+        for voter in set(previous.voters) - set(chosen.members):
+            if chosen.find(node_number(voter)) not in chosen.promoting:
+                self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")
         has_joined = bool(chosen.storage_ids.keys() - previous.storage_ids.keys())
         if set(previous.members) - set(chosen.members):
             self.completed["replacements" if has_joined else "removals"] += 1

@@ -46,14 +46,14 @@ class ScriptedCluster:
         self.world.trace.subscribe(self._on_event)
 
     def start_with_leader(self, leader: int) -> None:
-        """Start all nodes, elect `leader` and open each node's session. Tracing is off until `start_trace`."""
+        """Start the founders, elect `leader` and open each node's session. Tracing is off until `start_trace`."""
         self._in_setup = True
         self.world.start()
-        links = self.world.config.nodes * (self.world.config.nodes - 1)
+        links = len(self.world.founders) * (len(self.world.founders) - 1)
         self.wait_for("all nodes to connect", lambda: self.world.trace.counts.get("LinkUp", 0) == links)
         self.campaign(leader)
         self.settle(f"node {leader} to become leader", lambda: self.role(leader) is Role.LEADER)
-        for node in self.world.node_ids:
+        for node in self.world.founders:
             self._open_session(node)
 
     def start_trace(self, note: str) -> None:
@@ -137,7 +137,7 @@ class ScriptedCluster:
         processes = [p for p in self.world.processes.values() if p.state is ProcessState.RUNNING]
         return (
             leader is not None
-            and all(p.status().leader == leader for p in processes)
+            and all(p.status().leader == self.world.processes[leader].acceptor_id for p in processes)
             and self.world.caught_up(p.node_id for p in processes)
         )
 

@@ -13,7 +13,7 @@ from rich.table import Table
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
-from kvstore.sim.cli.scenarios import SCENARIO_NODES, SCENARIOS, Rounds
+from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
 from kvstore.sim.diagrams.labels import format_value
 from kvstore.sim.diagrams.mermaid import render_mermaid
 from kvstore.sim.diagrams.recording import Recorder
@@ -84,7 +84,9 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
     cluster.trace.flush(final=True)
     rows = []
     for slot, value in sorted(world.consensus.chosen.items()):
-        nodes = tuple(node for node, log in world.consensus.logs.items() if slot in log)
+        nodes = tuple(
+            sorted({world.consensus.identity.host_of(n) for n, log in world.consensus.logs.items() if slot in log})
+        )
         rows.append(LogRow(slot, str(recorder.chosen_ballots.get(slot, "")), format_value(value), nodes))
     return RunResult(
         seed=cluster.seed,
@@ -157,11 +159,12 @@ def run(
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")
     if diagram is not None and diagram.suffix not in _RENDERERS:
         raise click.BadParameter(f"{diagram.name} must end in one of {', '.join(_RENDERERS)}", param_hint="--diagram")
+    config = make_trace_config(nodes)
     if scenario is not None:
         for name in ("nodes", "rounds", "proposers", "faults"):
             if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
                 raise click.UsageError(f"--{name} cannot be combined with --scenario")
-        nodes, script, default_seed = SCENARIO_NODES, SCENARIOS[scenario].script, SCENARIOS[scenario].seed
+        config, script, default_seed = SCENARIOS[scenario].config, SCENARIOS[scenario].script, SCENARIOS[scenario].seed
         options = f"--scenario {scenario}"
     else:
         script, default_seed = Rounds(rounds=rounds, proposers=proposers, faults=faults), 1
@@ -172,7 +175,7 @@ def run(
     echo = not quiet and output == "text"
     if echo:
         click.secho(HEADING, bold=True)
-    cluster = ScriptedCluster(seed, make_trace_config(nodes), echo=echo, heartbeats=heartbeats)
+    cluster = ScriptedCluster(seed, config, echo=echo, heartbeats=heartbeats)
     result = run_script(cluster, script)
     if echo:
         click.echo()

@@ -11,23 +11,26 @@ from typing import Final
 
 from kvstore.paxos.durability import AcceptRecord, PromiseRecord
 from kvstore.paxos.effects import Role
+from kvstore.paxos.membership import RemoveMember
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
-from kvstore.sim.cli.cluster import ScriptedCluster
+from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
 from kvstore.sim.engine.events import CommitPersisted, MessageDropped, PhaseBegan
 from kvstore.sim.faults import Fault, FaultKind, draw_plan
 from kvstore.sim.nemesis import Nemesis
+from kvstore.sim.world import WorldConfig
 
-SCENARIO_NODES: Final = 3
+_THREE_NODES: Final = make_trace_config(3)
 _CLIENT_NAMES: Final = ("alice", "bob", "carol", "dave", "erin", "frank", "grace", "heidi", "ivan")
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A script for a three-node cluster. The default `seed` produces the trace shown in the tutorial."""
+    """A script and its cluster. The default `seed` produces the trace shown in the tutorial."""
 
     script: Callable[[ScriptedCluster], None]
     seed: int = 1
+    config: WorldConfig = _THREE_NODES
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +64,11 @@ class Rounds:
             cluster.recorder.add_note("All faults end. The cluster must now recover.")
             with world.reporting_violations():
                 nemesis.stop()
+            cluster.wait_for(
+                "membership changes to finish",
+                lambda: not world.unfinished_changes(),
+                timeout_s=3 * world.config.liveness_bound_s,
+            )
         cluster.settle("all nodes to catch up")
 
     def _run_round(self, cluster: ScriptedCluster, number: int, rng: Random) -> None:
@@ -191,6 +199,22 @@ def _run_partition(cluster: ScriptedCluster) -> None:
     cluster.settle("alice's write", cluster.clients_done)
 
 
+def _run_reconfiguration(cluster: ScriptedCluster) -> None:
+    world = cluster.world
+    cluster.start_with_leader(1)
+    cluster.start_trace("Node 4 starts with an empty disk and asks to join.")
+    world.join(4)
+    cluster.wait_for("node 4 to be admitted", lambda: cluster.role(4) is not None)
+    cluster.recorder.add_note("Node 4 is a learner. The leader promotes it once it has caught up.")
+    cluster.settle("node 4 to be promoted", lambda: not world.unfinished_changes())
+    cluster.recorder.add_note("A quorum is now three of four. Node 1, the leader, is asked to remove itself.")
+    world.change_membership(1, RemoveMember(1))
+    cluster.settle("node 1 to exit", lambda: cluster.role(1) is None and not world.unfinished_changes())
+    cluster.recorder.add_note("Nodes 2, 3 and 4 continue without it.")
+    cluster.put("alice", 4, "x", "1")
+    cluster.settle("the write", cluster.clients_done)
+
+
 def _wait_for_record(
     cluster: ScriptedCluster, kind: type[PromiseRecord | AcceptRecord], *, nodes: tuple[int, ...], proposer: int
 ) -> None:
@@ -218,4 +242,7 @@ SCENARIOS: Final = {
     "adoption": Scenario(_run_adoption),
     "gap": Scenario(_run_gap, seed=40),
     "partition": Scenario(_run_partition),
+    "reconfiguration": Scenario(
+        _run_reconfiguration, config=replace(make_trace_config(4), voters=3, alpha=2, inflight_slots_max=2)
+    ),
 }

@@ -6,6 +6,7 @@ from typing import assert_never
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
+from kvstore.paxos.membership import format_nodes
 from kvstore.paxos.messages import (
     Accept,
     Accepted,
@@ -23,7 +24,7 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.types import Configuration, Noop, Payload, Slot, Value
+from kvstore.paxos.types import Configuration, Noop, Payload, Slot, Value, node_number
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
@@ -124,7 +125,9 @@ def format_value(value: Value) -> str:
         case Noop():
             return "no-op"
         case Configuration():
-            return f"configuration {value.epoch}"
+            return f"voters {format_nodes(value.voters).replace(',', '')}" + "".join(
+                f" +{node_number(learner)}" for learner in value.learners
+            )
         case Payload(data):
             return _format_batch(CommandBatch.FromString(data))
         case _:

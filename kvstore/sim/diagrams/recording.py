@@ -139,6 +139,7 @@ class Recorder:
         self.chosen_ballots: dict[Slot, Ballot] = {}
         self.leader_ballots: list[str] = []
         self._configuration_at = configuration_at
+        self._acceptors: dict[NodeId, NodeId] = {}
         self._in_flight: dict[int, Arrow] = {}
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
         self._voters: dict[tuple[Slot, Ballot], set[NodeId]] = {}
@@ -207,7 +208,10 @@ class Recorder:
 
     def _record_lifecycle(self, event: Event) -> None:
         match event:
-            case events.ProcessStarted() if event.incarnation > 1:
+            case events.ProcessStarted():
+                self._acceptors[event.node] = event.acceptor
+                if event.incarnation == 1:
+                    return
                 text = f"restarts: promised {event.promised}, applied below {event.decided_end}"
                 self._add_mark(event.node, MarkKind.STARTED, text)
             case events.ProcessCrashed():
@@ -274,7 +278,7 @@ class Recorder:
 
     def _record_accept(self, node: NodeId, slot: Slot, ballot: Ballot) -> None:
         voters = self._voters.setdefault((slot, ballot), set())
-        voters.add(node)
+        voters.add(self._acceptors.get(node, node))
         kind, text = MarkKind.ACCEPTED, f"accepts slot {slot} at {ballot}"
         if slot not in self.chosen_ballots and is_quorum(self._configuration_at(slot), voters):
             self.chosen_ballots[slot] = ballot

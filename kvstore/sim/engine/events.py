@@ -215,6 +215,7 @@ class ProcessStarted:
 
     at: float
     node: NodeId
+    acceptor: NodeId
     incarnation: int
     promised: Ballot
     decided_end: Slot

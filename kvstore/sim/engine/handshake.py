@@ -6,7 +6,8 @@ rollback: each remembers the node's highest log sequence and rejects a lower one
 The *high-water mark* records the log's end in a separate file, to detect lost commits.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping
+from random import Random
 
 from kvstore.paxos.types import NodeId
 from kvstore.storage.interface import STORAGE_ID_BYTES, ClusterInfo
@@ -31,11 +32,11 @@ def host_of(address: str) -> NodeId:
     return NodeId(int(address.removeprefix("node").partition(":")[0]))
 
 
-def bootstrapped_cluster(founders: Sequence[NodeId], *, alpha: int, lease_ms: int = 0) -> ClusterInfo:
-    """Return the outcome of a cluster bootstrap in which each founder runs on the machine with its number."""
+def bootstrapped_cluster(founders: Mapping[NodeId, Random], *, alpha: int, lease_ms: int = 0) -> ClusterInfo:
+    """Return the outcome of a cluster bootstrap, given the source of each founder's storage id."""
     return ClusterInfo(
         cluster_id=b"simulate",
-        storage_ids={node_id: bytes([node_id]) * STORAGE_ID_BYTES for node_id in founders},
+        storage_ids={node_id: rng.randbytes(STORAGE_ID_BYTES) for node_id, rng in founders.items()},
         peers={node_id: address_of(node_id) for node_id in founders},
         alpha=alpha,
         lease_ms=lease_ms,

@@ -230,7 +230,8 @@ class Process:
             ProcessStarted(
                 self._scheduler.now,
                 self.node_id,
-                incarnation.log.identity.incarnation,
+                log.acceptor_id,
+                log.identity.incarnation,
                 recovered.promised,
                 recovered.decided_end,
             )

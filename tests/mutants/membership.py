@@ -1,0 +1,82 @@
+"""Mutants of joining, replacement, removal and peer admission."""
+
+from typing import Final
+
+from kvstore.bootstrap import recover_replica
+from kvstore.membership.join import Joiner
+from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.leader import LeaderState
+from kvstore.paxos.membership import _add, _drop, _join, _replace_member, exit_reason
+from kvstore.paxos.proposer import Proposer
+from kvstore.replica.applier import Applier
+from kvstore.replica.reconfiguration import Coordinator, _check_health
+from kvstore.storage.recovery import build_reset_meta
+from kvstore.transport.handshake import verify_handshake
+from tests.mutants.mutant import Edit, Mutant
+
+_CHANGES: Final = "tests/membership/test_changes.py"
+
+MUTANTS: Final = (
+    Mutant("gives a replacement the old acceptor id", Edit(_add, "max(earlier, default=-1) + 1", "0")),
+    Mutant("forgets the ids of removed members", Edit(_drop, "_with(current.removed, member)", "current.removed")),
+    Mutant(
+        "binds a learner to a second disk",
+        Edit(_join, "current.storage_ids.get(member, join.storage_id) == join.storage_id and ", ""),
+    ),
+    Mutant("keeps its identity after a log reset", Edit(build_reset_meta, "cluster_info=None", "cluster_info=cluster")),
+    Mutant(
+        "does not name its old disk after a log reset",
+        Edit(Joiner.__init__, "predecessor.storage_ids if predecessor else ()", "()"),
+    ),
+    Mutant(
+        "does not promote the replacement of a voter",
+        Edit(_replace_member, "member not in current.voters + current.promoting", "True"),
+    ),
+    Mutant(
+        "takes the configuration that it joined in for the first one",
+        Edit(recover_replica, "not cluster.is_founder(identity)", "False"),
+        Edit(recover_replica, "Slot(0), cluster.initial_configuration", "Slot(0), cluster.configuration"),
+    ),
+    Mutant(
+        "counts votes in the newest configuration instead of the slot's",
+        Edit(LeaderState.record_votes, "self._configurations.at(slot)", "self._configurations.newest.configuration"),
+    ),
+    Mutant("does not extend phase 1 to new voters", Edit(Proposer.on_decided, "phase_one.resend_at = now", "pass")),
+    Mutant("does not pad the log after a change", Edit(Proposer.needs_padding, "self.window_free > 0", "False")),
+    Mutant(
+        "acknowledges a change before it is in effect",
+        Edit(Coordinator._serve, "self._is_settled(current, progress) and ", ""),
+    ),
+    Mutant(
+        "starts a change before the previous one is durable",
+        Edit(Coordinator._may_propose, " and self._is_settled(current, progress)", ""),
+    ),
+    Mutant(
+        "reports a configuration as durable without a checkpoint",
+        Edit(Applier.checkpoint_configuration, "self._store.checkpoint()", "pass"),
+        Edit(Applier.checkpoint_configuration, "self._store.durable_end >= self.checkpoint_slot", "True"),
+    ),
+    Mutant("promotes a learner that has not caught up", Edit(_check_health, "if voter in current.voters:", "if True:")),
+    Mutant(
+        "keeps leading after its removal",
+        Edit(Coordinator._continue_changes, "self._paxos.transfer_leadership(successor, now)", "pass"),
+    ),
+    Mutant("keeps running after its removal", Edit(exit_reason, "if node_id in configuration.members:", "if True:")),
+    Mutant(
+        "does not tell a removed node why it is rejected",
+        Edit(verify_handshake, "reason, configuration=context.configuration", "reason"),
+    ),
+    Mutant(
+        "ignores a newer configuration in a handshake",
+        Edit(verify_handshake, "newest = handshake.configuration", "pass"),
+    ),
+    Mutant(
+        "makes a change that leaves no live quorum",
+        Edit(_check_health, "if not is_quorum(configuration, live):", "if False:"),
+    ),
+    Mutant(
+        "lets an outdated configuration undo a change",
+        Edit(ConfigurationSchedule.decide, "configuration.epoch <= self._entries[-1].configuration.epoch", "False"),
+        test=f"{_CHANGES}::test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change",
+    ),
+)

@@ -1,0 +1,82 @@
+"""Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs."""
+
+import statistics
+
+import pytest
+from kvproto.etcd.rpc_pb2 import RangeResponse
+
+from kvstore.paxos.membership import RemoveMember
+from kvstore.paxos.types import NodeId, acceptor_id
+from kvstore.sim import Simulation, SimulationConfig, World
+from kvstore.sim.checkers.membership import CHANGE_KINDS
+from kvstore.sim.engine.events import ProcessExited
+from kvstore.sim.linearizability.model import Range
+from tests.sim.helpers import any_follower, elect, read, record, send, start_world, wait, write
+
+
+def start_with_spares(*, spares: int = 1, **settings: int) -> World:
+    """Start three founders with the value `before` under the key `k`."""
+    world = start_world(nodes=3 + spares, voters=3, alpha=4, inflight_slots_max=2, **settings)
+    write(world, elect(world), b"k", b"before")
+    return world
+
+
+def finish_changes(world: World) -> None:
+    wait(world, lambda: not world.unfinished_changes())
+
+
+def remove(world: World, number: int, *, via: int) -> None:
+    outcomes = world.change_membership(via, RemoveMember(number))
+    wait(world, lambda: bool(outcomes))
+    assert outcomes[0] is not None
+    assert outcomes[0].refusal is None
+
+
+def test_data_outlives_all_founders_with_a_power_loss_after_each_removal() -> None:
+    world = start_with_spares(spares=3)
+    for founder in world.founders:
+        world.join(founder + 3)
+        finish_changes(world)
+        remove(world, founder, via=4)
+        world.processes[founder].destroy()
+        for node_id in world.up:
+            world.crash(node_id, power_lost=True)
+            world.restart(node_id)
+    assert world.consensus.newest.voters == (4, 5, 6)
+    assert read(world, NodeId(6), b"k") == b"before"
+    world.check_histories()
+
+
+def test_paused_lease_holder_serves_no_read_after_it_is_replaced() -> None:
+    world = start_with_spares(lease_ms=500)
+    old = elect(world)
+    world.pause(old)
+    world.join(4, number=old, replace=True)
+    wait(world, lambda: acceptor_id(old, 1) in world.consensus.newest.voters)
+    write(world, NodeId(4), b"k", b"after")
+    exits, request = record(world, ProcessExited), send(world, old, Range(b"k"))
+    world.run_for(0.1)
+    world.resume(old)
+    wait(world, lambda: bool(exits and request.replies))
+    assert "was replaced" in str(exits)
+    assert not isinstance(request.reply, RangeResponse)
+
+
+def test_wiped_node_needs_replace() -> None:
+    world = start_with_spares()
+    node_id, exits = any_follower(world), record(world, ProcessExited)
+    world.join(node_id)
+    wait(world, lambda: bool(exits))
+    assert "--replace" in str(exits)
+    world.join(node_id, replace=True)
+    finish_changes(world)
+    assert acceptor_id(node_id, 1) in world.consensus.newest.voters
+
+
+@pytest.mark.slow
+def test_dense_runs_complete_several_changes() -> None:
+    reports = [Simulation(seed, SimulationConfig.draw(seed, nodes=(4, 5), dense=True)).run() for seed in range(1, 41)]
+    assert statistics.median(sum(report.changes.values()) for report in reports) >= 5
+    for kind in CHANGE_KINDS:
+        assert sum(report.changes[kind] for report in reports) >= len(reports) / 2, kind
+    assert any(report.lease_reads and report.changes["joins"] and report.counts.get("LogReset") for report in reports)

@@ -75,7 +75,9 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
         outcomes.append((protocol, verb, status, normalize(response)))
         return response
 
-    own, taken, free, other = (f"http://{a}" for a in (node.peer, "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"))
+    # etcd derives ids from the URL and the current second, so each protocol needs URLs of its own.
+    own, host = f"http://{node.peer}", "127.0.0.2" if protocol == "json" else "127.0.0.3"
+    taken, free, other = (f"http://{host}:{port}" for port in (1, 2, 3))
     founder = int(send("List")["members"][0]["ID"])
     for urls in ([], ["no scheme"], ["http://no-port"], [f"{free}/path"], [own]):
         send("Add", peerURLs=urls, isLearner=True)

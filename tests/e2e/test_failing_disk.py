@@ -125,7 +125,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
     # Until its first checkpoint the WAL holds every page, and SQLite would never read the overwritten file.
     (cluster.node_dir(victim) / "state.db-wal").unlink()
     (cluster.node_dir(victim) / "state.db").write_bytes(b"not a database" * 1000)
-    for file in ("high-water", "acceptor.db-wal", "acceptor.db.new", "state.db"):
+    for file in ("acceptor.db.new", "acceptor.db.damaged", "acceptor.db.reset", "high-water", "state.db"):
         disk.fail(f"rename {file}")
         cluster.restart(victim, environment=disk.environment)
         assert wait_for_exit(cluster, victim).startswith("kv-server: cannot use ")

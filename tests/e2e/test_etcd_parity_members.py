@@ -67,6 +67,7 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
         if protocol == "json":
             status, _, body = node.http(f"/v3/cluster/member/{verb.lower()}", json.dumps(fields)).partition(" ")
             response = json.loads(body)
+            response.pop("error", None)  # a copy of the message, which some etcd builds omit
         else:
             try:
                 status, response = "OK", MessageToDict(node.member(verb, **fields), preserving_proto_field_name=True)

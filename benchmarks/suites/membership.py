@@ -11,11 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvclient import Client
+from kvclient import Client, Put
 
 from benchmarks import Json
 from benchmarks.clusters import Etcd, KvStore
 from benchmarks.harness import MB, Benchmark, Harness, Row, Settings, Suite, compare_samples
+from benchmarks.load.clients import KEY_FORMAT
 
 _ROUNDS_MAX: Final = 3
 _PUT_INTERVAL_S: Final = 0.01
@@ -23,6 +24,7 @@ _PUT_TIMEOUT_S: Final = 5.0
 _ETCD_SETTLE_S: Final = 5.5  # etcd refuses a change until its members have been connected for 5 s
 # Makes etcd send a snapshot, as a long-running cluster would, instead of replaying its whole log.
 _ETCD_SHORT_LOG: Final = ("--snapshot-count", "1000")
+_TXN_KEYS: Final = 100
 _JOINER_MB_MAX: Final = 400
 _CHANGES: Final = {"add": "adding a voter", "follower": "removing a follower", "leader": "removing the leader"}
 
@@ -93,12 +95,21 @@ def _summarize_changes(data: Json) -> Iterator[Row]:
 
 def _measure_replacement(harness: Harness) -> Json:
     settings, clusters = harness.settings, _start_clusters(harness, etcd_flags=_ETCD_SHORT_LOG)
-    for cluster in clusters:
-        generator = harness.start_generator(cluster, "kvclient")
-        harness.fill(generator, settings.large_keys)
-        generator.close()
+    kvstore, etcd = clusters
+    harness.fill(harness.start_generator(kvstore), settings.large_keys)
+    _fill_with_transactions(etcd, settings)
     variants = {cluster.name: partial(_replace_follower, cluster, settings) for cluster in clusters}
     return {"keys": settings.large_keys, **harness.alternate(variants, rounds=min(settings.rounds, _ROUNDS_MAX))}
+
+
+def _fill_with_transactions(cluster: Etcd, settings: Settings) -> None:
+    value, keys = b"v" * settings.value_bytes, range(settings.large_keys)
+
+    def write_batch(first: int) -> None:
+        client.txn().then(*(Put(KEY_FORMAT % key, value) for key in keys[first : first + _TXN_KEYS])).commit()
+
+    with Client(cluster.endpoints_leader_first(), timeout=60, pipelined=False) as client, ThreadPoolExecutor() as pool:
+        list(pool.map(write_batch, keys[::_TXN_KEYS]))
 
 
 def _replace_follower(cluster: KvStore | Etcd, settings: Settings) -> Json:
@@ -115,8 +126,11 @@ def _replace_follower(cluster: KvStore | Etcd, settings: Settings) -> Json:
 
 def _summarize_replacement(data: Json) -> Iterator[Row]:
     stores = data["kvstore"], data["etcd"]
-    times, etcd_times = ([result["seconds"] for result in rounds] for rounds in stores)
-    yield compare_samples(f"Replacing a node with {data['keys']:,} keys", times, etcd_times, " s", at_most=2)
+    # A new etcd member sometimes takes 7 s longer, which would flatter kvstore in a median of few rounds.
+    times, etcd_times = ([min(result["seconds"] for result in rounds)] for rounds in stores)
+    yield compare_samples(
+        f"Replacing a node with {data['keys']:,} keys, best round", times, etcd_times, " s", at_most=2
+    )
     peak, etcd_peak = (max(result["peak_rss_bytes"] for result in rounds) / MB for rounds in stores)
     value = f"{peak:,.0f} MB vs {etcd_peak:,.0f} MB"
     yield Row("Peak memory of the new node", value, f"≤ {_JOINER_MB_MAX} MB", peak <= _JOINER_MB_MAX)

@@ -11,7 +11,7 @@ from kvclient import Client, ClusterChanged
 from kvstore.bootstrap import open_log
 from kvstore.cli.admin import cli
 from kvstore.storage.errors import DirectoryUnusable
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, until_blocking
 
 
 def force(directory: Path, answer: str = "y") -> Result:
@@ -28,7 +28,7 @@ def survivor(kv_cluster) -> Path:
     return kv_cluster.data_dir / "1"
 
 
-def test_survivor_becomes_a_cluster_that_others_join(kv_cluster):
+def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
     directory = kv_cluster.data_dir / "2"
     with Client(kv_cluster.endpoint(2), timeout=WAIT_S, pipelined=False) as client:
         revision = client.put("key", "value").revision
@@ -48,6 +48,9 @@ def test_survivor_becomes_a_cluster_that_others_join(kv_cluster):
             client.put("key", "stale")
         assert client.get("key").value == b"value"
         assert client.put("key", "new").revision > revision + 1_000_000
+        caplog.clear()
+        kv_cluster.restart(1)  # an old member neither disturbs the new cluster nor gets into it
+        until_blocking(lambda: "rejected peer handshake" in caplog.text)
         assert [member.member_id for member in client.members()] == [2, 4]
 
 

@@ -222,6 +222,9 @@ class Budget:
             # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `revisions`).
             (first,) = revisions.connection.execute("SELECT min(id) FROM revisions WHERE id > ?", (bound,)).fetchone()
             newer = revisions.rows_end - first
+            head = None if request.range_end else revisions.live_head(request.key)
+            if head is not None and head.create_revision <= request.revision:
+                newer = min(newer, head.version)  # never deleted since then, so its version counts all its changes
             self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_STEPS)
         sizes: list[int] = []
         if request.count_only or not entries:

@@ -318,3 +318,8 @@ def test_extreme_integers_never_stop_a_replica(entries):
     store = Store(sqlite3.connect(":memory:"))
     apply_batches(store, batch(entry(OpenSession()), entry(OpenSession()), *entries))
     assert crash_and_reopen(store).state_hash == store.state_hash
+
+
+def test_old_read_of_one_key_is_not_charged_for_changes_of_other_keys(store: Store) -> None:
+    run(store, put(b"small/0000"))
+    assert not is_rejected(run(store, fan_out(get(b"small/0000", revision=OLD_REVISION))))

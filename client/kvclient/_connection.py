@@ -7,6 +7,7 @@ standard etcd unary RPCs. All other calls, and requests too large for a batch, a
 import asyncio
 import time
 from collections.abc import Coroutine
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import grpc
@@ -17,7 +18,7 @@ from kvclient import _calls
 from kvclient._calls import Call
 from kvclient._retry import Attempt, Failure, parse_new_cluster_id, to_error
 from kvclient._session.pipeline import Pipeline
-from kvclient._transport import ClientContext, closed_failure, to_failure
+from kvclient._transport import ClientContext, closed_failure, remaining_s, to_failure
 from kvclient.errors import ClientClosed, Code
 from kvclient.results import EndpointStatus
 
@@ -57,7 +58,7 @@ class ConnectionManager:
         pipeline = self._pipeline
         return pipeline is not None and pipeline.is_open
 
-    async def run_unary(self, call: Call[T], timeout_s: float | None, *, cluster_id: int = 0) -> T:
+    async def run_unary(self, call: Call[T], timeout_s: float | None, *, cluster_id: int = 0, hedge: bool = False) -> T:
         """Execute a call as a unary RPC, with retries where they are safe.
 
         Args:
@@ -65,6 +66,7 @@ class ConnectionManager:
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
+            hedge: For reads only. Keep a slow attempt running while the next endpoint is tried, and use its response.
 
         Returns:
             The call's result.
@@ -76,11 +78,17 @@ class ConnectionManager:
         required_id = cluster_id or (0 if call.is_read else cluster.id)
         retries = self.context.new_retry_state(is_read=call.is_read, timeout_s=timeout_s)
         attempt = retries.first()
+        running: dict[asyncio.Task[bytes | Failure], str] = {}
         try:
             while True:
                 if attempt.backoff_s:
                     await asyncio.sleep(attempt.backoff_s)
-                response = await self._send(call, attempt, cluster_id=required_id)
+                if hedge:
+                    patient = replace(attempt, timeout_s=remaining_s(retries.deadline, time.monotonic()))
+                    running[asyncio.create_task(self._send(call, patient, cluster_id=required_id))] = attempt.endpoint
+                    response, attempt = await _first_response(running, attempt)
+                else:
+                    response = await self._send(call, attempt, cluster_id=required_id)
                 result = _decode(call, response, attempt.endpoint)
                 if not isinstance(result, Failure):
                     if call.needs_leader and isinstance(response, bytes):
@@ -92,6 +100,10 @@ class ConnectionManager:
                 attempt = retries.next_attempt(result, now=time.monotonic())
         finally:
             self.context.preferred = retries.preferred
+            if running:
+                for task in running:
+                    task.cancel()
+                await asyncio.gather(*running, return_exceptions=True)
 
     async def fetch_statuses(self, timeout_s: float) -> tuple[EndpointStatus, ...]:
         """Fetch the status of all endpoints concurrently."""
@@ -184,3 +196,14 @@ def _decode(call: Call[T], response: bytes | Failure, endpoint: str) -> T | Fail
 def _parse_cluster_id(response: bytes) -> int:
     """Read the cluster id of any etcd response: all have the header as field 1, and this type has no other field."""
     return LeaseRevokeResponse.FromString(response).header.cluster_id
+
+
+async def _first_response(
+    running: dict[asyncio.Task[bytes | Failure], str], newest: Attempt
+) -> tuple[bytes | Failure, Attempt]:
+    """Remove the first of the `running` attempts to finish, and return its outcome. Time out when `newest` would."""
+    done, _ = await asyncio.wait(running, timeout=newest.timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    if not done:
+        return Failure(Code.DEADLINE_EXCEEDED, "Deadline Exceeded", newest.endpoint), newest
+    task = min(done, key=lambda task: isinstance(task.result(), Failure))
+    return task.result(), replace(newest, endpoint=running.pop(task))

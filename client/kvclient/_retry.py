@@ -196,7 +196,7 @@ class RetryState:
         self._is_read = is_read
         self._endpoints = endpoints
         self._index = first % len(endpoints)
-        self._deadline = now + timeout_s
+        self.deadline = now + timeout_s
         self._rng = rng
         self._failures = 0
         self._started_at = now
@@ -223,12 +223,12 @@ class RetryState:
         backoff_s = backoff_delay_s(self._rng, self._failures - 1)
         if not isinstance(decision.error, DeadlineExceeded):
             self._last_error = decision.error
-        if now + backoff_s + (0.0 if self._is_read else WRITE_RETRY_MARGIN_S) >= self._deadline:
+        if now + backoff_s + (0.0 if self._is_read else WRITE_RETRY_MARGIN_S) >= self.deadline:
             raise self._last_error or decision.error
         return self._attempt(backoff_s=backoff_s, now=now)
 
     def _attempt(self, *, backoff_s: float, now: float) -> Attempt:
-        remaining_s = self._deadline - now - backoff_s
+        remaining_s = self.deadline - now - backoff_s
         untried = max(1, len(self._endpoints) - self._failures)
         timeout_s = remaining_s / untried if self._is_read else remaining_s
         return Attempt(endpoint=self._endpoints[self._index], backoff_s=backoff_s, timeout_s=timeout_s)

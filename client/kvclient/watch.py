@@ -18,9 +18,9 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import parse_key_value
 from kvclient._connection import ConnectionManager
-from kvclient._retry import Failure, Retry, decide_retry
+from kvclient._retry import TOO_EXPENSIVE, Failure, Retry, decide_retry
 from kvclient._transport import EndpointSelector, ResponseStream
-from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected
+from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
 from kvclient.keys import KeyRange
 from kvclient.results import Event
 
@@ -79,6 +79,8 @@ class WatchCursor:
             )
         if response.canceled:
             reason = response.cancel_reason or "the server canceled the watch"
+            if reason.startswith(TOO_EXPENSIVE):  # resuming would fail at the same revision
+                raise ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
             if response.created and not self.is_created:
                 raise RequestRejected(code=Code.INVALID_ARGUMENT, message=reason, endpoint=endpoint)
             return Failure(Code.UNAVAILABLE, reason, endpoint)

@@ -5,14 +5,17 @@ import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Final, Protocol, TypeVar
 
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import ResponseHeader
+from kvproto.etcd.rpc_pb2 import RequestOp, ResponseHeader, TxnRequest
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
+from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
@@ -201,6 +204,13 @@ async def yield_to_requests() -> None:
             return
 
 
+def _is_cheap(measurement: Work[None]) -> bool:
+    """Return whether a measurement ends almost immediately. If so, even a rejection delays nobody."""
+    with closing(measurement), suppress(RequestRejected):
+        return all(total <= _UNPACED_UNITS for total in accumulate(measurement))
+    return True
+
+
 class Service:
     """Base class of the API services.
 
@@ -257,6 +267,32 @@ class Service:
         response = await self._with_deadline(self._backend.write(entry), context)
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
+
+    async def check_cost(self, entry: Entry, context: Context) -> None:
+        """Measure a validated write before it is proposed, because measuring it in the log delays all later writes.
+
+        The state machine still enforces the limits, and reports every other kind of rejection.
+
+        Raises:
+            LimitExceeded: If the write exceeds a limit on up-to-date state.
+            ApiError: If the read barrier fails.
+        """
+        if entry.HasField("txn"):
+            request = entry.txn
+        elif entry.delete_range.prev_kv:
+            request = TxnRequest(success=[RequestOp(request_delete_range=entry.delete_range)])
+        else:
+            return
+        store = self._backend.store
+        if not txn_may_be_expensive(request) or _is_cheap(store.measure_in_steps(request)):
+            return
+        await self._read_barrier(context)
+        try:
+            await self._read(lambda: store.measure_in_steps(request))
+        except LimitExceeded:
+            raise
+        except RequestRejected:
+            pass
 
     async def _read_barrier(self, context: Context) -> None:
         await self._with_deadline(self._backend.read_barrier(), context)

@@ -48,19 +48,27 @@ class KvService(Service):
 
     async def range(self, request: RangeRequest, context: Context) -> RangeResponse:
         """Read a key or a range of keys."""
+        return self._fill_header(await self._range(self._backend.store.range_in_steps, request, context))
+
+    async def range_in_parts(self, request: RangeRequest, context: Context) -> RangeResponse | list[bytes]:
+        """Read like `range`, but return a large response as encoded parts."""
+        parts, response = await self._range(self._backend.store.range_in_parts, request, context)
+        self._fill_header(response)
+        return [*parts, response.SerializeToString()] if parts else response
+
+    async def _range(self, read: Callable[[RangeRequest], Work[T]], request: RangeRequest, context: Context) -> T:
         await self._check_call(context)
         try:
             check_range(request)
             if not request.serializable:
                 await self._read_barrier(context)
 
-            def start() -> Work[RangeResponse]:
-                return _with_capacity_check(self._backend.store.range_in_steps(request), context)
+            def start() -> Work[T]:
+                return _with_capacity_check(read(request), context)
 
-            response = await self._read(start) if request.range_end else finish(start())
+            return await self._read(start) if request.range_end else finish(start())
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
-        return self._fill_header(response)
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
         """Write a key."""
@@ -78,9 +86,11 @@ class KvService(Service):
         try:
             check_delete_range(request)
             check_size(request)
+            entry = Entry(delete_range=request)
+            await self.check_cost(entry, context)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
-        return await self._write(Entry(delete_range=request), DeleteRangeResponse, context)
+        return await self._write(entry, DeleteRangeResponse, context)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction. It bypasses the log if no branch can write."""
@@ -96,9 +106,11 @@ class KvService(Service):
                     )
                 )
             check_size(request)
+            entry = Entry(txn=request)
+            await self.check_cost(entry, context)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
-        return await self._write(Entry(txn=request), TxnResponse, context)
+        return await self._write(entry, TxnResponse, context)
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""

@@ -24,7 +24,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.api.base import Context, Service
-from kvstore.api.errors import ApiError, NoLeader
+from kvstore.api.errors import ApiError, NoLeader, SnapshotFailed, TimedOut
 from kvstore.state.errors import RequestRejected
 
 ETCD_API_VERSION = "3.4.0"
@@ -102,6 +102,7 @@ class MaintenanceService(Service):
     ) -> AsyncIterator[SnapshotResponse]:
         """Stream a copy of `state.db`, followed by its SHA-256. The copy includes at least the header's revision."""
         await self._check_call(context)
+        await self._catch_up(context)
         await self._wait_for_slot_boundary()  # only then can the current revision be committed for the copy
         revision = self._backend.store.revision
         async with self._backend.snapshot() as copy:
@@ -126,6 +127,16 @@ class MaintenanceService(Service):
         if request.targetID != leader:
             await self._with_deadline(self._backend.move_leader(request.targetID), context)
         return MoveLeaderResponse()
+
+    async def _catch_up(self, context: Context) -> None:
+        """Wait until all acknowledged writes are applied here, unless there is no leader: a backup needs no quorum."""
+        if self._backend.status().leader is None:
+            return
+        try:
+            await self._read_barrier(Context(context.timeout_s / 2))
+        except TimedOut:
+            if self._backend.status().leader is not None:
+                raise SnapshotFailed("this node did not catch up with the leader; retry, or use another node") from None
 
     def _snapshot_response(self, blob: bytes, remaining_bytes: int, revision: int) -> SnapshotResponse:
         response = SnapshotResponse(blob=blob, remaining_bytes=remaining_bytes, version=ETCD_API_VERSION)

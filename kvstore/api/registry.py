@@ -22,11 +22,11 @@ from kvstore.state.validation import is_plain_put
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
 
-StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes]]
+StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes | list[bytes]]]
 """Consumes requests and yields responses, as messages or already encoded. Fails by raising `ApiError`."""
 
-Handler = Callable[[Any, Context], Coroutine[Any, Any, Message]]
-"""Returns the response to a unary request. Fails by raising `ApiError`."""
+Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
+"""Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
-        _method("/etcdserverpb.KV/Range", kv.range, batch_handler=BatchHandler(is_plain_get, batched.get)),
+        _method("/etcdserverpb.KV/Range", kv.range_in_parts, batch_handler=BatchHandler(is_plain_get, batched.get)),
         _method("/etcdserverpb.KV/Put", kv.put, batch_handler=BatchHandler(is_plain_put, batched.put)),
         _method("/etcdserverpb.KV/DeleteRange", kv.delete_range),
         _method("/etcdserverpb.KV/Txn", kv.txn),

@@ -20,14 +20,15 @@ from typing import Final, NamedTuple, TypeVar
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
-from kvproto.session_pb2 import ClientBatch, Error, Open, Read, ServerBatch
+from kvproto.session_pb2 import ClientBatch, Error, Open, Read, ReadResponse, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, NoLeaderMonitor, Service
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
-from kvstore.state.errors import RequestRejected, ResponseDropped
+from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
+from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, check_delete_range, check_put, check_size, check_txn
 from kvstore.state.work import Work
 
@@ -53,6 +54,7 @@ class _ResponseBuffer:
 
     def __init__(self) -> None:
         self.batch = ServerBatch()
+        self.parts: list[bytes] = []  # large range responses, encoded as further fields of `batch`
         self.read_bytes = self.write_bytes = 0
         self._wakeup = asyncio.Event()
         self._drained = asyncio.Event()
@@ -63,6 +65,16 @@ class _ResponseBuffer:
     async def wait_for_wakeup(self) -> None:
         await self._wakeup.wait()
         self._wakeup.clear()
+
+    def add_encoded_range(self, number: int, parts: list[bytes]) -> None:
+        size = sum(map(len, parts))
+        head = ReadResponse(number=number).SerializeToString() + _field_prefix(ReadResponse.RANGE_FIELD_NUMBER, size)
+        self.parts += (_field_prefix(ServerBatch.READS_FIELD_NUMBER, len(head) + size) + head, *parts)
+        self.read_bytes += size
+
+    def take_parts(self) -> list[bytes]:
+        parts, self.parts = self.parts, []
+        return parts
 
     def take(self) -> ServerBatch:
         batch, self.batch = self.batch, ServerBatch()
@@ -83,6 +95,15 @@ class _ResponseBuffer:
         while self.is_full:
             self._drained.clear()
             await self._drained.wait()
+
+
+def _field_prefix(number: int, size: int) -> bytes:
+    """Encode the protobuf tag and varint length of an embedded message whose field number is below 16."""
+    prefix = [number << 3 | 2]
+    while size > 0x7F:
+        prefix.append(size & 0x7F | 0x80)
+        size >>= 7
+    return bytes((*prefix, size))
 
 
 def _fill_error(wire: Error, rejection: Rejection) -> None:
@@ -182,7 +203,12 @@ class _StreamReads:
         try:
             match read.WhichOneof("request"):
                 case "range":
-                    range_response = await self._read(lambda: store.range_in_steps(read.range))
+                    parts, range_response = await self._read(lambda: store.range_in_parts(read.range))
+                    if parts:
+                        self._buffer.add_encoded_range(read.number, [*parts, range_response.SerializeToString()])
+                        self._on_complete(1)
+                        self._buffer.wake()
+                        return
                     response = self._buffer.batch.reads.add()
                     response.range.CopyFrom(range_response)
                 case "txn":
@@ -232,7 +258,9 @@ class SessionService(Service):
         self._readers: dict[int, asyncio.Task[None]] = {}
         """The task that reads each session's newest stream on this node."""
 
-    async def stream(self, batches: AsyncIterator[ClientBatch], context: Context) -> AsyncIterator[ServerBatch]:
+    async def stream(
+        self, batches: AsyncIterator[ClientBatch], context: Context
+    ) -> AsyncIterator[ServerBatch | list[bytes]]:
         """Open or resume a session and serve its requests.
 
         Raises:
@@ -328,6 +356,7 @@ class _Stream:
     """One open stream: validates requests, tracks those in flight and encodes their results."""
 
     def __init__(self, backend: Backend, session: int, service: SessionService) -> None:
+        self._service = service
         self._backend = backend
         self._session = session
         self._leader_monitor = service.leader_monitor
@@ -348,7 +377,7 @@ class _Stream:
         batch.opened.bytes_max = BYTES_MAX
         return self._take_batch()
 
-    async def responses(self, reader: "asyncio.Task[None]") -> AsyncIterator[ServerBatch]:
+    async def responses(self, reader: "asyncio.Task[None]") -> AsyncIterator[ServerBatch | list[bytes]]:
         """Yield batches until the client has half-closed and nothing is in flight. Re-raises errors of `reader`."""
         while True:
             await self.buffer.wait_for_wakeup()
@@ -360,7 +389,9 @@ class _Stream:
                 reader.result()
             batch = self._take_batch()
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.numbers
-            if has_responses or batch.HasField("leader"):
+            if self.buffer.parts:
+                yield [batch.SerializeToString(), *self.buffer.take_parts()]
+            elif has_responses or batch.HasField("leader"):
                 yield batch
             if reader.done() and not self._in_flight:
                 return
@@ -452,7 +483,11 @@ class _Stream:
                 self._start_reads(batch)
 
     async def _submit_writes(self, batch: ClientBatch) -> None:
-        entries = [entry for entry in batch.entries if self._admit(entry)]
+        new_from = batch.new_from or _SEQUENCE_END
+        affordable = [
+            entry for entry in batch.entries if entry.sequence < new_from or not await self._reject_if_expensive(entry)
+        ]
+        entries = [entry for entry in affordable if self._admit(entry)]
         if not entries:
             self.buffer.wake()
             return
@@ -462,6 +497,27 @@ class _Stream:
         if batch.unanswered_from:
             entries[0].unanswered_from = batch.unanswered_from
         await self._backend.submit(self._session, entries)
+
+    async def _reject_if_expensive(self, entry: Entry) -> bool:
+        """Reject a new write that exceeds a work limit. A retry may have been applied, so only the log can judge it."""
+        command = entry.WhichOneof("command")
+        if command not in ("txn", "delete_range") or self._leader_monitor.is_leaderless:
+            return False
+        try:
+            if command == "delete_range":
+                check_delete_range(entry.delete_range)
+            elif txn_may_be_expensive(entry.txn):
+                check_txn(entry.txn, self._backend.store.limits)
+            else:
+                return False
+            await self._service.check_cost(entry, Context())
+        except LimitExceeded as error:
+            self._buffer_result(entry.sequence, Rejection.from_error(error))
+            self.buffer.wake()
+            return True
+        except (ApiError, RequestRejected):
+            pass  # admitting and proposing the entry reports these
+        return False
 
     def _admit(self, entry: Entry) -> bool:
         """Return whether to propose `entry`. An invalid request gets an error response; a protocol violation raises."""

@@ -178,7 +178,7 @@ class Admission:
         self._requests.release(requests)
         self._bytes.release(size)
 
-    async def call_unary(self, method: Method, request: Message, size: int, context: Context) -> Message:
+    async def call_unary(self, method: Method, request: Message, size: int, context: Context) -> Message | list[bytes]:
         """Run the handler of a unary request of `size` bytes.
 
         Raises:
@@ -204,7 +204,9 @@ class Admission:
         if method.stream_handler is not None:
             return method.stream_handler
 
-        async def handle_unary(requests: AsyncIterator[Message], context: Context) -> AsyncIterator[Message]:
+        async def handle_unary(
+            requests: AsyncIterator[Message], context: Context
+        ) -> AsyncIterator[Message | list[bytes]]:
             request = await anext(requests, None)
             if request is None or await anext(requests, None) is not None:
                 raise ApiError(Code.INTERNAL, f"grpc: {method.path} takes exactly one message")

@@ -117,7 +117,7 @@ class _StreamCall(StreamWriter):
         responses = handle(self, Context(timeout_s, self.head.metadata, stopping))
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
-                await self.send(response if isinstance(response, bytes) else response.SerializeToString())
+                await self.send(response if isinstance(response, (bytes, list)) else response.SerializeToString())
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -256,9 +256,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._on_half_close(stream_id)
 
     def _start_group(self, method: Method, head: RequestHead, calls: list[tuple[int, bytes]]) -> None:
+        open_calls = self._calls.open
         batch_handler = method.batch_handler if len(calls) > 1 else None
         batch = _Batch(method, head)
         for stream_id, message in calls:
+            if stream_id not in open_calls:
+                continue  # cancelled in the same socket read, before there was a task to cancel
             try:
                 request = parse_request(method, message)
             except ApiError as error:
@@ -296,7 +299,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     async def _run_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
         try:
             response = await self._admission.call_unary(method, request, size, self._context(head))
-            self._send_response(stream_id, response.SerializeToString())
+            self._send_response(stream_id, response if isinstance(response, list) else response.SerializeToString())
         except Exception as error:
             self._send_error(stream_id, self._dispatcher.record_failure(error, method))
         finally:
@@ -365,9 +368,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     # Responses
 
-    def _send_response(self, stream_id: int, data: bytes) -> None:
+    def _send_response(self, stream_id: int, data: bytes | list[bytes]) -> None:
         self._calls.respond(stream_id, data)
-        if len(data) > _LARGE_BYTES:
+        if isinstance(data, list) or len(data) > _LARGE_BYTES:
             self._flush()  # so that `_has_capacity` counts it before the next read runs
         else:
             self._flush_soon()

@@ -227,6 +227,13 @@ def _describe_non_member(node_id: NodeId, storage_id: bytes, identity: ClusterId
 
 
 def _describe_peers_mismatch(node_id: NodeId, peers: str, other: NodeId, other_peers: str) -> str:
+    addresses, _, settings = peers.partition(" with ")
+    other_addresses, _, other_settings = other_peers.partition(" with ")
+    if addresses == other_addresses and settings != other_settings:
+        return (
+            f"server or restore options differ: node {node_id} has {settings or 'the defaults'}, "
+            f"node {other} has {other_settings or 'the defaults'}; use the same on all nodes"
+        )
     return f"--peers differ: node {node_id} has {peers}, node {other} has {other_peers}; use the same on all nodes"
 
 

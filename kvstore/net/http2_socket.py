@@ -1,7 +1,8 @@
 """The asyncio driver of a server-side HTTP/2 connection.
 
 All output of one event loop iteration goes out in one write. While the socket's write buffer is full, reading and
-response streams are paused, so a slow client cannot make responses pile up in memory.
+response streams are paused, so a slow client cannot make responses pile up in memory. A large response is written over
+several iterations, as fast as the socket takes it.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ class StreamWriter:
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_result(None)
 
-    async def send(self, message: bytes) -> None:
+    async def send(self, message: bytes | list[bytes]) -> None:
         """Queue a message, then wait until the stream is writable."""
         self._writable &= self._calls.send(self._stream_id, message)
         self._flush_soon()
@@ -67,6 +68,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._streams: dict[int, StreamT] = {}
         self._paused = False
         self._flush_scheduled = False
+        self._has_backlog = False  # the last flush left output behind
         self._lingering = False
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
 
@@ -112,9 +114,18 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         assert self._transport is not None
         if not self._transport.is_closing():
             self._transport.resume_reading()
-        for stream in self._streams.values():
-            stream.resume()
         self._paused = False
+        self._continue_output()
+
+    def _continue_output(self) -> None:
+        """Write more of the backlog, and keep the response streams paused until it is gone."""
+        for stream in self._streams.values():
+            if self._has_backlog or self._paused:
+                stream.pause()
+            else:
+                stream.resume()
+        if self._has_backlog and not self._paused:
+            self._flush_soon()
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Cancel the open calls and report that the socket is closed."""
@@ -130,9 +141,17 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     def _flush(self) -> None:
         self._flush_scheduled = False
         assert self._transport is not None
-        output = self._connection.take_output()
+        is_open = not self._connection.closed
+        if self._has_backlog and (self._transport.is_closing() or (self._paused and is_open)):
+            for stream in self._streams.values():
+                stream.pause()
+            return
+        output = self._connection.take_output(partial=is_open)
         if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
             self._transport.write(output)
+        if self._has_backlog or self._connection.has_output:
+            self._has_backlog = self._connection.has_output
+            self._continue_output()
         if self._connection.closed and not self._lingering and not self._transport.is_closing():
             # Half-close: closing a socket with unread input sends a TCP reset, which can discard output in flight.
             self._lingering = True

@@ -28,6 +28,9 @@ from kvstore.state import Store
 
 _NO_LEASE = -1
 _RETRIED_MAX = 64
+_STALL_S = 1.2  # a shorter gap between iterations cannot end the shortest lease, if it is renewed at a third of its TTL
+_STALL_GRACE_S = 1.0
+_STALL_GRACE_MAX_S = 10.0
 
 
 @dataclass(slots=True)
@@ -169,6 +172,19 @@ class LeaseManager:
         self._timers = LeaseTimers(clock_drift_max=clock_drift_max)
         self._awaiting_read: dict[int, _PeerRequest] = {}  # by the id of the read that confirms leadership
         self._confirmed: list[_PeerRequest] = []
+        self._ticked_at = inf
+        self._grace_start = self._grace_end = -inf
+
+    def tick(self, now: float) -> None:
+        """Note the start of an iteration. After a stall, pause expiry to serve the renewals that arrived meanwhile.
+
+        Further stalls extend the pause only up to a limit, so that leases still expire on a leader that is always slow.
+        """
+        if now - self._ticked_at > _STALL_S:
+            if self._ticked_at >= self._grace_end:
+                self._grace_start = now
+            self._grace_end = min(now + _STALL_GRACE_S, self._grace_start + _STALL_GRACE_MAX_S)
+        self._ticked_at = now
 
     def dispatch(self, leader: NodeId, now: float) -> None:
         """Send the queued requests to `leader`, which may be this node."""
@@ -234,9 +250,11 @@ class LeaseManager:
 
     def next_due(self) -> float:
         """Return when to call `take_due` next."""
-        if self._applier.is_behind and not self._timers.needs_own_batch:
+        if self._timers.needs_own_batch:
+            return self._timers.next_deadline()
+        if self._applier.is_behind:
             return inf  # an expiry names the applied index, which does not cover grants in a partly applied slot
-        return self._timers.next_deadline()
+        return max(self._timers.next_deadline(), self._grace_end)
 
     def _serve(self, pending: _PeerRequest, lease_ids: Sequence[int], now: float) -> None:
         """Reply for those of `lease_ids` that no pending command may end."""

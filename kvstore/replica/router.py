@@ -88,6 +88,7 @@ class Router:
         """Dispatch all requests that are due. Lease requests precede reads, because serving them starts a read."""
         self._expire_backoff(now)
         self._reads.retry(now, self._retry_timeout_s)
+        self._leases.tick(now)
         self._leases.requests.retry(now, self._retry_timeout_s)
         if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
             self._writes.resend_overdue(now)

@@ -26,6 +26,7 @@ _LIMIT_MAX = 2**62
 
 _PAGE_ROWS = 1000
 _PAGE_BYTES = 1 << 20
+_PART_BYTES = 2 << 20  # a larger response is encoded in parts
 _KEYS_COUNTED_PER_STEP = 20_000
 _KEYS_SCANNED_PER_STEP = 4000
 _STEP_COST = 16  # fixed cost of a step in work units (see `kvstore.state.work`)
@@ -115,6 +116,7 @@ class RangeScan:
         self._remaining = min(request.limit, _LIMIT_MAX) if request.limit > 0 else _LIMIT_MAX
         self._limited = limited
         self.response_bytes = 0
+        self._added = 0
         self.cost = 0
         """The work units that the last step took."""
         self._window: tuple[bytes | None] | None = None  # caches `page_edge`, whose result can itself be None
@@ -149,6 +151,14 @@ class RangeScan:
     def memory_bytes(self) -> int:
         """The logical size of the response so far and of the rows that wait to be sorted."""
         return self.response_bytes + self._rows_bytes
+
+    def take_pairs(self) -> bytes:
+        """Remove the pairs from `response`, and return them as an encoded response without other fields."""
+        old = self.response  # protobuf frees memory only with the whole message
+        self.response = RangeResponse(header=old.header, more=old.more, count=old.count)
+        old.ClearField("header")
+        old.more, old.count = False, 0
+        return old.SerializeToString()
 
     def _read_page(self) -> None:
         backwards = self._by_key and self._descending
@@ -207,6 +217,7 @@ class RangeScan:
             self.response.more = True
             rows = rows[: self._remaining]
         self._remaining -= len(rows)
+        self._added += len(rows)
         keys_only = self._request.keys_only
         add = self.response.kvs.add
         for row in rows:
@@ -234,9 +245,11 @@ class RangeScan:
 
     def _add_sorted_page(self) -> None:
         page = self._rows[:_PAGE_ROWS]
-        del self._rows[:_PAGE_ROWS]
-        self.cost += len(page) // 2
-        self._rows_bytes -= _memory_bytes(page)
+        while (size := _memory_bytes(page)) > _PAGE_BYTES and len(page) > 1:
+            del page[len(page) // 2 :]
+        del self._rows[: len(page)]
+        self.cost += len(page) // 2 + size // BYTES_PER_UNIT
+        self._rows_bytes -= size
         self._add(page)
         self._is_sorted = bool(self._rows)
         if not self._rows:
@@ -247,7 +260,7 @@ class RangeScan:
         if self.response.more or self._filters:
             self._count_from = interval(self._request.key, self._request.range_end).start
         else:
-            self.response.count = len(self.response.kvs)
+            self.response.count = self._added
 
     def _count_page(self, start: bytes) -> None:
         end = interval(self._request.key, self._request.range_end).end
@@ -282,6 +295,22 @@ def execute_range(revisions: Revisions, request: RangeRequest, *, at: int | None
         yield scan.cost
     yield scan.cost
     return scan.response
+
+
+def execute_range_in_parts(
+    revisions: Revisions, request: RangeRequest, *, at: int
+) -> Work[tuple[list[bytes], RangeResponse]]:
+    """Run a `RangeScan` as specified by `Store.range_in_parts`."""
+    scan = RangeScan(revisions, request, at=at)
+    parts: list[bytes] = []
+    taken_bytes, is_done = 0, False
+    while not is_done:
+        is_done = scan.step()
+        if scan.response_bytes - taken_bytes > (0 if parts else _PART_BYTES):
+            parts.append(scan.take_pairs())
+            taken_bytes = scan.response_bytes
+        yield scan.cost
+    return parts, scan.response
 
 
 def page_edge(

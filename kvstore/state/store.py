@@ -26,13 +26,13 @@ from kvstore.state.cluster import Alarms, Members
 from kvstore.state.errors import KeyNotProvided, StateReplaced, UnknownCommand, translate_error, translate_open_error
 from kvstore.state.history import Change, ChangeReader, GarbageCollector, KvHash
 from kvstore.state.leases import Lease, LeaseTable
-from kvstore.state.ranges import execute_range
+from kvstore.state.ranges import execute_range, execute_range_in_parts
 from kvstore.state.results import Result
 from kvstore.state.revisions import Pin, Revisions
 from kvstore.state.schema import INCREMENTAL_VACUUM, Progress, installed_end, prepare, read_progress, write_progress
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
-from kvstore.state.txn import execute_txn, txn_is_readonly
+from kvstore.state.txn import execute_txn, measure_txn, txn_is_readonly
 from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn
 from kvstore.state.work import Work, finish
 
@@ -393,6 +393,25 @@ class Store:
         """
         check_range(request)
         return (yield from _translate_read_errors(execute_range(self._revisions, request, at=self.revision)))
+
+    def range_in_parts(self, request: RangeRequest) -> Work[tuple[list[bytes], RangeResponse]]:
+        """Read like `range_in_steps`, but encode a large response page by page, so that it is in memory only once.
+
+        Returns:
+            The encoded pairs and a response with the other fields, or no parts and the whole response if it is small.
+            Concatenating the parts and the encoded response gives one valid message.
+        """
+        check_range(request)
+        return (yield from _translate_read_errors(execute_range_in_parts(self._revisions, request, at=self.revision)))
+
+    def measure_in_steps(self, request: TxnRequest) -> Work[None]:
+        """Check a validated transaction against the current state without executing it.
+
+        Raises:
+            RequestRejected: If it would be rejected, for example with `LimitExceeded`.
+        """
+        pin = self.pin(self.revision)
+        yield from _translate_read_errors(measure_txn(self._revisions, request, Budget(self._revisions), pin.revision))
 
     def begin_hash(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""

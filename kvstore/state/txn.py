@@ -35,6 +35,8 @@ from kvstore.state.revisions import Head, Revisions
 from kvstore.state.validation import ITEM_BYTES, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
+_CHEAP_READS_MAX = 10  # this many values of the largest size fit into a response
+
 _OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
     Compare.EQUAL: eq,
     Compare.GREATER: gt,
@@ -65,6 +67,27 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
             return False
 
 
+def txn_may_be_expensive(request: TxnRequest) -> bool:
+    """Return whether the transaction has a range of keys, a nested transaction, or more than a few reads."""
+    reads = 0
+    for compare in request.compare:
+        if compare.range_end:
+            return True
+        reads += 1
+    for operation in (*request.success, *request.failure):
+        match operation.WhichOneof("request"):
+            case "request_put":
+                put = operation.request_put
+                reads += put.prev_kv or put.ignore_value
+            case "request_range" if not operation.request_range.range_end:
+                reads += 1
+            case "request_delete_range" if not operation.request_delete_range.range_end:
+                reads += operation.request_delete_range.prev_kv
+            case _:
+                return True
+    return reads > _CHEAP_READS_MAX
+
+
 def execute_txn(
     revisions: Revisions, request: TxnRequest, budget: Budget, *, at: int | None = None
 ) -> Work[TxnResponse]:
@@ -83,6 +106,17 @@ def execute_txn(
         FutureRevision: If a range reads a revision that does not exist yet.
         LimitExceeded: If the transaction exceeds `budget`.
     """
+    plan = yield from measure_txn(revisions, request, budget, at)
+    response = TxnResponse()
+    yield from _execute(revisions, plan, response, budget, at)
+    if at is not None:
+        budget.check_pinned_response()
+    response.header.revision = at or revisions.visible_revision
+    return response
+
+
+def measure_txn(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work["_Plan"]:
+    """Choose the branches and raise any rejection, without writing. The arguments are those of `execute_txn`."""
     plan = yield from _plan(revisions, request, budget, at)
     operations = list(_operations(plan))
     # etcd checks all puts before any range, which determines the error if both are invalid.
@@ -95,12 +129,7 @@ def execute_txn(
         if operation.HasField("request_range"):
             _check_revision(revisions, operation.request_range.revision)
     yield from budget.charge_operations(operations)
-    response = TxnResponse()
-    yield from _execute(revisions, plan, response, budget, at)
-    if at is not None:
-        budget.check_pinned_response()
-    response.header.revision = at or revisions.visible_revision
-    return response
+    return plan
 
 
 def check_put_lease(revisions: Revisions, request: PutRequest) -> None:

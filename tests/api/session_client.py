@@ -29,8 +29,8 @@ class SessionClient:
         self.credentials = Open(session=self.session, token=batch.opened.token, cluster_id=batch.header.cluster_id)
         return batch
 
-    def send(self, *entries: Entry, reads: tuple[Read, ...] = (), unanswered_from: int = 0) -> None:
-        self._in.put_nowait(ClientBatch(entries=entries, reads=reads, unanswered_from=unanswered_from))
+    def send(self, *entries: Entry, reads: tuple[Read, ...] = (), **fields: int) -> None:
+        self._in.put_nowait(ClientBatch(entries=entries, reads=reads, **fields))
 
     def get(self, numbers: Sequence[int], keys: Sequence[bytes]) -> None:
         self._in.put_nowait(ClientBatch(gets=Gets(numbers=numbers, keys=keys)))
@@ -43,7 +43,8 @@ class SessionClient:
 
     async def receive(self) -> ServerBatch:
         async with asyncio.timeout(WAIT_S):
-            return await anext(self._out)
+            batch = await anext(self._out)
+        return ServerBatch.FromString(b"".join(batch)) if isinstance(batch, list) else batch
 
     async def receive_write(self) -> WriteResponse:
         while not (batch := await self.receive()).writes:

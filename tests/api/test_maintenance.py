@@ -177,6 +177,25 @@ async def test_snapshot_is_database_followed_by_sha256(tmp_path):
     assert Store(open_state(tmp_path / "state.db")).state_hash == replica.store.state_hash
 
 
+@pytest.mark.parametrize("case", ["catches up", "no leader", "loses leader", "stays behind"])
+async def test_snapshot_waits_for_acknowledged_writes_if_there_is_a_leader(case):
+    class Lagging(FakeReplica):
+        async def read_barrier(self) -> None:
+            self.has_leader = case != "loses leader"
+            if case != "catches up":
+                await asyncio.Event().wait()
+            self.apply(Entry(put=put(b"acknowledged")))
+
+    replica = Lagging()
+    replica.has_leader = case != "no leader"
+    parts = MaintenanceService(replica, request_timeout_s=0.01).snapshot(None, Context())
+    if case == "stays behind":
+        with pytest.raises(ApiError, match="did not catch up"):
+            await anext(parts)
+    else:
+        assert {part.header.revision async for part in parts} == {2 if case == "catches up" else 1}
+
+
 def test_move_leader_requires_leader_and_voting_target():
     replica = FakeReplica()
     replica.members = [ConfiguredMember(node_id=n, peer_address="", is_learner=n == 3) for n in (1, 2, 3)]

@@ -7,6 +7,9 @@ import pytest
 from kvclient import AsyncClient, Event, LeaseLost, NotFound, Put
 from kvclient.lease import CancelScope, LeaseDeadline
 
+from tests.frontend.helpers import serve
+from tests.waiting import until
+
 TTL_S = 2
 
 
@@ -195,3 +198,19 @@ def test_cancel_scope_propagates_external_cancellation(cancels):
             await task
 
     asyncio.run(scenario())
+
+
+@pytest.mark.slow
+async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
+    async with serve() as slow, serve() as silent:
+        endpoints = [f"127.0.0.1:{server.port}" for server in (slow, silent)]
+        async with AsyncClient(endpoints) as client, client.lease(6) as lease:
+            if not slow.replica.store.leases():
+                slow, silent = silent, slow  # noqa: PLW2901
+            slow.replica.quorum.clear()
+            silent.replica.quorum.clear()
+            await silent.replica.has_waiters.wait()
+            slow.replica.quorum.set()
+            await until(lambda: slow.replica.renewed and not silent.replica.waiting)
+            assert lease.is_held
+            silent.replica.quorum.set()

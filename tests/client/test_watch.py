@@ -5,7 +5,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import ClientClosed, Compacted, Event, KeyValue, Put, RequestRejected
+from kvclient import ClientClosed, Compacted, Event, KeyValue, Put, RequestRejected, ResourceExhausted
 from kvclient._retry import Failure
 from kvclient.errors import Code
 from kvclient.keys import prefix_range, single_key
@@ -226,3 +226,9 @@ def test_buffer_applies_progress_after_earlier_events():
     assert buffer.revision == 4
     buffer.take()
     assert buffer.revision == 9
+
+
+def test_cancellation_at_an_oversized_revision_is_fatal():
+    cancellation = response(9, canceled=True, cancel_reason="etcdserver: request is too expensive: revision 10")
+    with pytest.raises(ResourceExhausted, match="revision 10"):
+        cursor(3).advance(cancellation, endpoint="a:1")

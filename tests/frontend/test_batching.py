@@ -4,13 +4,14 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from kvproto.command_pb2 import PublishMember
+from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 
 from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.sim.workloads.actions import expand_entries
 from tests.frontend.helpers import Server, connect, serve
 from tests.net.http2.peer import HEADERS, Peer
-from tests.state.helpers import entry, get, put
+from tests.state.helpers import entry, get, grant, put
 from tests.waiting import until
 
 GET = tuple((name, value.replace("Put", "Range")) for name, value in HEADERS)
@@ -131,3 +132,15 @@ def test_each_new_share_gets_half_of_remainder():
     assert usage == [2048, 1024, 512, 256, 128, 64, 32, 16]
     share.release(16)
     assert quota.used == 4096 - 32
+
+
+async def test_call_cancelled_in_the_same_socket_read_never_starts():
+    lock = [(name, "/v3lockpb.Lock/Lock" if name == ":path" else value) for name, value in HEADERS]
+    async with serve() as server, http2_client(server) as client:
+        server.replica.apply(entry(grant(1)))
+        cancelled, kept = (
+            client.call(LockRequest(name=name, lease=1).SerializeToString(), headers=lock) for name in (b"a", b"b")
+        )
+        client.client.reset_stream(cancelled)
+        assert await client.statuses(kept) == ["0"]
+        assert [kv.key for kv in server.replica.store.range(get(b"a", b"c")).kvs] == [b"b/1"]

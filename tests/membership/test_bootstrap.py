@@ -11,7 +11,7 @@ from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity, deri
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.membership.helpers import address, failure_reason, make_storage_id, new_node, peers
-from tests.transport.messages import EXAMPLES
+from tests.transport.messages import HYPOTHESIS_SETTINGS
 
 
 def exchange(caller: ClusterBootstrap, callee: ClusterBootstrap) -> None:
@@ -29,6 +29,15 @@ def exchange_all(nodes: Iterable[ClusterBootstrap], rounds: int = 4) -> None:
                     exchange(caller, callee)
                 if isinstance(caller.outcome, ClusterIdentity):
                     caller.on_persisted(caller.outcome)
+
+
+def test_different_restore_options_are_not_blamed_on_peers() -> None:
+    caller, callee = (
+        ClusterBootstrap(node_id=n, storage_id=make_storage_id(n), peers=peers(1, 2), settings=f"--bump-revision {n}")
+        for n in peers(1, 2)
+    )
+    exchange(caller, callee)
+    assert "options differ: node 1 has --bump-revision 1, node 2 has --bump-revision 2" in failure_reason(caller)
 
 
 def test_single_node_bootstraps_immediately() -> None:
@@ -270,7 +279,7 @@ def test_late_replies_do_not_change_the_outcome() -> None:
     assert one.outcome == before
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(storage_ids=st.dictionaries(st.integers(1, 9).map(NodeId), st.binary(min_size=16, max_size=16), min_size=1))
 def test_cluster_id_is_nonzero_and_independent_of_order(storage_ids: dict[NodeId, bytes]) -> None:
     backwards = dict(reversed(storage_ids.items()))

@@ -10,7 +10,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity, HelloQuery, derive_cluster_id
 from kvstore.paxos.types import NodeId
 from tests.membership.helpers import failure_reason, make_storage_id, peers
-from tests.transport.messages import EXAMPLES
+from tests.transport.messages import HYPOTHESIS_SETTINGS
 
 
 @dataclass
@@ -105,7 +105,7 @@ class World:
         return {identity.cluster_id for identity in stored + decided}
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(seed=st.integers(0, 2**32), size=st.integers(1, 5))
 def test_bootstrap_completes_despite_loss_and_restarts(seed: int, size: int) -> None:
     world = World(Random(seed), size)
@@ -121,7 +121,7 @@ def test_bootstrap_completes_despite_loss_and_restarts(seed: int, size: int) -> 
     assert [node.outcome for node in world.running.values()] == [identity] * size
 
 
-@EXAMPLES
+@HYPOTHESIS_SETTINGS
 @given(seed=st.integers(0, 2**32), size=st.integers(2, 4))
 def test_wiped_disks_never_cause_a_second_cluster(seed: int, size: int) -> None:
     rng = Random(seed)

@@ -231,3 +231,24 @@ def test_new_leader_serves_queued_renewals_immediately() -> None:
     assert node.replica.next_deadline() <= cluster.now
     cluster.iterate(1)
     assert node.lease_ttls == {request_id: {7: NOT_FOUND}}
+
+
+@pytest.mark.parametrize("stalls", [1, 2])
+def test_renewal_that_arrives_during_a_stall_of_the_leader_counts(stalls: int) -> None:
+    cluster = Cluster(1)
+    (leader,) = cluster.ready()
+    grant(cluster, leader, 7, ttl_s=2)
+    for _ in range(stalls):
+        cluster.scheduler.now += 3
+        cluster.iterate(leader.node_id)  # timers fire before the sockets are read
+    assert keep_alive(cluster, leader, 7) == 2
+
+
+def test_lease_expires_on_a_leader_that_always_stalls() -> None:
+    cluster = Cluster(1)
+    (leader,) = cluster.ready()
+    grant(cluster, leader, 7, ttl_s=2)
+    for _ in range(8):
+        cluster.scheduler.now += 3
+        cluster.iterate(leader.node_id)
+    assert leader.store.lease(7) is None

@@ -210,6 +210,7 @@ class SessionEngine:
         if window.is_paused:
             return None
         batch = BatchBuilder(writes.session)
+        batch.message.new_from = writes.next_sequence
         requests = window.requests
         self._fill(batch, writes.retries)
         if not writes.retries:

@@ -32,6 +32,8 @@ class WatchLimits:
     """Memory for applied changes that have not been matched to watches yet."""
     feed_bytes_max: int = 32 << 20
     """Memory for matched events that are kept for slow watches."""
+    revision_bytes_max: int = 64 << 20
+    """A watch is canceled at a revision whose matching events exceed this size, because a revision is sent whole."""
     page_rows_max: int = 1000
     page_bytes_max: int = 1 << 20
     pages_max: int = 8
@@ -101,6 +103,12 @@ class PartialRevision:
 
     next_row: int = 0
     encoded: list[bytes] = field(default_factory=list)
+    size_bytes: int = 0
+
+    def take(self) -> list[bytes]:
+        """Remove and return the events."""
+        encoded, self.encoded, self.size_bytes = self.encoded, [], 0
+        return encoded
 
 
 class Page(NamedTuple):
@@ -118,6 +126,14 @@ class HistoryCache:
         self._backend = backend
         self._limits = limits
         self._pages: deque[Page] = deque(maxlen=limits.pages_max)
+        self._encoded_bytes = 0
+
+    def charge(self, size_bytes: int) -> None:
+        """Account for encoded previous values, which cached events keep, and empty the cache if they add up."""
+        self._encoded_bytes += size_bytes
+        if self._encoded_bytes > self._limits.feed_bytes_max:
+            self._pages.clear()
+            self._encoded_bytes = 0
 
     def page(self, revision: int, row: int) -> Page:
         """Return a page that contains the given position, which must have been applied.

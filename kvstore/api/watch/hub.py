@@ -50,7 +50,16 @@ _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 class Feed:
     """The encoded events that match one selection, complete from `start_revision` on."""
 
-    __slots__ = ("_encoded", "_revisions", "selection", "start_revision", "waiting", "watch_count")
+    __slots__ = (
+        "_encoded",
+        "_newest_bytes",
+        "_revisions",
+        "oversized_revision",
+        "selection",
+        "start_revision",
+        "waiting",
+        "watch_count",
+    )
 
     def __init__(self, selection: Selection, *, start_revision: int) -> None:
         self.selection = selection
@@ -59,9 +68,18 @@ class Feed:
         self.waiting: dict[Watch, None] = {}  # ordered set of the watches that have read every event
         self._revisions: list[int] = []
         self._encoded: list[bytes] = []
+        self._newest_bytes = 0  # size of the newest revision's events
+        self.oversized_revision = 0  # the last revision that was dropped for its size
 
-    def add(self, revision: int, encoded: bytes) -> None:
-        """Append an event. Revisions must not decrease."""
+    def add(self, revision: int, encoded: bytes, revision_bytes_max: int) -> None:
+        """Append an event, or drop all events if its revision grows too large. Revisions must not decrease."""
+        if not self._revisions or self._revisions[-1] != revision:
+            self._newest_bytes = 0
+        self._newest_bytes += len(encoded)
+        if self._newest_bytes > revision_bytes_max:
+            self.oversized_revision = revision
+            self.trim(before=revision + 1)
+            return
         self._revisions.append(revision)
         self._encoded.append(encoded)
 
@@ -247,6 +265,8 @@ class Stream:
         feed = watch.feed
         if watch in feed.waiting:  # scheduled only for a progress notification
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
+        if watch.next_revision == feed.oversized_revision or watch.partial.size_bytes > self._limits.revision_bytes_max:
+            return [self._cancel_oversized(watch)]
         if watch.next_revision < feed.start_revision or watch.partial.next_row:
             try:
                 encoded, next_revision = self._hub.read_history(
@@ -279,6 +299,16 @@ class Stream:
         if watch.fragment and sum(map(len, encoded)) > self._limits.fragment_bytes_max:
             return _fragments(prefix, encoded, bytes_max=self._limits.fragment_bytes_max)
         return [b"".join((prefix, *encoded))]
+
+    def _cancel_oversized(self, watch: Watch) -> bytes:
+        self._remove(watch)
+        reason = (
+            f"etcdserver: request is too expensive: the events of revision {watch.next_revision} exceed the limit of "
+            f"{self._limits.revision_bytes_max >> 20} MiB; watch without prev_kv or on a narrower range, or read the "
+            "current keys and watch from there"
+        )
+        cancellation = WatchResponse(watch_id=watch.id, canceled=True, cancel_reason=reason)
+        return self._encode(cancellation, watch.next_revision - 1)
 
     def _is_synced(self, watch: Watch) -> bool:
         """Return whether the watch has received all events and does not start at a future revision."""
@@ -506,8 +536,7 @@ class Hub:
                 continue
             if change.revision != revision:
                 revision = change.revision
-                encoded += partial.encoded
-                partial.encoded.clear()
+                encoded += partial.take()
                 if encoded and size >= bytes_max:
                     end = (revision, 0)
                     break
@@ -516,10 +545,13 @@ class Hub:
                 break
             partial.encoded.append(event.encode(self.store, prev_kv=selection.prev_kv))
             size += len(partial.encoded[-1])
+            partial.size_bytes += len(partial.encoded[-1])
+        if selection.prev_kv:
+            self._history.charge(size)
+        self.charge(size_bytes=size)
         next_revision, partial.next_row = end
         if next_revision != revision:
-            encoded += partial.encoded
-            partial.encoded.clear()
+            encoded += partial.take()
         return encoded, next_revision
 
     def encode_header(self, revision: int) -> bytes:
@@ -575,9 +607,9 @@ class Hub:
             event = Event(change)
             for feeds in found:
                 for selection, feed in feeds.items():
-                    if selection.puts if change.version else selection.deletes:
+                    if (selection.puts if change.version else selection.deletes) and revision >= feed.start_revision:
                         encoded = event.encode(store, prev_kv=selection.prev_kv)
-                        feed.add(revision, encoded)
+                        feed.add(revision, encoded, self.limits.revision_bytes_max)
                         touched.setdefault(feed, revision)
                         matches += 1 + len(encoded) // BYTES_PER_UNIT
                         self._young_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES

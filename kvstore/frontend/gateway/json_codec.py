@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
+from kvproto.etcd.rpc_pb2 import RangeResponse
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
@@ -50,6 +51,15 @@ Result = TypeVar("Result")
 def encode_message(message: Message) -> bytes:
     """Encode a message as one line of JSON, without a trailing newline."""
     return _dump(json_format.MessageToDict(message, preserving_proto_field_name=True))
+
+
+def _encode_range_parts(parts: list[bytes]) -> bytes:
+    """Encode the result of `Store.range_in_parts` part by part, so that no single call holds the GIL for long."""
+    pieces = [encode_message(RangeResponse.FromString(parts[-1])).removesuffix(b"}")]
+    for index, part in enumerate(parts[:-1]):
+        pairs = encode_message(RangeResponse.FromString(part)).removeprefix(b'{"kvs":[').removesuffix(b"]}")
+        pieces += (b"," if index else b',"kvs":[', pairs)
+    return b"".join((*pieces, b"]}"))
 
 
 def decode_requests(body: bytes, method: Method) -> list[Message]:
@@ -141,8 +151,10 @@ class Converter:
         """Run `decode_requests` without blocking the event loop."""
         return await self._run(len(body), lambda: decode_requests(body, method))
 
-    async def encode_message(self, message: Message) -> bytes:
+    async def encode_message(self, message: Message | list[bytes]) -> bytes:
         """Run `encode_message` without blocking the event loop."""
+        if isinstance(message, list):
+            return await self._run(sum(map(len, message)), lambda: _encode_range_parts(message))
         return await self._run(message.ByteSize(), lambda: encode_message(message))
 
     async def _run(self, size: int, work: Callable[[], Result]) -> Result:

@@ -71,18 +71,22 @@ class Calls:
 
     # Called by the application
 
-    def respond(self, stream_id: int, message: bytes) -> None:
+    def respond(self, stream_id: int, message: bytes | list[bytes]) -> None:
         """Send a unary response with status OK."""
         stream = self.open.get(stream_id)
         if stream is None:
             return
-        if stream.half_closed and self._sender.try_respond(stream_id, stream, message):
+        if (
+            stream.half_closed
+            and not isinstance(message, list)
+            and self._sender.try_respond(stream_id, stream, message)
+        ):
             self._remove(stream_id, stream)
         else:
             self._sender.send(stream_id, stream, message)
             self.end(stream_id)
 
-    def send(self, stream_id: int, message: bytes) -> bool:
+    def send(self, stream_id: int, message: bytes | list[bytes]) -> bool:
         """Send one message of a stream. Return False if flow control blocks it; then wait for `Drained`."""
         stream = self.open.get(stream_id)
         return stream is None or self._sender.send(stream_id, stream, message)

@@ -103,9 +103,9 @@ class Connection:
         events, self.calls.events = self.calls.events, []
         return events
 
-    def take_output(self) -> bytes:
-        """Return and clear the bytes to be written to the socket."""
-        return self._sender.take()
+    def take_output(self, *, partial: bool = False) -> bytes:
+        """Remove and return the bytes for the socket; with `partial`, only the start of large responses."""
+        return self._sender.take(partial=partial)
 
     def close(self, code: ErrorCode = ErrorCode.NO_ERROR, text: str = "") -> None:
         """Cancel the open calls, queue GOAWAY, and ignore all further input."""
@@ -148,8 +148,8 @@ class Connection:
 
     @property
     def queued_bytes(self) -> int:
-        """The size of the responses that are blocked by flow control."""
-        return self._sender.queued_bytes
+        """The size of the responses that are blocked by flow control or, if large, wait for `take_output`."""
+        return 0 if self.closed else self._sender.queued_bytes + self._sender.framed_bytes
 
     @property
     def buffered_bytes(self) -> int:

@@ -25,6 +25,9 @@ from kvstore.net.http2.frames import (
 from kvstore.net.http2.headers import NO_TABLE, RESPONSE_HEADERS, status_block, trailers_block, trailers_only_block
 from kvstore.net.http2.stream import PREFIX_BYTES, Stream
 
+_WRITE_BYTES: Final = 1 << 20
+"""Messages larger than this are not copied as a whole, and reach the socket in pieces of about this size."""
+
 _OK: Final = trailers_block(0, "")
 _HEADERS_HEAD: Final = len(RESPONSE_HEADERS).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS))
 _TRAILERS_HEAD: Final = len(_OK).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS | END_STREAM))
@@ -36,24 +39,44 @@ _pack_response_end: Final = Struct(f">5sL{len(_OK)}s").pack
 class Sender:
     """The output buffer and send window of one connection."""
 
-    __slots__ = ("_parts", "_ready", "_table_size_update", "data_frames_sent", "peer", "queued_bytes", "window")
+    __slots__ = (
+        "_parts",
+        "_ready",
+        "_table_size_update",
+        "data_frames_sent",
+        "framed_bytes",
+        "peer",
+        "queued_bytes",
+        "window",
+    )
 
     def __init__(self) -> None:
         self.peer = PeerSettings()
         self.window = WINDOW_DEFAULT
         self.queued_bytes = 0
         """The size of the data that is blocked by flow control."""
+        self.framed_bytes = 0
+        """The size of the data that has moved from the streams' queues to the output buffer."""
         self.data_frames_sent = 0
         self._parts: list[bytes | memoryview] = []
         self._ready: dict[int, Stream] = {}
         self._table_size_update = NO_TABLE
 
-    def take(self) -> bytes:
-        """Return and clear the output buffer."""
+    def take(self, *, partial: bool = False) -> bytes:
+        """Remove and return the output buffer, or with `partial` only the start of a large one."""
         parts = self._parts
         if not parts:
             return b""
-        self._parts = []
+        if partial and self.framed_bytes > 2 * _WRITE_BYTES:
+            size = end = 0
+            while size < _WRITE_BYTES:
+                if isinstance(parts[end], memoryview):
+                    size += len(parts[end])
+                end += 1
+            parts, self._parts = parts[:end], parts[end:]
+            self.framed_bytes -= size
+        else:
+            self._parts, self.framed_bytes = [], 0
         return b"".join(parts)
 
     @property
@@ -83,11 +106,14 @@ class Sender:
         )
         return True
 
-    def send(self, stream_id: int, stream: Stream, message: bytes) -> bool:
-        """Send a message. Return False if flow control left some of it queued."""
+    def send(self, stream_id: int, stream: Stream, message: bytes | list[bytes]) -> bool:
+        """Send a message, given whole or in parts. Return False if flow control left some of it queued."""
         if not stream.headers_sent:
             stream.headers_sent = True
             self._put_headers(stream_id, RESPONSE_HEADERS, END_HEADERS)
+        if isinstance(message, list) or len(message) > _WRITE_BYTES:
+            parts = message if isinstance(message, list) else [message]
+            return self._enqueue(stream_id, stream, [b"\0" + sum(map(len, parts)).to_bytes(4, "big"), *parts])
         size = len(message) + PREFIX_BYTES
         prefix = b"\0" + len(message).to_bytes(4, "big")
         if not stream.queue and size <= self.window and size <= stream.window and size <= self.peer.frame_bytes_max:
@@ -96,10 +122,13 @@ class Sender:
             self.data_frames_sent += 1
             self._parts += (size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big") + prefix, message)
             return True
+        return self._enqueue(stream_id, stream, [prefix + message])
+
+    def _enqueue(self, stream_id: int, stream: Stream, parts: list[bytes]) -> bool:
         if stream.queue is None:
             stream.queue = deque()
-        stream.queue.append(memoryview(prefix + message))
-        self.queued_bytes += size
+        stream.queue.extend(map(memoryview, parts))
+        self.queued_bytes += sum(map(len, parts))
         return self._drain_stream(stream_id, stream)
 
     def end(self, stream_id: int, stream: Stream, status: int, text: str) -> bool:
@@ -169,7 +198,7 @@ class Sender:
             stream = ready.pop(stream_id)
             assert stream.queue, f"call {stream_id} is ready with nothing to send"
             first = stream.queue[0]
-            size = min(len(first), self.window, stream.window, self.peer.frame_bytes_max)
+            size = min(len(first), self.window, stream.window, self.peer.frame_bytes_max, _WRITE_BYTES)
             if size == len(first):
                 stream.queue.popleft()
             else:
@@ -177,6 +206,7 @@ class Sender:
             self.window -= size
             stream.window -= size
             self.queued_bytes -= size
+            self.framed_bytes += size
             self.data_frames_sent += 1
             self._parts += (size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big"), first[:size])
             if not stream.queue:

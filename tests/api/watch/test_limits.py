@@ -180,3 +180,25 @@ def test_compaction_does_not_overtake_partly_ingested_revision(monkeypatch):
         harness.replica.store.collect_garbage(rows_max=1000)
     assert len(client.events()) == len(KEYS)
     assert not harness.replica.store.collect_garbage(rows_max=1000)
+
+
+@pytest.mark.parametrize("replays", [False, True])
+def test_oversized_revision_cancels_only_the_watches_that_it_overflows(replays):
+    harness = HubHarness(revision_bytes_max=10_000, page_rows_max=4)
+    writes = [*(put(key, bytes(1000)) for key in KEYS), delete(b"k", b"l"), put(b"k00")]
+    if replays:
+        harness.write(*writes)
+    large, plain, narrow = harness.client(), harness.client(), harness.client()
+    large.watch(b"k", b"l", start_revision=2, prev_kv=True)
+    plain.watch(b"k", b"l", start_revision=2)
+    narrow.watch(b"k00", start_revision=2, prev_kv=True)
+    harness.settle()
+    if not replays:
+        harness.write(*writes)
+        harness.settle()
+
+    *responses, last = large.take()
+    assert [event.kv.mod_revision for response in responses for event in response.events] == list(range(2, 42))
+    assert last.canceled
+    assert "revision 42 exceed the limit" in last.cancel_reason
+    assert (len(plain.events()), len(narrow.events())) == (81, 3)

@@ -1,0 +1,115 @@
+"""Large ranges are encoded and sent in parts, and expensive writes are rejected before they enter the log."""
+
+import asyncio
+import socket
+
+import pytest
+from google.protobuf.json_format import MessageToDict, ParseDict
+from kvclient import AsyncClient, Get, Put, ResourceExhausted
+from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
+from kvproto.session_pb2 import Read
+
+from kvstore.api import ApiError, Context
+from kvstore.api.kv import KvService
+from kvstore.api.registry import all_methods
+from kvstore.net import Http2Socket
+from tests.api.fake_replica import FakeReplica, header
+from tests.api.session_client import session_client
+from tests.frontend.helpers import http_request, serve
+from tests.net.http2.peer import Peer
+from tests.state.helpers import delete, entry, get, put, txn
+
+EXPENSIVE = txn(success=[put(b"x"), *[get(b"k", b"l")] * 10])
+
+
+def fill(replica: FakeReplica, keys: int = 8) -> FakeReplica:
+    replica.apply_all([entry(put(b"k%02d" % n, bytes([n]) * 500_000)) for n in range(keys)])
+    return replica
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"limit": 7}, {"sort_target": RangeRequest.MOD, "sort_order": RangeRequest.DESCEND}]
+)
+async def test_range_in_parts_equals_the_whole_response_in_every_protocol(options):
+    request = get(b"k", b"l", **options)
+    async with serve() as server, session_client(fill(server.replica)) as client:
+        expected = server.replica.store.range(request)
+        await client.open()
+        client.send(reads=(Read(number=300, range=request),))
+        assert [(read.number, read.range) for read in (await client.receive()).reads] == [(300, expected)]
+
+        expected.header.CopyFrom(header(9))
+        assert len(await server.methods["/etcdserverpb.KV/Range"].handler(request, Context())) > 2
+        assert await server.call("KV/Range", request) == expected
+        _, body = await http_request(server, "POST", "/v3/kv/range", MessageToDict(request))
+        assert ParseDict(body, RangeResponse()) == expected
+
+
+async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
+    peer, response = Peer(), bytes(range(256)) * (32 << 10)
+    call = peer.call(b"")
+    for stream_id in (None, call):
+        peer.client.increment_flow_control_window(1 << 30, stream_id)
+    peer.exchange()
+    peer.server.calls.respond(call, response)
+    loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
+    transport, protocol = await loop.connect_accepted_socket(lambda: Http2Socket(peer.server, lambda: None), ours)
+    with theirs:
+        theirs.setblocking(False)
+        while call not in peer.ended:
+            assert transport.get_write_buffer_size() < 3 << 20
+            for event in peer.client.receive_data(await loop.sock_recv(theirs, 1 << 16)):
+                peer._record(event, acknowledge_data=False)
+    await protocol.wait_closed(timeout_s=0)
+    assert peer.messages(call) == [response]
+    assert peer.server.queued_bytes == 0
+
+
+async def test_expensive_writes_are_not_proposed():
+    replica = fill(FakeReplica(), 40)
+    kv = KvService(replica)
+    for handle, request in (
+        (kv.txn, EXPENSIVE),
+        (kv.txn, txn(success=[EXPENSIVE])),
+        (kv.txn, txn(success=[put(b"x"), *[get(b"k00")] * 40])),
+        (kv.delete_range, delete(b"k", b"l", prev_kv=True)),
+    ):
+        with pytest.raises(ApiError, match="too expensive"):
+            await handle(request, Context())
+    assert replica.proposed == []
+
+
+async def test_cheap_transaction_needs_no_read_barrier():
+    replica = FakeReplica()
+    await KvService(replica).txn(txn(success=[put(b"k"), get(b"k", b"l")]), Context())
+    assert replica.read_barriers == 0
+
+
+async def test_write_is_not_rejected_because_of_stale_state():
+    class Lagging(FakeReplica):
+        async def read_barrier(self) -> None:
+            self.apply(entry(delete(b"k", b"l")))
+
+    assert (await KvService(fill(Lagging())).txn(EXPENSIVE, Context())).succeeded
+
+
+async def test_retry_of_an_applied_write_is_not_rejected():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        client.send(client.write(1, txn=EXPENSIVE), new_from=1)
+        applied = await client.receive_write()
+        fill(replica)
+        client.send(client.write(1, txn=EXPENSIVE), new_from=2)
+        assert await client.receive_write() == applied
+
+
+async def test_expensive_write_of_a_session_is_not_proposed():
+    replica = fill(FakeReplica())
+    methods = tuple(all_methods(replica, watch_progress_s=600).values())
+    async with serve(more_methods=methods) as server, AsyncClient(f"127.0.0.1:{server.port}", timeout=60) as client:
+        await client.put("a", "1")
+        with pytest.raises(ResourceExhausted, match="too expensive"):
+            await client.txn().then(Put("x", ""), *[Get("k00")] * 40).commit()
+        await client.put("a", "2")
+    assert [proposal.sequence for proposal in replica.proposed] == [1, 3]

@@ -20,8 +20,10 @@ class Administrator:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._departing: set[NodeId] = set()
-        """Acceptors whose removal or replacement was requested. Even a request that timed out may still succeed."""
+        self._removing: set[NodeId] = set()
+        """Node numbers whose removal was requested. Even a request that timed out may still succeed."""
+        self._replacing: set[NodeId] = set()
+        """Acceptors that were declared dead. They count as lost: they are shut out before the change is in effect."""
 
     def change_membership(self, target: Process, rng: Random) -> bool:
         """Start a random change, and return False if none is possible. A removal prefers `target`."""
@@ -48,7 +50,7 @@ class Administrator:
             case "promote":
                 self._request(PromoteMember(node_number(rng.choice(configuration.learners))), rng)
             case "remove":
-                self._departing.add(member)
+                self._removing.add(node_number(member))
                 self._request(RemoveMember(node_number(member)), rng)
         return True
 
@@ -57,7 +59,7 @@ class Administrator:
         spares = self._spare_hosts()
         if process.acceptor_id is None or not spares or self._has_undetected_rollback():
             return False
-        self._departing.add(process.acceptor_id)
+        self._replacing.add(process.acceptor_id)
         self._world.join(rng.choice(spares), number=node_number(process.acceptor_id), replace=True)
         return True
 
@@ -66,12 +68,13 @@ class Administrator:
         consensus = self._world.consensus
         if not process.is_up or self._has_undetected_rollback():
             return False
-        lost = consensus.identity.lost | {process.acceptor_id}
+        lost = consensus.identity.lost | self._replacing | {process.acceptor_id}
         needed = consensus.configurations[-1 if self._world.changes.is_settled(consensus.newest) else -2 :]
-        return all(
-            len(set(entry.configuration.voters) - lost - self._departing) > len(lost & set(entry.configuration.members))
-            for entry in needed
-        )
+        for entry in needed:
+            staying = {voter for voter in entry.configuration.voters if node_number(voter) not in self._removing}
+            if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
+                return False
+        return True
 
     def _has_undetected_rollback(self) -> bool:
         """Return whether no node may join, because it would have no record by which to detect the rollback."""

@@ -69,6 +69,7 @@ MUTANTS: Final = (
     Mutant(
         "ignores a newer configuration in a handshake",
         Edit(verify_handshake, "newest = handshake.configuration", "pass"),
+        test="tests/membership/test_join.py::test_lagging_node_follows_a_leader_that_it_has_never_heard_of",
     ),
     Mutant(
         "makes a change that leaves no live quorum",

@@ -62,6 +62,23 @@ def test_paused_lease_holder_serves_no_read_after_it_is_replaced() -> None:
     assert not isinstance(request.reply, RangeResponse)
 
 
+def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() -> None:
+    """The replaced node is shut out at once, so one more failure among four voters stops the cluster."""
+    world = start_world(nodes=5, voters=4, alpha=4, inflight_slots_max=1)
+    leader = elect(world)
+    replaced, failed, _ = (node_id for node_id in world.founders if node_id != leader)
+    world.crash(replaced)
+    world.join(5, number=replaced, replace=True)
+    wait(world, lambda: world.processes[leader].replica.membership.configuration.epoch == 2)
+    world.crash(failed)
+    world.restart(replaced)
+    world.run_for(3 * world.config.election_timeout_s)
+    assert replaced not in world.up
+    assert not world.changes.is_settled(world.consensus.newest)
+    world.restart(failed)
+    finish_changes(world)
+
+
 def test_wiped_node_needs_replace() -> None:
     world = start_with_spares()
     node_id, exits = any_follower(world), record(world, ProcessExited)

@@ -158,7 +158,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option(
     "--listen-client",
     metavar="HOST:PORT",
-    help="Address to listen on for clients.  [default: this node's peer address, with the port minus 1]",
+    help="Address to listen on for clients.  [default: this node's peer address, with the port minus 1; "
+    "on 127.0.0.1 without --id]",
 )
 @click.option(
     "--listen-peer",

@@ -105,7 +105,7 @@ class Joiner:
         self._attempts = itertools.count()
         self._seeds: list[str] = []
         self._add_seeds([*seeds, *(predecessor.addresses if predecessor else ())])
-        self._add_seeds([address for entry in state for address in entry.configuration.addresses.values()])
+        self._add_seeds([address for entry in state for address in _started_addresses(entry.configuration)])
         if not self._seeds:
             raise JoinFailed(Reason.INVALID, "no other member's address is known; name one with --join")
         self._foreign_seeds: set[str] = set()
@@ -154,7 +154,7 @@ class Joiner:
     def _on_refusal(self, refusal: Refusal, configuration: Configuration) -> None:
         self.waiting_for = refusal.message
         if refusal.reason in _TEMPORARY_REASONS:
-            self._add_seeds(list(configuration.addresses.values()))
+            self._add_seeds(_started_addresses(configuration))
             return
         if refusal.reason is Reason.WRONG_CLUSTER:  # Another cluster may have taken over a former member's address.
             self._foreign_seeds.add(self._current_seed)
@@ -202,6 +202,10 @@ def join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:
         configuration=configuration_to_wire(outcome.configuration),
         refusal=None if outcome.refusal is None else refusal_to_wire(outcome.refusal),
     )
+
+
+def _started_addresses(configuration: Configuration) -> list[str]:
+    return [address for member, address in configuration.addresses.items() if member in configuration.storage_ids]
 
 
 def _describe_wrong_cluster(*, stored: bytes, reached: bytes) -> str:

@@ -16,10 +16,20 @@ configuration.
 """
 
 import enum
+import itertools
 from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
-from kvstore.paxos.types import NODE_NUMBER_MAX, VERSION, Configuration, NodeId, acceptor_id, generation_of, node_number
+from kvstore.paxos.types import (
+    NODE_NUMBER_MAX,
+    VERSION,
+    VERSION_MIN,
+    Configuration,
+    NodeId,
+    acceptor_id,
+    generation_of,
+    node_number,
+)
 
 MEMBERS_MAX: Final = 32
 CHANGE_IDS_MAX: Final = 16  # latest requests that a configuration remembers, to detect duplicates
@@ -171,6 +181,11 @@ def check_version(configuration: Configuration, number: int, version: int) -> st
     """Return an error message if a node that supports cluster versions up to `version` is too old."""
     if version >= configuration.version:
         return None
+    if version < VERSION_MIN:  # Such nodes may be the majority, which knows no cluster version.
+        return (
+            f"node {number} runs an earlier release with peer protocol {version}, which cannot share a cluster "
+            f"with protocol {VERSION_MIN} or later; stop and upgrade all nodes"
+        )
     return (
         f"node {number} supports version {version}, but the cluster is at version {configuration.version}; upgrade it"
     )
@@ -181,8 +196,15 @@ def format_nodes(nodes: tuple[NodeId, ...]) -> str:
     return ", ".join(map(str, sorted(map(node_number, nodes))))
 
 
+def _unused_number(current: Configuration) -> int:
+    """Return the number after the highest ever used or, if there is none, the lowest that was never used."""
+    used = set(map(node_number, current.members + current.removed))
+    first = max(used) + 1 if max(used) < NODE_NUMBER_MAX else 1
+    return next(number for number in itertools.count(first) if number not in used)
+
+
 def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
-    number = change.number or max(map(node_number, current.members + current.removed)) + 1
+    number = change.number or _unused_number(current)
     if not 0 < number <= NODE_NUMBER_MAX:
         return Refusal(Reason.INVALID, f"node id {number} is not from 1 to {NODE_NUMBER_MAX}")
     if current.find(number) is not None:
@@ -230,6 +252,12 @@ def _replace_member(current: Configuration, member: NodeId, join: Join) -> Confi
             f"the data directory of node {join.number} is a copy from before it joined; empty it and use --replace",
         )
     if not join.replace and current.storage_ids.get(member) not in join.predecessors:
+        if join.was_member:
+            return Refusal(
+                Reason.NOT_FOUND,
+                f"node {join.number} was replaced by a node at {current.addresses[member]}; this data directory can "
+                "never be used again. If that node has lost its data too, replace it from an empty directory",
+            )
         return Refusal(
             Reason.ID_EXISTS,
             f"node {join.number} is already a member, with another data directory; "

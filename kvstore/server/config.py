@@ -197,7 +197,8 @@ class ServerConfig:
             members = {own_id: addresses.get(own_id) or listen or _DEFAULT_PEER}
         own = (members | addresses)[own_id]
         peer = listen or own
-        client = _parse_listen_client(listen_client, peer=_DEFAULT_PEER if is_standalone else own)
+        client_host = _DEFAULT_PEER.host if node_id is None else own.host
+        client = _parse_listen_client(listen_client, peer=Address(client_host, own.port))
         if client == peer:
             raise ConfigError(f"--listen-client and --listen-peer are both {client}; each needs a port of its own")
         if heartbeat_ms < 1 or election_timeout_ms < 3 * heartbeat_ms:

@@ -75,6 +75,7 @@ _TRANSFER_TIMEOUT_S: Final = 2.0
 _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
 _PUBLISH_RETRY_S: Final = 0.5
+_REACHABILITY_CHECK_S: Final = 2.0
 _QUARANTINE_TIMEOUT_S: Final = 5.0
 _REBUILD_BACKOFF_S: Final = 60.0
 
@@ -97,6 +98,7 @@ async def serve(config: ServerConfig) -> None:
     server = Server(config)
     stop_task = loop.create_task(stop.wait())
     start_task = loop.create_task(server.start())
+    removal: NodeRemoved | None = None
     try:
         await asyncio.wait((start_task, server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if start_task.done():
@@ -110,12 +112,14 @@ async def serve(config: ServerConfig) -> None:
             _abort_process(failure)
         logger.info("stopping")
     except NodeRemoved as error:
-        logger.warning("no longer a member; stopping", extra={"reason": error})
+        removal = error
     finally:
         for task in (start_task, stop_task):
             task.cancel()
         await asyncio.gather(start_task, stop_task, return_exceptions=True)
         await server.stop()
+    if removal is not None:
+        logger.warning("no longer a member; exiting", extra={"reason": removal})
 
 
 def _abort_process(error: BaseException) -> NoReturn:
@@ -242,6 +246,7 @@ class Server:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
         frontend.resume(methods)
         self._start_maintenance(node, log, store, space)
+        self._run_until_stop(_warn_while_unreachable(config, transport), name="reachability")
         # Tools that launch a node wait for this exact text.
         logger.info("ready to serve client requests on %s", config.listen_client)
 
@@ -317,7 +322,7 @@ class Server:
             log_sequence=log.sequence,
             to_node_id=peer,
             channel=channel,
-            address=str(config.advertise_peer) if config.node_id in config.peer_addresses else "",
+            address=str(config.advertise_peer),
         )
 
     def _create_transport(self, log: SqliteAcceptorLog, bootstrap: ClusterBootstrap) -> PeerTransport:
@@ -535,6 +540,16 @@ async def _publish_peer_address(config: ServerConfig, node: Node, acceptor_id: N
                 return
             logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
         await asyncio.sleep(_PUBLISH_RETRY_S)
+
+
+async def _warn_while_unreachable(config: ServerConfig, transport: PeerTransport) -> None:
+    """Log a warning for as long as peers accept this node's connections, but do not connect back."""
+    while True:
+        was_unreachable = transport.is_unreachable
+        await asyncio.sleep(_REACHABILITY_CHECK_S)
+        if was_unreachable and transport.is_unreachable:
+            fields = {"address": config.advertise_peer, "listen_peer": config.listen_peer}
+            logger.warning("peers cannot reach this node; check --advertise-peer and firewalls", extra=fields)
 
 
 def _describe_shared_settings(config: ServerConfig, *, origin: str) -> str:

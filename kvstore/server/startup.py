@@ -206,8 +206,9 @@ class Startup:
             await asyncio.sleep(_JOIN_RETRY_S)
         if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
-        # Members that have just answered come first.
+        # Members that have just answered come first. Others without a name have never started, or are still joining.
         members = [(response.header.member_id != m.ID, m) for response in responses for m in response.members]
+        members = [(is_other, member) for is_other, member in members if member.name or not is_other]
         urls = [url for _, member in sorted(members, key=lambda pair: pair[0]) for url in member.peerURLs]
         return list(dict.fromkeys([url.removeprefix("http://") for url in urls] + seeds))
 

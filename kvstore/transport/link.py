@@ -15,7 +15,7 @@ import contextlib
 import logging
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
@@ -109,8 +109,7 @@ class PeerLink:
     """Keeps one stream to a peer open and sends queued messages on it.
 
     The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state.
-    `on_rejected` is called when the rejection changes, not on every attempt. A new value of `address` takes effect at
-    the next dial.
+    `on_rejected` is called when the rejection changes, not on every attempt. `address` is the one dialed last.
     """
 
     def __init__(
@@ -128,6 +127,7 @@ class PeerLink:
     ) -> None:
         self.peer = peer
         self.address = address
+        self._addresses = deque([address])  # the first is dialed next
         self._channel = channel
         self._log_fields = {"peer": node_number(peer), "address": address, "channel": channel.value}
         self._make_handshake = make_handshake
@@ -144,7 +144,7 @@ class PeerLink:
         self._task: asyncio.Task[None] | None = None
         self.up = False
         self._last_rejection: HandshakeRejection | None = None
-        self._last_failure: str | None = None
+        self._last_failure: dict[str, str] = {}  # by address
         self._oversized = self._frames_sent = self._messages_sent = self._dials = 0
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
@@ -160,6 +160,11 @@ class PeerLink:
             return
         self._queue.push(encoded)
         self._wake()
+
+    def set_addresses(self, addresses: Sequence[str]) -> None:
+        """Set the addresses that later dials try in turn, until one works. An open connection is kept."""
+        if set(addresses) != set(self._addresses):
+            self._addresses = deque(dict.fromkeys(addresses))
 
     def redial_now(self) -> None:
         """Skip the current backoff because the peer is known to be up. Takes effect once per `BACKOFF_MAX_S`."""
@@ -198,9 +203,9 @@ class PeerLink:
             failure = await self._connect()
             if self._closing:
                 return
-            if failure != self._last_failure:
+            if failure != self._last_failure.get(self.address):
                 logger.info("peer link down", extra={**self._log_fields, "reason": failure})
-            self._last_failure = failure
+            self._last_failure[self.address] = failure
             # A connection that broke at once does not count as recovery.
             attempt = 0 if loop.time() - dialed_at > BACKOFF_MAX_S else attempt
             wait_s = backoff_s(attempt, self._rng)
@@ -217,7 +222,8 @@ class PeerLink:
     async def _connect(self) -> str:
         """Run one connection, and return why it ended."""
         self._dials += 1
-        self._log_fields["address"] = self._watchdog.address = self.address
+        self._log_fields["address"] = self._watchdog.address = self.address = self._addresses[0]
+        self._addresses.rotate(-1)
         grpc_channel = grpc.aio.insecure_channel(self.address, options=GRPC_OPTIONS)
         try:
             call: Any = grpc_channel.stream_stream(LINK_METHOD, None, None)(None, wait_for_ready=False)
@@ -276,7 +282,10 @@ class PeerLink:
 
     async def _serve(self, call: Any, last_handshake: Handshake) -> str:
         """Send until the stream ends, or until the link is closing and its queue is empty."""
-        self._last_rejection = self._last_failure = None
+        self._last_rejection = None
+        self._last_failure.clear()
+        if self._addresses[-1] == self.address:
+            self._addresses.rotate(1)  # this address works, so redial it first
         self.up = True
         self._watchdog.progress()
         logger.info("peer link up", extra=self._log_fields)

@@ -1,8 +1,8 @@
 """A node's peer transport: one listener, and an outbound link to every peer on each channel.
 
-The newest known configuration says which peers to dial and admit. A peer that has moved announces its new address in
-its handshake, so that it is reachable before the configuration has that address. Addresses never matter for safety:
-the handshake verifies who is at the other end.
+The newest known configuration says which peers to dial and admit. Each peer also announces its own address in its
+handshake. Links try both, so a peer stays reachable if it has moved or its configured address is wrong. Addresses never
+matter for safety: the handshake verifies who is at the other end.
 
 The *channels* are protocol (votes, heartbeats) and bulk (catch-up, forwarded writes). The *incarnation* counts a node's
 starts. Its *log sequence* is the number of its last durable log record.
@@ -56,7 +56,7 @@ class PeerTransport:
         on_stale_incarnation: Called with the reason when a peer has seen a later incarnation of this node: the log is
             an old copy, or the node also runs elsewhere.
         on_wrong_cluster: Called with the reason when so many peers belong to another cluster that no quorum is left.
-            Peers that have accepted this process before do not count, because they are the ones that changed.
+            Peers that have completed a handshake with this process do not count: they are the ones that changed.
         message_filter: Drops inbound and outbound messages without closing connections.
     """
 
@@ -100,6 +100,7 @@ class PeerTransport:
         self._cluster_id: bytes | None = None
         self._configuration = Configuration(epoch=0, voters=(node_id,))
         self._address_overrides = dict(addresses)
+        self._announced: dict[NodeId, str] = {}  # the address in each peer's latest handshake
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[NodeId, dict[Channel, PeerLink]] = {}
         self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
@@ -141,7 +142,7 @@ class PeerTransport:
             if peer not in self._links:
                 self._links[peer] = {channel: self._start_link(peer, channel) for channel in Channel}
             for link in self._links[peer].values():
-                link.address = self.address_of(peer)
+                link.set_addresses(self._addresses_of(peer))
 
     @property
     def peers(self) -> list[NodeId]:
@@ -149,9 +150,14 @@ class PeerTransport:
         started = self._configuration.storage_ids
         return [peer for peer in self._configuration.members if peer != self._node_id and peer in started]
 
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether this node is connected to a peer, but no peer has ever connected to it."""
+        return not self._announced and any(links[Channel.PROTOCOL].up for links in self._links.values())
+
     def address_of(self, peer: NodeId) -> str:
         """Return the address at which a member is dialed."""
-        return self._address_overrides.get(node_number(peer)) or self._configuration.addresses[peer]
+        return self._links[peer][Channel.BULK].address if peer in self._links else self._addresses_of(peer)[0]
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
         """Queue a message without blocking. It may be lost, and is dropped if `to` is unknown."""
@@ -179,6 +185,10 @@ class PeerTransport:
         links = [link.close(grace_s) for channels in self._links.values() for link in channels.values()]
         await asyncio.gather(*links, *self._closing_links)
         await self._listener.close(grace_s)
+
+    def _addresses_of(self, peer: NodeId) -> list[str]:
+        configured = self._address_overrides.get(node_number(peer)) or self._configuration.addresses[peer]
+        return [self._announced.get(peer) or configured, configured]
 
     def _allows(self, sender: NodeId, receiver: NodeId) -> bool:
         return self._message_filter is None or self._message_filter(node_number(sender), node_number(receiver))
@@ -246,10 +256,12 @@ class PeerTransport:
         self._history.record(handshake)
         if handshake.configuration is not None:
             self._on_configuration(handshake.configuration)
-        self._address_overrides[node_number(handshake.node_id)] = handshake.address
+        self._address_overrides.pop(node_number(handshake.node_id), None)
+        self._announced[handshake.node_id] = handshake.address
+        self._same_cluster[handshake.node_id] = True
         self._state.opened(handshake.node_id, Direction.INBOUND, handshake.channel)
         for link in self._links.get(handshake.node_id, {}).values():
-            link.address = self.address_of(handshake.node_id)
+            link.set_addresses(self._addresses_of(handshake.node_id))
             link.redial_now()
 
     def _verify(self, handshake: Handshake) -> HandshakeRejection | None:

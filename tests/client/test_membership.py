@@ -45,6 +45,7 @@ def test_change_without_a_quorum_is_a_definite_failure(kv_cluster, kv_client):
 @pytest.mark.kv_cluster(nodes=1)
 def test_member_commands(kv_cluster, monkeypatch):
     kv = CliRunner(monkeypatch, KV_ENDPOINTS=kv_cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
+    assert "2147483647" in kv.ok("member", "add", "--help").decode()
     assert kv.ok("member", "add", "127.0.0.1:1", "--id", "7") == b"7\n"
     assert json.loads(kv.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
     kv.ok("member", "update", "7", "127.0.0.1:3")

@@ -213,7 +213,7 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
         assert not reply.accepted
         return reply.reason
 
-    assert f"supports version 1, but the cluster is at version {PROTOCOL_VERSION}" in reason(protocol_version=1)
+    assert "an earlier release with peer protocol 1" in reason(protocol_version=1)
     assert reason(to_node_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
     assert reason(node_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
     assert reason(node_id=node_id, storage_id=storage_ids[node_id]) == f"two nodes are running with node id {node_id}"

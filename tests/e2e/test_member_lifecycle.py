@@ -65,7 +65,7 @@ def test_joined_node_outlives_the_founder(nodes: Nodes) -> None:
     assert "receiving snapshot percent=100" in two.log
 
     assert [member.ID for member in one.member("Remove", ID=1).members] == [2]
-    assert "node 1 was removed" in one.wait_exit(0)
+    assert "node 1 was removed" in one.wait_exit(0).splitlines()[-1]
     assert two.restart().wait_voting().get() == "first"
 
 
@@ -89,6 +89,7 @@ def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None
     one, two = nodes[1], nodes[2]
     one.start("--listen-peer", one.peer, "--listen-client", one.client, "--read-mode=lease").wait_voting().put("first")
     two.join(2, one, "--learner").wait_probe("200 ok", "/readyz?exclude=non_learner")
+    assert "non_learner failed" in two.http("/readyz")
     assert two.get() == "first"
     assert details_of(two, 2).role == rpc.MemberDetails.LEARNER
 
@@ -212,11 +213,35 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
     moved = ("--peer-addresses", peer_list(nodes[5], nodes[6]))
     two.run((*second, "--listen-peer", nodes[6].peer, *moved))
     one.run((*first, *moved)).wait_voting()
+    until_blocking(lambda: all("updated this node's peer address" in node.log for node in (one, two)))
     until_blocking(lambda: one.peers() == {1: nodes[5].peer, 2: nodes[6].peer})
 
     two.wait_voting().member("Update", ID=1, peerURLs=[f"http://{one.peer}"])  # etcd's procedure
     two.put("second")
     assert one.run(first).wait_voting().get() == "second"
+
+
+@pytest.mark.slow
+def test_mistyped_address_of_a_needed_voter_does_not_stop_the_cluster(nodes: Nodes) -> None:
+    one, two, typo, *_ = nodes.values()
+    bootstrap(one, two)
+    one.member("Update", ID=2, peerURLs=[f"http://{typo.peer}"])
+    one.restart().wait_voting().put("second")
+
+    one.kill()
+    two.restart()
+    assert one.restart().wait_voting().get() == "second"
+    one.member("Update", ID=2, peerURLs=[f"http://{two.peer}"])
+
+
+@pytest.mark.slow
+def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
+    one, two, typo, *_ = nodes.values()
+    bootstrap(one)
+    two.join(2, one, "--advertise-peer", typo.peer, "--listen-client", two.client)
+    until_blocking(lambda: "peers cannot reach this node" in two.log)
+    assert "peers cannot reach" not in one.log
+    two.join(2, one).wait_voting()
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from kvstore.paxos.membership import (
     UpdateMember,
 )
 from kvstore.paxos.messages import Accept, Decided
-from kvstore.paxos.types import VERSION, Configuration, Noop, Slot
+from kvstore.paxos.types import NODE_NUMBER_MAX, VERSION, Configuration, Noop, Slot
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
 from kvstore.state.results import Rejection
@@ -70,6 +70,9 @@ def test_cluster_assigns_numbers_that_were_never_used() -> None:
     cluster = Cluster()
     cluster.change(RemoveMember(3))
     assert cluster.change(AddMember("new:1")).configuration.find_address("new:1") == 4
+    assert cluster.change(AddMember("highest:1", number=NODE_NUMBER_MAX)).refusal is None
+    cluster.change(RemoveMember(NODE_NUMBER_MAX))
+    assert cluster.change(AddMember("next:1")).configuration.find_address("next:1") == 5
 
 
 @pytest.mark.parametrize(

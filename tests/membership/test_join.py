@@ -7,8 +7,8 @@ import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.bootstrap import SnapshotNeeded
-from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, parse_join, refresh_membership
-from kvstore.paxos.membership import AddMember, Reason, RemoveMember, UpdateMember
+from kvstore.membership.join import Joiner, JoinFailed, join_reply, must_rejoin, parse_join, refresh_membership
+from kvstore.paxos.membership import AddMember, Reason, Refusal, RemoveMember, UpdateMember
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from tests.membership.cluster import Cluster, Node
 
@@ -19,11 +19,12 @@ def reset_log(cluster: Cluster, node: Node) -> Node:
     return node
 
 
-def assert_refused(cluster: Cluster, node: Node, reason: Reason, **options: object) -> None:
+def assert_refused(cluster: Cluster, node: Node, reason: Reason, **options: object) -> str:
     epoch = cluster.leader().configuration.epoch
     with pytest.raises(JoinFailed) as caught:
         cluster.admit(node, **options)
     assert (caught.value.reason, cluster.leader().configuration.epoch) == (reason, epoch)
+    return str(caught.value)
 
 
 @pytest.mark.parametrize("lease_ms", [0, 500])
@@ -91,7 +92,17 @@ def test_replacement_is_a_new_acceptor_and_the_old_disk_is_rejected() -> None:
     cluster.run_until(lambda: old.exit_reason)
     assert "replaced" in old.exit_reason
     cluster.stop(3)
-    assert_refused(cluster, reset_log(cluster, old), Reason.ID_EXISTS, replace=True)
+    message = assert_refused(cluster, reset_log(cluster, old), Reason.NOT_FOUND, replace=True)
+    assert "node 3 was replaced" in message
+    assert "--replace" not in message
+
+
+def test_waiting_joiner_skips_members_that_never_started() -> None:
+    cluster = Cluster(2)
+    busy = replace(cluster.change(AddMember("unstarted:1")), refusal=Refusal(Reason.IN_PROGRESS, "busy"))
+    joiner = Joiner(Node(4, cluster.rng).log, address="node4:1", seeds=["node1:1"])
+    assert not joiner.on_reply(join_reply(cluster[1].log.cluster_info, busy))
+    assert {joiner.next_address() for _ in range(3)} == {"node1:1", "node2:1"}
 
 
 def test_reused_number_gets_a_new_acceptor_id() -> None:

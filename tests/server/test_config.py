@@ -36,6 +36,12 @@ def test_defaults_derive_from_id_and_peers(node_id: int, port: int) -> None:
     assert config.data_dir == Path(f"kv-data/{node_id}")
 
 
+@pytest.mark.parametrize("flags", [{"listen_peer": "a:12"}, {"advertise_peer": "a:12"}, {"peer_addresses": "1=a:12"}])
+def test_client_address_follows_a_moved_first_node(flags: dict[str, str]) -> None:
+    assert build(node_id=1, **flags).listen_client == Address("a", 11)
+    assert build(**flags).listen_client == Address("127.0.0.1", 11)
+
+
 def test_explicit_settings_override_defaults() -> None:
     config = build(
         node_id=2,

@@ -32,7 +32,7 @@ CONTEXT = HandshakeContext(
 )
 
 MISMATCHES = [
-    ({"version": 2, "configuration": None}, "node 2 supports version 2, but the cluster is at version 3"),
+    ({"version": 2, "configuration": None}, "node 2 runs an earlier release with peer protocol 2"),
     ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER.hex()}"),
     ({"cluster_id": b""}, "belongs to cluster none"),

@@ -13,7 +13,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.transport import link as link_module
 from kvstore.transport.codec import encode
-from kvstore.transport.handshake import PROTOCOL_VERSION, Channel
+from kvstore.transport.handshake import Channel
 from kvstore.transport.link import BACKOFF_MAX_S, BACKOFF_MIN_S, backoff_s
 from kvstore.transport.wire import EOF, FRAME_BYTES_MAX
 from tests.transport.peers import (
@@ -116,7 +116,7 @@ async def test_rejection_is_reported_once_and_dialing_continues() -> None:
 
         dialer.handshake = make_handshake(version=1)
         await until(lambda: len(dialer.rejections) == 2)
-        assert f"supports version 1, but the cluster is at version {PROTOCOL_VERSION}" in dialer.rejections[1]
+        assert "an earlier release with peer protocol 1" in dialer.rejections[1]
         assert (dialer.events, receiver.messages, dialer.link.up) == ([], [], False)
 
         dialer.handshake = make_handshake()
@@ -380,3 +380,14 @@ async def test_oversized_message_is_dropped_and_link_stays_up(caplog: pytest.Log
         assert dialer.link.stats().dropped_messages == 1
         assert dialer.events == [("up", LISTENER)]
     assert "dropped oversized peer message" in caplog.text
+
+
+@pytest.mark.parametrize("position", [0, 1])
+async def test_link_finds_the_address_that_works(position: int) -> None:
+    wrong = "127.0.0.1:1"
+    async with listening() as (_, address), dialing(wrong) as dialer:
+        addresses = [wrong]
+        addresses.insert(position, address)
+        dialer.link.set_addresses(addresses)
+        await until(lambda: dialer.link.up)
+        assert dialer.link.address == address

@@ -8,6 +8,7 @@ from kvclient.cli import render
 from kvclient.cli.common import Settings
 
 _ID: Final = click.IntRange(1, 2**64 - 1)
+_NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # only etcd assigns higher ids
 _member_id = click.argument("member_id", type=_ID, metavar="ID")
 
 
@@ -42,7 +43,7 @@ def list_members(settings: Settings) -> None:
 
 @member.command()
 @click.argument("peer_address")
-@click.option("--id", "member_id", type=_ID, metavar="ID", help="Member id.  [default: the next unused one]")
+@click.option("--id", "member_id", type=_NEW_ID, metavar="ID", help="Member id.  [default: the next unused one]")
 @click.option("--learner", is_flag=True, help="Keep the member a non-voting replica until it is promoted.")
 @click.pass_obj
 def add(settings: Settings, peer_address: str, *, member_id: int | None, learner: bool) -> None:

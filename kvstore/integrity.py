@@ -30,7 +30,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _SHUTDOWN_MARKER: Final = "state-closed"
-_ROWS_PER_STEP: Final = 500
+_ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching threads
+_SCRUB_ROWS_PER_STEP: Final = 500  # a step competes with requests for the GIL
 _LOG_PAGE_BYTES: Final = 64 << 10
 _LOG_PAGE_PAUSE_S: Final = 0.1
 _SCRUB_CPU_SHARE: Final = 0.0125
@@ -57,12 +58,13 @@ def _fingerprint(state: Path) -> bytes:
     return b"%d bytes, changed at %d\n" % (status.st_size, status.st_mtime_ns)
 
 
-async def verify_state(state: Path, *, cpu_share: float = 1.0) -> None:
+async def verify_state(state: Path, *, cpu_share: float = 1.0, rows_per_step: int = _ROWS_PER_STEP) -> None:
     """Check a state database's pages, row checksums and cross-table references, in a worker thread.
 
     Args:
         state: The database file. Its owner may keep writing to it.
         cpu_share: Fraction of one core to spend on the rows.
+        rows_per_step: Number of rows to check in one read transaction.
 
     Raises:
         StateCorrupt: If the database is corrupt.
@@ -70,7 +72,7 @@ async def verify_state(state: Path, *, cpu_share: float = 1.0) -> None:
     await _run_check(_check_database, state)
     verification, is_done = Verification(), False
     while not is_done:
-        is_done, elapsed_s = await _run_check(_verify_step, state, verification)
+        is_done, elapsed_s = await _run_check(_verify_step, state, verification, rows_per_step)
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
 
 
@@ -82,7 +84,7 @@ async def scrub(log: SqliteAcceptorLog) -> None:
         StorageError: If the log is corrupt or unreadable.
     """
     while True:
-        await verify_state(log.directory.state, cpu_share=_SCRUB_CPU_SHARE)
+        await verify_state(log.directory.state, cpu_share=_SCRUB_CPU_SHARE, rows_per_step=_SCRUB_ROWS_PER_STEP)
         await _verify_log(log)
         await asyncio.sleep(_SCRUB_INTERVAL_S)
 
@@ -121,9 +123,9 @@ def _open(state: Path) -> sqlite3.Connection:
         raise StateCorrupt(error) from error
 
 
-def _verify_step(state: Path, verification: Verification) -> bool:
+def _verify_step(state: Path, verification: Verification, rows_max: int) -> bool:
     with closing(_open(state)) as connection:
-        return verification.step(connection, rows_max=_ROWS_PER_STEP)
+        return verification.step(connection, rows_max=rows_max)
 
 
 def _check_database(state: Path) -> None:

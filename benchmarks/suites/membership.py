@@ -17,6 +17,7 @@ from benchmarks import Json
 from benchmarks.clusters import Etcd, KvStore
 from benchmarks.harness import MB, Benchmark, Harness, Row, Settings, Suite, compare_samples
 from benchmarks.load.clients import KEY_FORMAT
+from kvstore.snapshot.create import CACHE_TTL_S
 
 _ROUNDS_MAX: Final = 3
 _PUT_INTERVAL_S: Final = 0.01
@@ -114,6 +115,8 @@ def _fill_with_transactions(cluster: Etcd, settings: Settings) -> None:
 
 def _replace_follower(cluster: KvStore | Etcd, settings: Settings) -> Json:
     """Measure the time from the first command until the replacement of a dead node votes and serves reads."""
+    if isinstance(cluster, KvStore) and settings.rounds > 1:
+        time.sleep(CACHE_TTL_S)  # or a peer would reuse the snapshot that it made for the previous round
     node_id = cluster.find_follower()
     cluster.kill(node_id)
     _settle(cluster, settings)

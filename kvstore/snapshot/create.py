@@ -27,7 +27,7 @@ from kvstore.storage.errors import DiskFull, SnapshotCopyFailed
 from kvstore.transport.snapshots import DIGEST_BYTES, SnapshotHeader, Throttle
 
 _CHUNK_BYTES: Final = 256 << 10
-_CACHE_TTL_S: Final = 30.0
+CACHE_TTL_S: Final = 30.0
 _SNAPSHOT_ID_BYTES: Final = 16
 
 
@@ -163,7 +163,7 @@ class SnapshotCache:
             if self._create_task is None or self._create_task.done():
                 self.clear()
                 self._create_task = asyncio.create_task(self._create(), name="snapshot")
-            # Verifying a large copy can outlast the peer's timeout. The task continues for the peer's next attempt.
+            # If the peer disconnects, the task continues for its next attempt.
             snapshot = await asyncio.shield(self._create_task)
         if self._node.corruption is not None:
             raise Quarantined
@@ -177,7 +177,7 @@ class SnapshotCache:
     def _restart_expiry_timer(self) -> None:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        self._expiry_timer = asyncio.get_running_loop().call_later(_CACHE_TTL_S, self._clear_unused)
+        self._expiry_timer = asyncio.get_running_loop().call_later(CACHE_TTL_S, self._clear_unused)
 
     def clear(self) -> None:
         """Drop the cached snapshot. Transfers in progress fail, and their receivers retry."""

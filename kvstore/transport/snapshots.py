@@ -32,7 +32,9 @@ _CHUNK_BYTES: Final = 512 << 10
 _FIRST_CHUNK_BYTES: Final = 4 << 10
 """Chunks start small and double, so that the receiver can estimate from each how long the next will take."""
 _CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
-_CHUNK_TIMEOUT_S: Final = 60.0  # includes creating the snapshot before the first chunk
+_CHUNK_TIMEOUT_S: Final = 60.0
+_CREATE_TIMEOUT_S: Final = 900.0
+"""The wait for the first chunk while keepalives arrive. Giving up early would make the next peer start a copy too."""
 
 
 class Throttle:
@@ -219,8 +221,6 @@ async def fetch_snapshot(address: str, handshake: Handshake, destination: Snapsh
             raise SnapshotTransferError(f"{error.code().name}: {error.details()}") from error
         except DecodeError as error:
             raise SnapshotTransferError("malformed snapshot chunk") from error
-        except TimeoutError as error:
-            raise SnapshotTransferError(f"no chunk received for {_CHUNK_TIMEOUT_S:g} s") from error
         finally:
             call.cancel()
 
@@ -231,10 +231,14 @@ async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchd
     chunk_s = 0.0  # a decaying maximum of the time between chunks
     received_at = loop.time()
     while destination.offset != size_bytes:
-        async with asyncio.timeout(_CHUNK_TIMEOUT_S):
-            while (raw := await call.read()) == b"":
-                watchdog.progress()
-                received_at = loop.time()
+        timeout_s = _CREATE_TIMEOUT_S if size_bytes is None else _CHUNK_TIMEOUT_S
+        try:
+            async with asyncio.timeout(timeout_s):
+                while (raw := await call.read()) == b"":
+                    watchdog.progress()
+                    received_at = loop.time()
+        except TimeoutError as error:
+            raise SnapshotTransferError(f"no chunk received for {timeout_s:g} s") from error
         if raw is EOF:
             raise SnapshotTransferError(f"the stream ended at byte {destination.offset} of {size_bytes}")
         chunk_s, received_at = max(chunk_s * 0.75, loop.time() - received_at), loop.time()

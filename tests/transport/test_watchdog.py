@@ -90,6 +90,20 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
     assert destination.content == content
 
 
+async def test_snapshot_creation_has_its_own_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "_CHUNK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(snapshots, "_CREATE_TIMEOUT_S", 0.1)
+
+    @contextlib.asynccontextmanager
+    async def never_finish(_snapshot_id: bytes) -> AsyncIterator[FakeSource]:
+        await asyncio.Event().wait()
+        yield FakeSource()
+
+    async with proxied(open_snapshot=never_finish) as (_, _, address):
+        with pytest.raises(SnapshotTransferError, match=r"no chunk received for 0\.1 s"):
+            await fetch_snapshot(address, make_handshake(), MemoryDestination())
+
+
 async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
     async with proxied(open_snapshot=FakeSource().provide) as (_, proxy, address):
 

@@ -22,7 +22,7 @@ def test_descriptor_exhaustion_is_not_corruption(
     monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0.01)
     log = open_sqlite(tmp_path / "data")
     state = log.directory.state
-    connection, _ = open_store(log, has_peers=False)
+    connection, _ = open_store(log)
     connection.close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
 

@@ -502,7 +502,7 @@ class _Stream:
         await self._backend.submit(self._session, entries)
 
     async def _reject_if_expensive(self, entry: Entry) -> bool:
-        """Reject a new write that exceeds a work limit. A retry may have been applied, so only the log can judge it."""
+        """Reject a new write that exceeds a work limit. A retry may have been applied, so it must reach the log."""
         command = entry.WhichOneof("command")
         if command not in ("txn", "delete_range") or self._leader_monitor.is_leaderless:
             return False

@@ -9,7 +9,7 @@ time u after B's last change. But t precedes B's last change, and thus u; and u 
 contradiction. A node announces the cluster id only after persisting it, so a crash before that is harmless.
 
 A node that reaches an already bootstrapped peer adopts its set if the set contains the node's own storage id. A
-different id means that its data directory was replaced, and it must not vote (the Log integrity invariant).
+different id means that its data directory was replaced, and it must not vote (the Stable identity invariant).
 
 A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated.
 """

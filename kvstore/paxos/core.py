@@ -5,7 +5,7 @@ once it is on disk.
 
 A slot is a log position; *decided* is Raft's *committed*. A ballot is the Paxos counterpart of a Raft term. The
 *window* limits the proposed but undecided slots. α (`alpha`) is the fixed number of slots after which a decided
-membership change takes effect.
+membership change takes effect. Each member list, or *configuration*, is numbered by its *epoch*.
 """
 
 from random import Random

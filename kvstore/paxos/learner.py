@@ -42,7 +42,7 @@ class Learner:
         self.configurations.prune(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.cache_start = recovered.decided_end  # first decided slot still in memory
-        self.durable_epoch = 0  # of the configuration in effect in the durable state machine
+        self.durable_epoch = 0  # number of the oldest configuration in which this node could restart
         self._cached_bytes = 0
         self._snapshot_end = Slot(0)  # end of the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}

@@ -54,7 +54,7 @@ class LeaseRequests:
     def __init__(self, incarnation: int, *, pending_max: int) -> None:
         self._pending_max = pending_max
         self._next_request_id = 1
-        self._next_message_id = (incarnation << 32) + 1
+        self._next_message_id = (incarnation << 32) + 1  # `incarnation` counts starts, so ids are never reused
         self._pending: dict[int, _ClientRequest] = {}
         self._pending_count = 0
         self._queued: dict[bool, dict[int, list[int]]] = {True: {}, False: {}}
@@ -165,7 +165,7 @@ class LeaseManager:
         clock_drift_max: float,
     ) -> None:
         self.requests = LeaseRequests(config.incarnation, pending_max=config.pending_max)
-        self.is_leader = False  # lags the Paxos core until the iteration of the election has applied its slots
+        self.is_leader = False  # follows the Paxos core, but only after each loop iteration's apply step
         self._node_id = config.node_id
         self._store = store
         self._reads = reads

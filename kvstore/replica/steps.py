@@ -1,6 +1,9 @@
 """The steps that `Replica.run_iteration` yields for its I/O driver to perform, and the responses to clients.
 
 A slot is a log position; *decided* is Raft's *committed*. The `Commit` step is a local disk write.
+
+A *session* numbers a client's writes so that retries are applied once. It is *attached* to the node that serves the
+client's stream. *Sessionless* writes come from clients without their own session, such as etcd's.
 """
 
 import enum

@@ -3,6 +3,8 @@
 Alarms are replicated so that every replica rejects the same commands. NOSPACE blocks commands that add data, but allows
 deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
+
+A *node number* is what etcd calls a member id. It stays the same when the node is replaced.
 """
 
 import json

@@ -7,7 +7,8 @@ this module's backoff applies instead of gRPC's.
 An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
 
-The *protocol* channel carries votes and heartbeats; the *bulk* channel carries catch-up data and forwarded writes.
+The *protocol* channel carries votes and heartbeats; the *bulk* channel carries catch-up data and forwarded writes. A
+node's *log sequence* is the number of its last durable log record.
 """
 
 import asyncio

@@ -5,6 +5,8 @@ same channel and all streams of older incarnations, so messages from before a re
 input ends only the call that sent it.
 
 The *incarnation* counts a node's starts. Each peer has two *channels*: protocol (votes, heartbeats) and bulk.
+
+A peer's *log sequence* is the number of its last durable log record.
 """
 
 import asyncio

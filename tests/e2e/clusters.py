@@ -22,7 +22,7 @@ KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 STABLE_LEADER = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
 FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")  # never truncated
 SHORT_LOG = ("--log-retention-slots", "100", "--log-retention-mib", "1")  # a lagging node soon needs a snapshot
-RECOVERY_COMPLETE = "promoted to voter"
+PROMOTED_TO_VOTER = "promoted to voter"
 KEY_COUNT = 50
 
 T = TypeVar("T")

@@ -30,7 +30,7 @@ from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_cluster
 from tests.waiting import WAIT_S, until_blocking
 
-# Truncation and snapshot failpoints are left out: with full logs they are never reached.
+# Join, truncation and snapshot failpoints are left out: no node joins, and the logs are never truncated.
 POINTS = tuple(point for point in ALL_POINTS if point.split(".")[0] in {"commit", "send", "apply"})
 _FAILPOINT_TIMEOUT_S = 20.0
 _WRITES_AFTER_RESTART = 20

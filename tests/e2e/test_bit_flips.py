@@ -7,7 +7,7 @@ import pytest
 from kvstore.admin.check import check_log, check_state
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.state import wait_until
-from tests.e2e.clusters import RECOVERY_COMPLETE, connect, read_local_keys, read_log
+from tests.e2e.clusters import PROMOTED_TO_VOTER, connect, read_local_keys, read_log
 from tests.storage.helpers import flip, random_used_offset
 from tests.waiting import WAIT_S
 
@@ -69,7 +69,7 @@ class BitFlipScenario:
         log, directory = read_log(self._cluster, node_id), self._cluster.node_dir(node_id)
         return (
             entries == self._expected
-            and log.count("reset the acceptor log; ") == log.count(RECOVERY_COMPLETE)
+            and log.count("reset the acceptor log; ") == log.count(PROMOTED_TO_VOTER)
             and all(finding.ok for finding in (check_log(directory), *check_state(directory)))
         )
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
-    RECOVERY_COMPLETE,
+    PROMOTED_TO_VOTER,
     clients_of,
     connect,
     followers_of,
@@ -75,10 +75,10 @@ def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: 
         put_keys(cluster, victim, value=round_)
         wait_caught_up(cluster, victim)
         cluster.terminate(victim)
-        recoveries = read_log(cluster, victim).count(RECOVERY_COMPLETE)
+        promotions = read_log(cluster, victim).count(PROMOTED_TO_VOTER)
         corrupt(cluster.node_dir(victim), old_copy)
         cluster.restart(victim)
-        wait_for_log(cluster, victim, RECOVERY_COMPLETE, count=recoveries + 1)
+        wait_for_log(cluster, victim, PROMOTED_TO_VOTER, count=promotions + 1)
 
         other = peers_of(cluster, victim)[0]
         cluster.terminate(other)  # every quorum now needs the recovered node
@@ -101,7 +101,7 @@ def test_leader_detects_rolled_back_data_directory(cluster: LocalCluster, tmp_pa
     cluster.kill(victim)
     restart_from_copy(cluster, victim, tmp_path / "copy")
     wait_for_log(cluster, victim, "rolled back to an old copy")
-    wait_for_log(cluster, victim, RECOVERY_COMPLETE)
+    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
     cluster.terminate(next(node_id for node_id in followers_of(cluster) if node_id != victim))
     put_keys(cluster, victim, value=2)
 
@@ -124,7 +124,7 @@ def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_pat
     if rebuild:
         kv_admin("rebuild", "--log", cluster.node_dir(victim))
     cluster.restart(victim)
-    wait_for_log(cluster, victim, RECOVERY_COMPLETE)
+    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
     cluster.terminate(other)
     put_keys(cluster, leader, value=2)
 
@@ -140,7 +140,7 @@ def test_replacement_waits_for_a_quorum(cluster: LocalCluster, tmp_path: Path) -
     cluster.terminate(offline)
     cluster.restart(victim)
     wait_for_log(cluster, victim, "waiting to join the cluster")
-    assert RECOVERY_COMPLETE not in read_log(cluster, victim)
+    assert PROMOTED_TO_VOTER not in read_log(cluster, victim)
     cluster.restart(offline)
-    wait_for_log(cluster, victim, RECOVERY_COMPLETE)
+    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
     put_keys(cluster, victim, value=2)

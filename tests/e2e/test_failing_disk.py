@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
-    RECOVERY_COMPLETE,
+    PROMOTED_TO_VOTER,
     check_converged,
     compile_library,
     connect,
@@ -132,7 +132,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
         assert cluster.exit_code(victim) == 2
         disk.repair()
     cluster.restart(victim)
-    wait_for_log(cluster, victim, RECOVERY_COMPLETE)
+    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
     check_converged(cluster, 0)
 
 

@@ -95,7 +95,7 @@ def test_reused_session_id_does_not_acknowledge_write(single_node: LocalCluster)
 
 @pytest.mark.slow
 def test_write_is_stored_after_a_file_level_rollback(single_node: LocalCluster, tmp_path: Path) -> None:
-    """The cluster id stays the same, so only the token distinguishes two sessions with one id."""
+    """The cluster id stays the same, so only the secret resume token distinguishes two sessions with one id."""
     back_up(single_node)
     single_node.terminate(1)
     shutil.copytree(single_node.node_dir(1), tmp_path / "copy")

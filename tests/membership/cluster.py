@@ -1,4 +1,7 @@
-"""A deterministic cluster whose nodes come and go. Every message passes the real handshake check and codec."""
+"""A deterministic cluster whose nodes come and go. Every message passes the real handshake check and codec.
+
+A node's *number* is its member id. Its *acceptor id* identifies it in Paxos, and changes when the node is replaced.
+"""
 
 import sqlite3
 from collections import deque

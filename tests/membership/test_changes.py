@@ -1,4 +1,8 @@
-"""Adding, promoting, moving and removing members, and raising the cluster version."""
+"""Adding, promoting, moving and removing members, and raising the cluster version.
+
+A node's *number* is its member id. A configuration's *epoch* increases by one with each change. *Padding* is the no-ops
+that advance the log to the slot where a decided configuration takes effect.
+"""
 
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember

@@ -1,4 +1,7 @@
-"""Leadership transfer, stored configurations, restarts and catch-up."""
+"""Leadership transfer, stored configurations, restarts and catch-up.
+
+A configuration is a member list, numbered by its `epoch`. It takes effect `alpha` slots after the one that decides it.
+"""
 
 from dataclasses import replace
 

@@ -58,7 +58,7 @@ class Layout:
     """Positions of all items in a recording.
 
     Attributes:
-        placements: The items from top to bottom, excluding idle heartbeats.
+        placements: The items from top to bottom, excluding idle heartbeats (those without any effect).
         breaks: The (y, duration in seconds) of each compressed idle period.
     """
 

@@ -17,7 +17,7 @@ _ESCAPES: Final = str.maketrans({";": ",", "#": " ", "\n": " ", "<": "(", ">": "
 
 
 def render_mermaid(recorder: Recorder) -> str:
-    """Return the Mermaid source for a recording, omitting idle heartbeats."""
+    """Return the Mermaid source for a recording, omitting heartbeats that had no effect."""
     lines = ["sequenceDiagram"]
     lines += [f"    actor {client}" for client in recorder.clients]
     lines += [f"    participant {_identifier(node)} as node {node}" for node in recorder.nodes]

@@ -31,7 +31,7 @@ class TextTrace:
     Args:
         recorder: Source of the timeline.
         echo: Whether to also print each line, in color.
-        heartbeats: Whether to include idle heartbeats.
+        heartbeats: Whether to include idle heartbeats (those without any effect).
     """
 
     def __init__(self, recorder: Recorder, *, echo: bool, heartbeats: bool) -> None:

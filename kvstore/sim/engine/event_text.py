@@ -173,7 +173,7 @@ def describe_value(value: Value) -> str:
         case Payload(data):
             try:
                 batch = CommandBatch.FromString(data)
-            except DecodeError:  # bare cores are tested with arbitrary bytes
+            except DecodeError:  # tests of the Paxos core alone propose arbitrary bytes
                 return repr(data)
             origin = batch.origin
             entries = ", ".join(map(_entry, batch.entries))

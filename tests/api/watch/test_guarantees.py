@@ -2,6 +2,8 @@
 
 Clients start at random revisions, stall, disconnect and resume. Tiny limits make them switch between feeds and history
 pages. In the end, each must have received exactly the matching events of the full history.
+
+A *feed* is the in-memory cache of recent events that equal watches share. *History pages* are read from the database.
 """
 
 from random import Random

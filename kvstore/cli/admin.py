@@ -57,7 +57,7 @@ _output = click.option("-o", "--output", type=click.Choice(["text", "json"]), de
 
 
 @click.group(cls=_Cli, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
-@click.version_option(package_name="kvstore", prog_name="kv-admin")
+@click.version_option(package_name="paxos-kvstore", prog_name="kv-admin")
 def cli() -> None:
     """Inspect, back up, restore and repair the data directories of nodes.
 

@@ -50,7 +50,7 @@ _node_id = click.argument("node_id", metavar="ID", type=click.IntRange(min=1))
 
 
 @click.group(cls=_Cli, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
-@click.version_option(package_name="kvstore", prog_name="kv-cluster")
+@click.version_option(package_name="paxos-kvstore", prog_name="kv-cluster")
 def cli() -> None:
     """Run a local cluster of kv-server processes and inject faults.
 

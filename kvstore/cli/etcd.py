@@ -258,7 +258,7 @@ def command(context: click.Context, /, *, log_level: str, version: bool, **setti
         if value is not None and value != "false":
             raise ConfigError(f"--{name} {value} is not supported and cannot be safely ignored")
     if version:
-        click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('kvstore')}")
+        click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
     level = {"warn": "warning", "panic": "error", "fatal": "error"}.get(log_level, log_level)
     try:

@@ -225,7 +225,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     help="Lowest level to log to standard error.",
 )
 @click.option("--log-format", type=click.Choice(["text", "json"]), default="text", help="key=value text or JSON lines.")
-@click.version_option(package_name="kvstore", message="%(prog)s %(version)s")
+@click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s")
 def command(*, log_level: str, log_format: LogFormat, **settings: Any) -> None:
     """Run one node of a replicated key-value store with the etcd v3 API."""
     config = ServerConfig.build(node_id=settings.pop("id"), **settings)

@@ -86,7 +86,7 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
     help="Output format. JSON encodes keys and values in base64.  "
     "[default: table for status, member list, hashkv and snapshot status; otherwise plain]",
 )
-@click.version_option(package_name="kvstore", prog_name="kv-client")
+@click.version_option(package_name="paxos-kvstore", prog_name="kv-client")
 @click.pass_context
 def main(ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output: str | None) -> None:
     """Command-line client for kvstore and other etcd v3 servers.

@@ -69,7 +69,7 @@ def make_console() -> Console:
 
 def print_json(fields: dict[str, object]) -> None:
     """Print a result with the package version, since a seed only reproduces a run on the same version."""
-    click.echo(json.dumps({"version": metadata.version("kvstore"), **fields}, ensure_ascii=False, indent=2))
+    click.echo(json.dumps({"version": metadata.version("paxos-kvstore"), **fields}, ensure_ascii=False, indent=2))
 
 
 def parallel_map(

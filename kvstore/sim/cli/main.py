@@ -28,7 +28,7 @@ Examples:
   kv-sim check --seeds 1000                 # search for invariant violations
   kv-sim connectivity                       # check every partial partition""",
 )
-@click.version_option(package_name="kvstore", prog_name="kv-sim")
+@click.version_option(package_name="paxos-kvstore", prog_name="kv-sim")
 def cli() -> None:
     """Run the store's replicas on a simulated clock, network and disk.
 

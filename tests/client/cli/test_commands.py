@@ -288,7 +288,7 @@ def test_every_help_has_an_example(kv, command):
 
 
 def test_version(kv):
-    assert kv.ok("--version").decode() == f"kv-client, version {metadata.version('kvstore')}\n"
+    assert kv.ok("--version").decode() == f"kv-client, version {metadata.version('paxos-kvstore')}\n"
 
 
 def test_help_lists_completion_exit_codes_and_environment(kv):

@@ -11,6 +11,7 @@ import grpc
 import grpc.aio
 
 from kvclient._calls import REQUIRE_LEADER
+from kvclient._credentials import Credentials
 from kvclient._retry import (
     CLOSED_DURING_CALL,
     Failure,
@@ -141,8 +142,14 @@ class ClientContext:
     """
 
     def __init__(
-        self, endpoints: str | Iterable[str], *, timeout_s: float, refresh_interval_s: float | None = None
+        self,
+        endpoints: str | Iterable[str],
+        *,
+        timeout_s: float,
+        refresh_interval_s: float | None = None,
+        credentials: Credentials | None = None,
     ) -> None:
+        self.credentials = credentials or Credentials()
         if refresh_interval_s is not None and not refresh_interval_s > 0:
             raise ValueError(f"refresh_members must be a positive number of seconds, got {refresh_interval_s!r}")
         self.refresh_interval_s = refresh_interval_s

@@ -3,11 +3,13 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
+from os import PathLike
 from typing import Any, Self, TypeVar, Unpack
 
 from kvclient import _calls
 from kvclient._calls import Call, RangeOptions, Scan
 from kvclient._connection import ConnectionManager
+from kvclient._credentials import Credentials
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
@@ -39,6 +41,12 @@ class AsyncClient:
         timeout: Default time limit per call in seconds, including retries.
         pipelined: Whether to batch calls on a session stream. See `Client`.
         refresh_members: Seconds between updates of the endpoints from the member list. See `Client`.
+        ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
+            endpoints are verified against the system's CAs.
+        cert: PEM file with the client's certificate. Turns TLS on. Replaced files take effect at the next connection.
+        key: PEM file with the certificate's private key, unless `cert` contains it.
+        user: The user to authenticate as. The client logs in again whenever its token stops being valid.
+        password: The user's password.
     """
 
     def __init__(
@@ -48,8 +56,16 @@ class AsyncClient:
         timeout: float = DEFAULT_TIMEOUT_S,
         pipelined: bool = True,
         refresh_members: float | None = None,
+        ca_cert: str | PathLike[str] | None = None,
+        cert: str | PathLike[str] | None = None,
+        key: str | PathLike[str] | None = None,
+        user: str | None = None,
+        password: str | None = None,
     ) -> None:
-        self._context = ClientContext(endpoints, timeout_s=timeout, refresh_interval_s=refresh_members)
+        credentials = Credentials(ca_cert=ca_cert, cert=cert, key=key, user=user, password=password)
+        self._context = ClientContext(
+            endpoints, timeout_s=timeout, refresh_interval_s=refresh_members, credentials=credentials
+        )
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
 
     @property

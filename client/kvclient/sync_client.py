@@ -5,12 +5,14 @@ import time
 import weakref
 from collections.abc import Coroutine, Iterable, Iterator
 from functools import partial
+from os import PathLike
 from typing import Any, Self, TypeVar, Unpack
 
 from kvclient import _calls
 from kvclient._bridge import CallBridge, LoopThread, check_not_forked, is_forked
 from kvclient._calls import Call, RangeOptions, Scan
 from kvclient._connection import ConnectionManager
+from kvclient._credentials import Credentials
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
@@ -53,6 +55,12 @@ class Client:
             the client falls back to unary RPCs.
         refresh_members: Update the endpoints from the member list at the first call, and then at this interval in
             seconds, so that the client outlives the nodes that it was configured with. None keeps them fixed.
+        ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
+            endpoints are verified against the system's CAs.
+        cert: PEM file with the client's certificate. Turns TLS on. Replaced files take effect at the next connection.
+        key: PEM file with the certificate's private key, unless `cert` contains it.
+        user: The user to authenticate as. The client logs in again whenever its token stops being valid.
+        password: The user's password.
 
     Raises:
         ValueError: If an endpoint or the timeout is invalid.
@@ -66,8 +74,16 @@ class Client:
         timeout: float = DEFAULT_TIMEOUT_S,
         pipelined: bool = True,
         refresh_members: float | None = None,
+        ca_cert: str | PathLike[str] | None = None,
+        cert: str | PathLike[str] | None = None,
+        key: str | PathLike[str] | None = None,
+        user: str | None = None,
+        password: str | None = None,
     ) -> None:
-        self._context = ClientContext(endpoints, timeout_s=timeout, refresh_interval_s=refresh_members)
+        credentials = Credentials(ca_cert=ca_cert, cert=cert, key=key, user=user, password=password)
+        self._context = ClientContext(
+            endpoints, timeout_s=timeout, refresh_interval_s=refresh_members, credentials=credentials
+        )
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
         self._is_pipelined = pipelined
         self._lock = threading.Lock()

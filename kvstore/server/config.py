@@ -11,6 +11,7 @@ from typing import Any
 
 from kvstore.api.watch import PROGRESS_INTERVAL_S
 from kvstore.net import is_wildcard
+from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_NUMBER_MAX, NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
@@ -131,6 +132,8 @@ class ServerConfig:
     peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # take precedence over the member list
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
+    client_tls: TlsConfig | None = None
+    peer_tls: TlsConfig | None = None
     cluster_token: str = ""  # must be equal on all nodes
     lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
     log_retention_slots: int = LOG_SLOTS_MAX

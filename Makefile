@@ -3,6 +3,7 @@
 SHELL := /bin/bash
 # Tests start many Python processes, which are much slower without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
+export PATH := $(CURDIR)/.tools/bin:$(PATH)
 .DELETE_ON_ERROR:
 
 VENV := .venv
@@ -54,6 +55,10 @@ $(STAMP): pyproject.toml Makefile
 setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms without a wheel
 	$(PIP_INSTALL) -e '.[dev,fuzz]'
 
+.PHONY: tools
+tools: ## Install the programs that the slow tests run: etcd, Kubernetes, Helm, Prometheus and Chromium
+	.ci/install-tools
+
 .PHONY: demo
 demo: setup ## Start three nodes, write, kill the leader and keep writing
 	$(BIN)/python examples/demo.py
@@ -80,7 +85,7 @@ test: setup ## Test every package, including real three-node clusters (a few min
 	$(PYTEST) -m "not slow and not long" $(ARGS)
 
 .PHONY: test-slow
-test-slow: setup ## Run only the slow tests; some need etcd, etcdctl, curl, a C compiler, root or setup-fuzz
+test-slow: setup ## Run only the slow tests; some need root, `make tools` or `make setup-fuzz`
 	$(PYTEST) -m "slow and not long" $(ARGS)
 
 .PHONY: test-full

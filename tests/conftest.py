@@ -4,6 +4,7 @@ import asyncio
 import gc
 import inspect
 import logging
+import os
 import shutil
 import signal
 from collections import defaultdict
@@ -12,6 +13,9 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+# Prefer the programs that `make tools` installed to those of the system, which may be too old.
+os.environ["PATH"] = f"{Path(__file__).parents[1] / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
 
 # Hypothesis measures wall-clock time by default, which fails correct tests on a busy machine.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -36,7 +40,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.slow)
         for program in marker.args:
             if shutil.which(program) is None:
-                item.add_marker(pytest.mark.skip(reason=f"{program} is not installed"))
+                item.add_marker(pytest.mark.skip(reason=f"{program} is not installed; run `make tools`"))
 
 
 @pytest.hookimpl(trylast=True)

@@ -13,6 +13,7 @@ from kvclient._credentials import Credentials
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
+from kvclient._update import AsyncUpdater, update_async
 from kvclient.concurrency import AsyncElection, AsyncLock
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, write_with_ttl
@@ -175,6 +176,10 @@ class AsyncClient:
             write = partial(_calls.compare_and_swap, key, expected, new)
             return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
         return await self._run(_calls.compare_and_swap(key, expected, new), timeout)
+
+    async def update(self, key: Text, function: AsyncUpdater, *, timeout: float | None = None) -> bytes | None:
+        """Atomically replace a key's value with `function(value)`, which may be a coroutine. See `Client.update`."""
+        return await update_async(self, key, function, self._context.timeout(timeout))
 
     def txn(self) -> "AsyncTransaction":
         """Start building a transaction: `await client.txn().when(...).then(...).commit()`."""

@@ -16,6 +16,7 @@ from kvclient._credentials import Credentials
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
+from kvclient._update import Updater, update
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
 from kvclient.errors import ClientClosed
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
@@ -308,6 +309,27 @@ class Client:
             write = partial(_calls.compare_and_swap, key, expected, new)
             return self._await(write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout)))
         return self._run(_calls.compare_and_swap(key, expected, new), timeout)
+
+    def update(self, key: Text, function: Updater, *, timeout: float | None = None) -> bytes | None:
+        """Atomically replace a key's value with a function of that value. The key keeps its lease.
+
+            client.update("visits", lambda value: str(int(value or 0) + 1))
+
+        Args:
+            key: The key to change.
+            function: Takes the current value, or None if the key does not exist, and returns the new value, or None
+                to delete the key. It is called again if another client changes the key first, so it should have no
+                side effects. If it raises an exception, nothing is written.
+            timeout: Time limit for all attempts, in seconds.
+
+        Returns:
+            The value that was written, or None if the key was deleted.
+
+        Raises:
+            DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
+            UnknownOutcome: If the write may or may not have been applied.
+        """
+        return update(self, key, function, self._context.timeout(timeout))
 
     def txn(self) -> "Transaction":
         """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`."""

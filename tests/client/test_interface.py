@@ -19,6 +19,7 @@ from kvclient import (
     maintenance,
     membership,
 )
+from kvclient._update import AsyncUpdater, Updater
 from kvproto.command_pb2 import Entry, PublishMember
 
 from tests.api import fake_replica
@@ -52,6 +53,8 @@ def test_sync_and_async_signatures_match(module, name):
     async_signatures = public_signatures(getattr(module, f"Async{name}"))
     for helper in ("start", "next_nowait", "loss_error"):  # building blocks of the blocking wrappers
         async_signatures.pop(helper, None)
+    if "update" in async_signatures:  # also takes a coroutine function
+        async_signatures["update"] = async_signatures["update"].replace(str(AsyncUpdater), str(Updater))
     assert public_signatures(getattr(module, name)) == async_signatures
 
 

@@ -1,0 +1,94 @@
+"""Optimistic read-modify-write of one key: read it, compute a value, and write that only if the key is unchanged."""
+
+import asyncio
+import inspect
+import random
+import time
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from kvclient.errors import Code, DeadlineExceeded
+from kvclient.keys import Text, to_bytes, to_printable
+from kvclient.results import KeyValue, RangeResult, TxnResult
+from kvclient.transaction import Compare, Delete, Get, Put, TransactionBuilder
+
+if TYPE_CHECKING:
+    from kvclient.async_client import AsyncClient
+    from kvclient.sync_client import Client
+
+Updater = Callable[[bytes | None], Text | None]
+AsyncUpdater = Callable[[bytes | None], Text | Awaitable[Text | None] | None]
+_Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
+
+# A failed transaction returns the current value. Retrying with it at once takes one round trip where a new update takes
+# two, so a client that updates in a loop cannot starve the others. Random pauses then thin out the contenders.
+_ATTEMPTS_PER_READ: Final = 2
+_BACKOFF_STEP_S: Final = 0.01
+_BACKOFF_MAX_S: Final = 0.1
+
+
+def update(client: "Client", key: Text, function: Updater, timeout_s: float) -> bytes | None:
+    """Run `Client.update`."""
+    state = _Update(key, timeout_s, client.endpoints[0])
+    while True:
+        state.current = client.get(key, timeout=state.remaining_s())
+        for _ in range(_ATTEMPTS_PER_READ):
+            txn = state.prepare(client.txn(), function(state.value))
+            if state.finish(txn.commit(timeout=state.remaining_s())):
+                return state.new_value
+        time.sleep(state.backoff_s())
+
+
+async def update_async(client: "AsyncClient", key: Text, function: AsyncUpdater, timeout_s: float) -> bytes | None:
+    """Run `AsyncClient.update`."""
+    state = _Update(key, timeout_s, client.endpoints[0])
+    while True:
+        state.current = await client.get(key, timeout=state.remaining_s())
+        for _ in range(_ATTEMPTS_PER_READ):
+            value = function(state.value)
+            txn = state.prepare(client.txn(), await value if inspect.isawaitable(value) else value)
+            if state.finish(await txn.commit(timeout=state.remaining_s())):
+                return state.new_value
+        await asyncio.sleep(state.backoff_s())
+
+
+class _Update:
+    """The state of one update across its attempts."""
+
+    def __init__(self, key: Text, timeout_s: float, endpoint: str) -> None:
+        self.current: KeyValue | None = None
+        self.new_value: bytes | None = None
+        self._key = to_bytes(key)
+        self._timeout_s = timeout_s
+        self._deadline = time.monotonic() + timeout_s
+        self._endpoint = endpoint
+        self._conflicts = 0
+
+    @property
+    def value(self) -> bytes | None:
+        return None if self.current is None else self.current.value
+
+    def prepare(self, txn: _Transaction, value: Text | None) -> _Transaction:
+        revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
+        self.new_value = None if value is None else to_bytes(value)
+        write = Delete(self._key) if self.new_value is None else Put(self._key, self.new_value, lease)
+        return txn.when(Compare.mod(self._key) == revision).then(write).otherwise(Get(self._key))
+
+    def finish(self, result: TxnResult) -> bool:
+        if not result.succeeded:
+            (read,) = result.results
+            assert isinstance(read, RangeResult)
+            self.current = next(iter(read), None)
+            self._conflicts += 1
+        return result.succeeded
+
+    def backoff_s(self) -> float:
+        return random.uniform(0, min(self._conflicts * _BACKOFF_STEP_S, _BACKOFF_MAX_S, self.remaining_s()))  # noqa: S311
+
+    def remaining_s(self) -> float:
+        remaining_s = self._deadline - time.monotonic()
+        # A retry at the last moment would time out in flight, turning a certain failure into an unknown outcome.
+        if remaining_s > (min(1.0, self._timeout_s / 10) if self._conflicts else 0):
+            return remaining_s
+        message = f"{to_printable(self._key)} was not updated within {self._timeout_s} s ({self._conflicts} conflicts)"
+        raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)

@@ -1,0 +1,55 @@
+"""`update`: an optimistic read-modify-write of one key."""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from kvclient import AsyncClient, Client, DeadlineExceeded
+
+
+def increment(value: bytes | None) -> str:
+    return str(int(value or 0) + 1)
+
+
+def test_concurrent_updates_are_each_applied_once(connect, server) -> None:
+    client = connect(server.endpoint, timeout=60)
+    with ThreadPoolExecutor(6) as pool:
+        results = pool.map(lambda _: client.update("n", increment), range(30))
+    assert sorted(map(int, results)) == list(range(1, 31))
+
+
+def test_lease_is_kept_and_none_deletes(client) -> None:
+    lease_id = client.leases.grant(600).lease_id
+    client.put("n", "1", lease=lease_id)
+    assert client.update("n", increment) == b"2"
+    assert client.get("n").lease == lease_id
+    assert client.update("n", lambda _: "") == client.get("n").value == b""
+    with pytest.raises(ZeroDivisionError):
+        client.update("n", lambda _: 1 / 0)
+    assert client.update("n", lambda _: None) is None
+    assert client.get("n") is None
+
+
+def test_coroutine_is_called_again_after_each_conflict(server) -> None:
+    async def main() -> list[bytes | None]:
+        seen = []
+
+        async def interfere(value: bytes | None) -> str:
+            seen.append(value)
+            if len(seen) < 4:
+                await (client.delete("k") if value else client.put("k", "other"))
+            return "mine"
+
+        async with AsyncClient(server.endpoint) as client:
+            return [await client.update("k", interfere), *seen]
+
+    assert asyncio.run(main()) == [b"mine", None, b"other", None, b"other"]
+
+
+def test_nothing_is_written_after_the_timeout(server) -> None:
+    with Client(server.endpoint) as client:
+        assert client.get("k") is None
+        with pytest.raises(DeadlineExceeded):
+            client.update("k", lambda _: time.sleep(0.3) or "late", timeout=0.3)
+        assert client.get("k") is None

@@ -15,6 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, TypeVar
 
+from kvstore import platform
 from kvstore.bootstrap import is_state_marked_corrupt, load_configurations
 from kvstore.paxos.types import Configuration, Payload, node_number
 from kvstore.replica.applier import member_set
@@ -97,7 +98,7 @@ def restore(
                 origin += " with the default revision bump"
             prepare_for_restore(connection, origin=origin, bump_at_start=bump_revision is None)
         with incoming.open("rb") as file:
-            os.fsync(file.fileno())
+            platform.fsync(file.fileno())
         incoming.rename(directory.state)
         sync_directory(data_dir)
     except OSError as error:
@@ -187,7 +188,7 @@ def _write_backup(state: Path, backup: Path) -> None:
             target.write(chunk)
         target.write(digest.digest())
         target.flush()
-        os.fsync(target.fileno())
+        platform.fsync(target.fileno())
 
 
 def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:

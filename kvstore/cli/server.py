@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import os
-import resource
 import shlex
 import sys
 from collections.abc import Coroutine, Sequence
@@ -14,7 +13,7 @@ import click
 import uvloop
 from click.core import ParameterSource
 
-from kvstore import failpoints
+from kvstore import failpoints, platform
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.config import (
     DEFAULT_RETENTION,
@@ -87,12 +86,9 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 50, 100)
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard != resource.RLIM_INFINITY and hard < _OPEN_FILES_MIN:
+    if (limit := platform.raise_open_file_limit()) < _OPEN_FILES_MIN:
         node.close()
-        raise ConfigError(f"the open file limit is {hard}, but at least {_OPEN_FILES_MIN} is required; raise ulimit -n")
-    if soft != hard:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(node)
 

@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, cast
 
+from kvstore import platform
+
 logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 1024
@@ -175,15 +177,7 @@ class Listener:
         """
         listening = bind_socket(address)
         try:
-            for level, option, value in (  # accepted sockets inherit these
-                (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
-                (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-                (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, self._tcp_timeout_s // 2)),
-                (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, max(1, self._tcp_timeout_s // 6)),
-                (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3),
-                (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, self._tcp_timeout_s * 1000),
-            ):
-                listening.setsockopt(level, option, value)
+            listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit this
             listening.setblocking(False)
             listening.listen(_BACKLOG)
         except OSError:
@@ -230,6 +224,7 @@ class Listener:
                 return
             cleanup.pop_all()
         sock.setblocking(False)
+        platform.set_tcp_timeout(sock, self._tcp_timeout_s)
         connection = _Connection(sock, host, asyncio.get_running_loop().time())
         self._connections[connection] = None
         self._by_host.setdefault(host, OrderedDict())[connection] = None

@@ -16,6 +16,7 @@ from typing import Final
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
 
+from kvstore import platform
 from kvstore.api import ApiError
 from kvstore.server.node import Node
 
@@ -97,7 +98,7 @@ class DiskSpaceMonitor:
         try:
             fd = os.open(self._reserve, os.O_CREAT | os.O_WRONLY, 0o600)
             try:
-                os.posix_fallocate(fd, 0, _RESERVE_BYTES)
+                platform.allocate(fd, _RESERVE_BYTES)
             finally:
                 os.close(fd)
         except OSError as error:

@@ -14,7 +14,6 @@ A *quarantined* node has found its state corrupt: it still votes, but serves no 
 import asyncio
 import logging
 import math
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -44,6 +43,7 @@ from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.platform import monotonic_clock
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -136,14 +136,6 @@ class _Callbacks:
     def notify(self) -> None:
         for callback in list(self._callbacks.values()):
             callback()
-
-
-def monotonic_clock() -> float:
-    """Return monotonic seconds, including any that the machine spent suspended.
-
-    On Linux `time.monotonic` stops during suspend, so a leader would wake up trusting an expired read lease.
-    """
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Node:

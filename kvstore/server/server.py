@@ -49,12 +49,13 @@ from kvstore.net.ports import is_free
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import UpdateMember
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
+from kvstore.platform import monotonic_clock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpaceMonitor
 from kvstore.server.metrics import NodeMetrics
-from kvstore.server.node import Node, monotonic_clock
+from kvstore.server.node import Node
 from kvstore.server.startup import ClusterMismatch, NodeRemoved, Startup, membership_error
 from kvstore.snapshot.create import SnapshotCache
 from kvstore.snapshot.install import SnapshotFetcher

@@ -7,7 +7,6 @@ does not depend on the snapshot's size, and a crash leaves either the old databa
 
 import asyncio
 import logging
-import os
 import sqlite3
 import time
 from collections.abc import Awaitable, Callable
@@ -16,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from kvstore import platform
 from kvstore.failpoints import failpoint
 from kvstore.paxos.types import NodeId, node_number
 from kvstore.snapshot.create import compute_digest
@@ -66,7 +66,7 @@ class IncomingSnapshot:
                 self._unsynced_bytes += file.write(data)
                 if self._unsynced_bytes >= _SYNC_INTERVAL_BYTES:
                     file.flush()
-                    os.fdatasync(file.fileno())
+                    platform.fdatasync(file.fileno())
                     self._unsynced_bytes = 0
         except DirectoryUnusable:
             self.discard()
@@ -106,7 +106,7 @@ def replace_database(new: Path, state: Path) -> None:
     """
     with translate_os_errors(new):
         with new.open("rb") as file:
-            os.fsync(file.fileno())
+            platform.fsync(file.fileno())
         for suffix in ("-wal", "-shm"):
             state.with_name(state.name + suffix).unlink(missing_ok=True)
         sync_directory(state.parent)

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 import sqlite_utils
 
+from kvstore import platform
 from kvstore.state.checksums import CHECKSUMMED_TABLES, META, PROGRESS, record_checksum
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError, translate_open_error
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
@@ -80,6 +81,7 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
     try:
         connection = sqlite3.connect(path, isolation_level=None, cached_statements=256)
         try:
+            platform.enable_full_fsync(connection)
             connection.execute(f"PRAGMA auto_vacuum = {INCREMENTAL_VACUUM}")  # only affects a new file
             (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
             connection.execute("PRAGMA synchronous = NORMAL")
@@ -116,7 +118,7 @@ def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
     connection.execute("SELECT count(*) FROM sqlite_master").fetchone()  # creates the WAL file
     try:
         with open(wal, "r+b") as file:
-            os.posix_fallocate(file.fileno(), 0, _WAL_BYTES)
+            platform.allocate(file.fileno(), _WAL_BYTES)
     except OSError:
         return  # disk full or fallocate unsupported: the WAL grows on demand instead
 

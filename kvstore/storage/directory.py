@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from kvstore import platform
 from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable, UnsafeDirectory
 
 _STATE_SWAP_LOCK = threading.Lock()
@@ -94,7 +95,7 @@ def sync_directory(path: Path) -> None:
     """Make file creations and renames in `path` durable."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        platform.fsync(fd)
     finally:
         os.close(fd)
 

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvstore import platform
 from kvstore.paxos.types import Ballot, NodeId, Slot
 from kvstore.storage.directory import sync_directory, translate_os_errors
 from kvstore.storage.errors import LogIntegrityError, LogWriteFailed, UnknownFormat
@@ -64,7 +65,7 @@ class HighWaterFile:
             log must not be truncated beyond it.
     """
 
-    def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = os.fdatasync) -> None:
+    def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = platform.fdatasync) -> None:
         self._path = path
         self._fdatasync = fdatasync
         self._fd = os.open(path, os.O_RDWR)
@@ -91,7 +92,7 @@ class HighWaterFile:
             try:
                 for block in range(BLOCKS):
                     os.pwrite(fd, _encode(mark, generation=block + 1).ljust(BLOCK_BYTES, b"\0"), block * BLOCK_BYTES)
-                os.fsync(fd)
+                platform.fsync(fd)
             finally:
                 os.close(fd)
             new.rename(path)

@@ -13,6 +13,7 @@ from typing import Final
 
 from sqlite_utils import Database
 
+from kvstore import platform
 from kvstore.storage.directory import translate_os_errors
 from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
@@ -40,6 +41,7 @@ def connect(path: Path) -> sqlite3.Connection:
     connection = sqlite3.connect(path, timeout=_BUSY_TIMEOUT_S, isolation_level=None)
     try:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+        platform.enable_full_fsync(connection)
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         if is_empty:  # On an existing file this pragma would only cause a write.
             connection.execute("PRAGMA auto_vacuum = INCREMENTAL")

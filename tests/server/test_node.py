@@ -10,9 +10,10 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed
+from kvstore.platform import monotonic_clock
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
-from kvstore.server.node import Node, monotonic_clock
+from kvstore.server.node import Node
 from kvstore.server.server import publish_member
 from kvstore.storage.errors import DiskFull
 from kvstore.testing.cluster import InProcessCluster, NodeFailed

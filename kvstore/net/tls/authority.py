@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvstore import platform
 from kvstore.net.tls.config import NODE_URI_PREFIX, CertsDirectory, KeyPair, TlsConfigError
 
 CA_DAYS: Final = 3650
@@ -175,5 +176,5 @@ def _write(path: Path, content: bytes, *, mode: int) -> None:
         os.fchmod(file.fileno(), mode)
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        platform.fsync(file.fileno())
     Path(file.name).replace(path)

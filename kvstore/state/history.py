@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 from zlib import crc32
 
-from kvproto.etcd.rpc_pb2 import KeyValue
+from kvproto.etcd.rpc_pb2 import KeyValue, RangeResponse
 
 from kvstore.state.checksums import ROW, check_row
 from kvstore.state.errors import Compacted
@@ -118,6 +118,13 @@ class Change(NamedTuple):
     version: int
     lease: int
     previous: int
+
+    @property
+    def record(self) -> bytes:
+        """The `KeyValue`, encoded as field 2 of an enclosing message such as `Event`."""
+        kv = KeyValue(key=self.key, value=self.value, version=self.version, lease=self.lease)
+        kv.create_revision, kv.mod_revision = self.create_revision, self.revision
+        return RangeResponse(kvs=[kv]).SerializeToString()
 
 
 class ChangeReader:

@@ -507,6 +507,11 @@ class Store:
         except sqlite3.Error as error:
             raise translate_error(error) from error
 
+    def previous_record(self, change: Change) -> bytes:
+        """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
+        kv = self.key_value(change.previous)
+        return b"" if kv is None else RangeResponse(kvs=[kv]).SerializeToString()
+
     def leases(self) -> list[Lease]:
         """Return the leases, sorted by id."""
         with _translated_errors():

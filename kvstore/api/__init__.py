@@ -9,7 +9,8 @@ from kvstore.api.base import REQUEST_TIMEOUT_S, Context
 from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
 from kvstore.api.kv import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, BatchHandler
 from kvstore.api.maintenance import ETCD_API_VERSION
-from kvstore.api.registry import Handler, Method, StreamHandler, all_methods, etcd_methods
+from kvstore.api.method import Handler, Method, Policy, StreamHandler
+from kvstore.api.registry import all_methods, etcd_methods
 
 __all__ = [
     "BATCH_BYTES_MAX",
@@ -26,6 +27,7 @@ __all__ = [
     "NoLeader",
     "NodeStatus",
     "NotReady",
+    "Policy",
     "SessionSink",
     "SnapshotData",
     "StreamHandler",

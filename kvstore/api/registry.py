@@ -1,54 +1,21 @@
 """The table of RPC methods: maps each gRPC path to its handler and message classes."""
 
-from collections.abc import AsyncIterator, Callable, Coroutine
-from dataclasses import dataclass
-from typing import Any
-
-from google.protobuf.message import Message
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import Context
 from kvstore.api.cluster import ClusterService
 from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
 from kvstore.api.kv import BatchedKvService, BatchHandler, KvService, is_plain_get
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
+from kvstore.api.method import Handler, Method, Policy, StreamHandler
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 from kvstore.state.validation import is_plain_put
 
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
-
-StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes | list[bytes]]]
-"""Consumes requests and yields responses, as messages or already encoded. Fails by raising `ApiError`."""
-
-Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
-"""Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
-
-
-@dataclass(frozen=True, slots=True)
-class Method:
-    """An RPC method at `/package.Service/Name`. It has either a `handler` or a `stream_handler`."""
-
-    path: str
-    handler: Handler | None
-    request_class: type[Message]
-    response_class: type[Message]
-    stream_handler: StreamHandler | None = None
-    batch_handler: BatchHandler | None = None
-
-    @property
-    def service(self) -> str:
-        """The service name, including its package."""
-        return self.path.split("/")[1]
-
-    @property
-    def name(self) -> str:
-        """The method name within its service."""
-        return self.path.split("/")[2]
 
 
 def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVAL_S) -> dict[str, Method]:
@@ -68,36 +35,43 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
-        _method("/etcdserverpb.KV/Range", kv.range_in_parts, batch_handler=BatchHandler(is_plain_get, batched.get)),
-        _method("/etcdserverpb.KV/Put", kv.put, batch_handler=BatchHandler(is_plain_put, batched.put)),
-        _method("/etcdserverpb.KV/DeleteRange", kv.delete_range),
-        _method("/etcdserverpb.KV/Txn", kv.txn),
-        _method("/etcdserverpb.KV/Compact", kv.compact, message_prefix="Compaction"),
-        _method("/etcdserverpb.Watch/Watch", stream_handler=watches.watch),
-        _method("/etcdserverpb.Lease/LeaseGrant", leases.grant),
-        _method("/etcdserverpb.Lease/LeaseRevoke", leases.revoke),
-        _method("/etcdserverpb.Lease/LeaseKeepAlive", stream_handler=leases.keep_alive),
-        _method("/etcdserverpb.Lease/LeaseTimeToLive", leases.time_to_live),
-        _method("/etcdserverpb.Lease/LeaseLeases", leases.leases),
-        _method("/v3lockpb.Lock/Lock", locks.lock),
-        _method("/v3lockpb.Lock/Unlock", locks.unlock),
-        _method("/v3electionpb.Election/Campaign", elections.campaign),
-        _method("/v3electionpb.Election/Proclaim", elections.proclaim),
-        _method("/v3electionpb.Election/Leader", elections.leader),
-        _method("/v3electionpb.Election/Observe", stream_handler=elections.observe, message_prefix="Leader"),
-        _method("/v3electionpb.Election/Resign", elections.resign),
-        _method("/etcdserverpb.Maintenance/Status", maintenance.status),
-        _method("/etcdserverpb.Maintenance/Alarm", maintenance.alarm),
-        _method("/etcdserverpb.Maintenance/Defragment", maintenance.defragment),
-        _method("/etcdserverpb.Maintenance/Hash", maintenance.hash),
-        _method("/etcdserverpb.Maintenance/HashKV", maintenance.hash_kv),
-        _method("/etcdserverpb.Maintenance/MoveLeader", maintenance.move_leader),
-        _method("/etcdserverpb.Maintenance/Snapshot", stream_handler=maintenance.snapshot),
-        _method("/etcdserverpb.Cluster/MemberList", cluster.member_list),
-        _method("/etcdserverpb.Cluster/MemberAdd", cluster.member_add),
-        _method("/etcdserverpb.Cluster/MemberRemove", cluster.member_remove),
-        _method("/etcdserverpb.Cluster/MemberUpdate", cluster.member_update),
-        _method("/etcdserverpb.Cluster/MemberPromote", cluster.member_promote),
+        _method(
+            "/etcdserverpb.KV/Range",
+            Policy.USER,
+            kv.range_in_parts,
+            batch_handler=BatchHandler(is_plain_get, batched.get),
+        ),
+        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, batch_handler=BatchHandler(is_plain_put, batched.put)),
+        _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range),
+        _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn),
+        _method("/etcdserverpb.KV/Compact", Policy.ROOT, kv.compact, message_prefix="Compaction"),
+        _method("/etcdserverpb.Watch/Watch", Policy.USER, stream_handler=watches.watch),
+        _method("/etcdserverpb.Lease/LeaseGrant", Policy.USER, leases.grant),
+        _method("/etcdserverpb.Lease/LeaseRevoke", Policy.USER, leases.revoke),
+        _method("/etcdserverpb.Lease/LeaseKeepAlive", Policy.USER, stream_handler=leases.keep_alive),
+        _method("/etcdserverpb.Lease/LeaseTimeToLive", Policy.USER, leases.time_to_live),
+        _method("/etcdserverpb.Lease/LeaseLeases", Policy.USER, leases.leases),
+        _method("/v3lockpb.Lock/Lock", Policy.USER, locks.lock),
+        _method("/v3lockpb.Lock/Unlock", Policy.USER, locks.unlock),
+        _method("/v3electionpb.Election/Campaign", Policy.USER, elections.campaign),
+        _method("/v3electionpb.Election/Proclaim", Policy.USER, elections.proclaim),
+        _method("/v3electionpb.Election/Leader", Policy.USER, elections.leader),
+        _method(
+            "/v3electionpb.Election/Observe", Policy.USER, stream_handler=elections.observe, message_prefix="Leader"
+        ),
+        _method("/v3electionpb.Election/Resign", Policy.USER, elections.resign),
+        _method("/etcdserverpb.Maintenance/Status", Policy.USER, maintenance.status),
+        _method("/etcdserverpb.Maintenance/Alarm", Policy.USER, maintenance.alarm),
+        _method("/etcdserverpb.Maintenance/Defragment", Policy.ROOT, maintenance.defragment),
+        _method("/etcdserverpb.Maintenance/Hash", Policy.ROOT, maintenance.hash),
+        _method("/etcdserverpb.Maintenance/HashKV", Policy.ROOT, maintenance.hash_kv),
+        _method("/etcdserverpb.Maintenance/MoveLeader", Policy.ROOT, maintenance.move_leader),
+        _method("/etcdserverpb.Maintenance/Snapshot", Policy.ROOT, stream_handler=maintenance.snapshot),
+        _method("/etcdserverpb.Cluster/MemberList", Policy.USER_OR_PEER, cluster.member_list),
+        _method("/etcdserverpb.Cluster/MemberAdd", Policy.ROOT, cluster.member_add),
+        _method("/etcdserverpb.Cluster/MemberRemove", Policy.ROOT, cluster.member_remove),
+        _method("/etcdserverpb.Cluster/MemberUpdate", Policy.ROOT, cluster.member_update),
+        _method("/etcdserverpb.Cluster/MemberPromote", Policy.ROOT, cluster.member_promote),
     )
     return {method.path: method for method in methods}
 
@@ -105,12 +79,15 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
 def all_methods(backend: Backend, *, watch_progress_s: float) -> dict[str, Method]:
     """Return `etcd_methods` plus the session stream."""
     sessions = SessionService(backend)
-    stream = Method("/kvstore.session.v1.Session/Stream", None, ClientBatch, ServerBatch, sessions.stream)
+    stream = Method(
+        "/kvstore.session.v1.Session/Stream", None, ClientBatch, ServerBatch, sessions.stream, policy=Policy.USER
+    )
     return etcd_methods(backend, watch_progress_s=watch_progress_s) | {stream.path: stream}
 
 
 def _method(
     path: str,
+    policy: Policy,
     handler: Handler | None = None,
     *,
     stream_handler: StreamHandler | None = None,
@@ -121,4 +98,4 @@ def _method(
     _, service, name = path.split("/")
     module, prefix = ETCD_PACKAGES[service.partition(".")[0]], message_prefix or name
     request_class, response_class = getattr(module, f"{prefix}Request"), getattr(module, f"{prefix}Response")
-    return Method(path, handler, request_class, response_class, stream_handler, batch_handler)
+    return Method(path, handler, request_class, response_class, stream_handler, batch_handler, policy=policy)

@@ -11,7 +11,7 @@ from typing import Any, Final
 from grpc_health.v1 import health_pb2
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, Method, TooManyRequests
+from kvstore.api import ApiError, Context, Method, Policy, TooManyRequests
 
 WATCHERS_MAX: Final = 1024
 
@@ -43,8 +43,15 @@ class HealthService:
         """Return the Check and Watch methods."""
         request, response = health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse
         return (
-            Method("/grpc.health.v1.Health/Check", self._check, request, response),
-            Method("/grpc.health.v1.Health/Watch", None, request, response, stream_handler=self._watch),
+            Method("/grpc.health.v1.Health/Check", self._check, request, response, policy=Policy.PUBLIC),
+            Method(
+                "/grpc.health.v1.Health/Watch",
+                None,
+                request,
+                response,
+                stream_handler=self._watch,
+                policy=Policy.PUBLIC,
+            ),
         )
 
     async def _check(self, request: Any, _context: Context) -> Any:

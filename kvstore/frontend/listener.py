@@ -11,7 +11,7 @@ from typing import Any, Final, NoReturn, Protocol, cast
 from google.protobuf.empty_pb2 import Empty
 from prometheus_client import CollectorRegistry
 
-from kvstore.api import Context, Method, NotReady
+from kvstore.api import Context, Method, NotReady, Policy
 from kvstore.frontend.admission import IN_FLIGHT_MAX, Dispatcher, FrontendMetrics
 from kvstore.frontend.gateway import Converter, HttpConnection, Probes
 from kvstore.frontend.grpc_connection import GrpcConnection
@@ -194,7 +194,9 @@ class Frontend:
         def reject(_request: object, _context: Context) -> NoReturn:
             raise NotReady(reason)
 
-        self._dispatcher.fallback = Method("/suspended", reject, Empty, Empty, stream_handler=reject)
+        self._dispatcher.fallback = Method(
+            "/suspended", reject, Empty, Empty, stream_handler=reject, policy=Policy.PUBLIC
+        )
         for path in self._methods:
             self._dispatcher.methods.pop(path, None)
 

@@ -16,7 +16,7 @@ from grpc_reflection.v1alpha.reflection import SERVICE_NAME, aio  # type: ignore
 from kvproto import command_pb2, session_pb2
 from kvproto.etcd import rpc_pb2
 
-from kvstore.api import Method
+from kvstore.api import Method, Policy
 from kvstore.api.registry import ETCD_PACKAGES
 
 
@@ -30,6 +30,7 @@ def reflection_method(methods: Collection[Method]) -> Method:
         reflection_pb2.ServerReflectionRequest,
         reflection_pb2.ServerReflectionResponse,
         stream_handler=servicer.ServerReflectionInfo,
+        policy=Policy.PUBLIC,
     )
 
 

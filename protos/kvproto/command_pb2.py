@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvproto.etcd import rpc_pb2 as kvproto_dot_etcd_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/command.proto\x12\x12kvstore.command.v1\x1a\x16kvproto/etcd/rpc.proto\"f\n\x0c\x43ommandBatch\x12*\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x19.kvstore.command.v1.Entry\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.kvstore.command.v1.Origin\"e\n\x06Origin\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x16\n\x0elimits_version\x18\x05 \x01(\r\"\xd3\x05\n\x05\x45ntry\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\'\n\x03put\x18\x03 \x01(\x0b\x32\x18.kvproto.etcd.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x04 \x01(\x0b\x32 .kvproto.etcd.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x05 \x01(\x0b\x32\x18.kvproto.etcd.TxnRequestH\x00\x12;\n\x0epublish_member\x18\x06 \x01(\x0b\x32!.kvstore.command.v1.PublishMemberH\x00\x12\x37\n\x0copen_session\x18\x07 \x01(\x0b\x32\x1f.kvstore.command.v1.OpenSessionH\x00\x12=\n\x0f\x65xpire_sessions\x18\t \x01(\x0b\x32\".kvstore.command.v1.ExpireSessionsH\x00\x12\x36\n\x0blease_grant\x18\n \x01(\x0b\x32\x1f.kvproto.etcd.LeaseGrantRequestH\x00\x12\x38\n\x0clease_revoke\x18\x0b \x01(\x0b\x32 .kvproto.etcd.LeaseRevokeRequestH\x00\x12\x39\n\rexpire_leases\x18\x0c \x01(\x0b\x32 .kvstore.command.v1.ExpireLeasesH\x00\x12\x35\n\ncompaction\x18\r \x01(\x0b\x32\x1f.kvproto.etcd.CompactionRequestH\x00\x12+\n\x05\x61larm\x18\x0e \x01(\x0b\x32\x1a.kvproto.etcd.AlarmRequestH\x00\x12\x31\n\tput_batch\x18\x0f \x01(\x0b\x32\x1c.kvstore.command.v1.PutBatchH\x00\x12\x17\n\x0funanswered_from\x18\x08 \x01(\x04\x42\t\n\x07\x63ommand\"V\n\rPublishMember\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x11\n\tpeer_urls\x18\x04 \x03(\t\"W\n\x0bOpenSession\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\ntoken_hash\x18\x04 \x01(\x0c\"+\n\x0e\x45xpireSessions\x12\x19\n\x11unused_since_slot\x18\x01 \x01(\x04\"0\n\x0c\x45xpireLeases\x12\x0b\n\x03ids\x18\x01 \x03(\x03\x12\x13\n\x0b\x61pplied_end\x18\x02 \x01(\x04\"(\n\x08PutBatch\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/command.proto\x12\x12kvstore.command.v1\x1a\x16kvproto/etcd/rpc.proto\"f\n\x0c\x43ommandBatch\x12*\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x19.kvstore.command.v1.Entry\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.kvstore.command.v1.Origin\"e\n\x06Origin\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\r\n\x05round\x18\x04 \x01(\x04\x12\x16\n\x0elimits_version\x18\x05 \x01(\r\"\x98\x06\n\x05\x45ntry\x12\x0f\n\x07session\x18\x01 \x01(\x04\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\'\n\x03put\x18\x03 \x01(\x0b\x32\x18.kvproto.etcd.PutRequestH\x00\x12\x38\n\x0c\x64\x65lete_range\x18\x04 \x01(\x0b\x32 .kvproto.etcd.DeleteRangeRequestH\x00\x12\'\n\x03txn\x18\x05 \x01(\x0b\x32\x18.kvproto.etcd.TxnRequestH\x00\x12;\n\x0epublish_member\x18\x06 \x01(\x0b\x32!.kvstore.command.v1.PublishMemberH\x00\x12\x37\n\x0copen_session\x18\x07 \x01(\x0b\x32\x1f.kvstore.command.v1.OpenSessionH\x00\x12=\n\x0f\x65xpire_sessions\x18\t \x01(\x0b\x32\".kvstore.command.v1.ExpireSessionsH\x00\x12\x36\n\x0blease_grant\x18\n \x01(\x0b\x32\x1f.kvproto.etcd.LeaseGrantRequestH\x00\x12\x38\n\x0clease_revoke\x18\x0b \x01(\x0b\x32 .kvproto.etcd.LeaseRevokeRequestH\x00\x12\x39\n\rexpire_leases\x18\x0c \x01(\x0b\x32 .kvstore.command.v1.ExpireLeasesH\x00\x12\x35\n\ncompaction\x18\r \x01(\x0b\x32\x1f.kvproto.etcd.CompactionRequestH\x00\x12+\n\x05\x61larm\x18\x0e \x01(\x0b\x32\x1a.kvproto.etcd.AlarmRequestH\x00\x12\x31\n\tput_batch\x18\x0f \x01(\x0b\x32\x1c.kvstore.command.v1.PutBatchH\x00\x12/\n\x04\x61uth\x18\x11 \x01(\x0b\x32\x1f.kvstore.command.v1.AuthCommandH\x00\x12\x17\n\x0funanswered_from\x18\x08 \x01(\x04\x12\x12\n\ncredential\x18\x10 \x01(\x04\x42\t\n\x07\x63ommand\"V\n\rPublishMember\x12\x0f\n\x07node_id\x18\x01 \x01(\r\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x13\n\x0b\x63lient_urls\x18\x03 \x03(\t\x12\x11\n\tpeer_urls\x18\x04 \x03(\t\"W\n\x0bOpenSession\x12\x0f\n\x07node_id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x12\n\ntoken_hash\x18\x04 \x01(\x0c\"+\n\x0e\x45xpireSessions\x12\x19\n\x11unused_since_slot\x18\x01 \x01(\x04\"0\n\x0c\x45xpireLeases\x12\x0b\n\x03ids\x18\x01 \x03(\x03\x12\x13\n\x0b\x61pplied_end\x18\x02 \x01(\x04\"(\n\x08PutBatch\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\"\xae\x06\n\x0b\x41uthCommand\x12\x31\n\x06\x65nable\x18\x01 \x01(\x0b\x32\x1f.kvproto.etcd.AuthEnableRequestH\x00\x12\x33\n\x07\x64isable\x18\x02 \x01(\x0b\x32 .kvproto.etcd.AuthDisableRequestH\x00\x12\x34\n\x08user_add\x18\x03 \x01(\x0b\x32 .kvproto.etcd.AuthUserAddRequestH\x00\x12:\n\x0buser_delete\x18\x04 \x01(\x0b\x32#.kvproto.etcd.AuthUserDeleteRequestH\x00\x12K\n\x14user_change_password\x18\x05 \x01(\x0b\x32+.kvproto.etcd.AuthUserChangePasswordRequestH\x00\x12\x41\n\x0fuser_grant_role\x18\x06 \x01(\x0b\x32&.kvproto.etcd.AuthUserGrantRoleRequestH\x00\x12\x43\n\x10user_revoke_role\x18\x07 \x01(\x0b\x32\'.kvproto.etcd.AuthUserRevokeRoleRequestH\x00\x12\x34\n\x08role_add\x18\x08 \x01(\x0b\x32 .kvproto.etcd.AuthRoleAddRequestH\x00\x12:\n\x0brole_delete\x18\t \x01(\x0b\x32#.kvproto.etcd.AuthRoleDeleteRequestH\x00\x12M\n\x15role_grant_permission\x18\n \x01(\x0b\x32,.kvproto.etcd.AuthRoleGrantPermissionRequestH\x00\x12O\n\x16role_revoke_permission\x18\x0b \x01(\x0b\x32-.kvproto.etcd.AuthRoleRevokePermissionRequestH\x00\x12\x35\n\x0bstore_token\x18\x0c \x01(\x0b\x32\x1e.kvstore.command.v1.StoreTokenH\x00\x12\x1d\n\x13reset_root_password\x18\r \x01(\tH\x00\x42\x08\n\x06\x63hange\"E\n\nStoreToken\x12\x12\n\ntoken_hash\x18\x01 \x01(\x0c\x12\r\n\x05now_s\x18\x02 \x01(\x03\x12\x14\n\x0c\x65xpires_at_s\x18\x03 \x01(\x03\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,15 +37,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ORIGIN']._serialized_start=173
   _globals['_ORIGIN']._serialized_end=274
   _globals['_ENTRY']._serialized_start=277
-  _globals['_ENTRY']._serialized_end=1000
-  _globals['_PUBLISHMEMBER']._serialized_start=1002
-  _globals['_PUBLISHMEMBER']._serialized_end=1088
-  _globals['_OPENSESSION']._serialized_start=1090
-  _globals['_OPENSESSION']._serialized_end=1177
-  _globals['_EXPIRESESSIONS']._serialized_start=1179
-  _globals['_EXPIRESESSIONS']._serialized_end=1222
-  _globals['_EXPIRELEASES']._serialized_start=1224
-  _globals['_EXPIRELEASES']._serialized_end=1272
-  _globals['_PUTBATCH']._serialized_start=1274
-  _globals['_PUTBATCH']._serialized_end=1314
+  _globals['_ENTRY']._serialized_end=1069
+  _globals['_PUBLISHMEMBER']._serialized_start=1071
+  _globals['_PUBLISHMEMBER']._serialized_end=1157
+  _globals['_OPENSESSION']._serialized_start=1159
+  _globals['_OPENSESSION']._serialized_end=1246
+  _globals['_EXPIRESESSIONS']._serialized_start=1248
+  _globals['_EXPIRESESSIONS']._serialized_end=1291
+  _globals['_EXPIRELEASES']._serialized_start=1293
+  _globals['_EXPIRELEASES']._serialized_end=1341
+  _globals['_PUTBATCH']._serialized_start=1343
+  _globals['_PUTBATCH']._serialized_end=1383
+  _globals['_AUTHCOMMAND']._serialized_start=1386
+  _globals['_AUTHCOMMAND']._serialized_end=2200
+  _globals['_STORETOKEN']._serialized_start=2202
+  _globals['_STORETOKEN']._serialized_end=2271
 # @@protoc_insertion_point(module_scope)

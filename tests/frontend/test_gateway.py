@@ -11,7 +11,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Method, etcd_methods
+from kvstore.api import ApiError, Method, Policy, etcd_methods
 from kvstore.frontend import admission
 from kvstore.frontend.gateway import connection as gateway
 from kvstore.frontend.gateway import json_codec
@@ -140,7 +140,9 @@ async def test_stream_error_is_last_object():
         yield RangeResponse(count=1)
         raise ApiError(Code.UNAVAILABLE, "no more")
 
-    method = Method("/etcdserverpb.Watch/Watch", None, RangeRequest, RangeResponse, stream_handler=fail)
+    method = Method(
+        "/etcdserverpb.Watch/Watch", None, RangeRequest, RangeResponse, stream_handler=fail, policy=Policy.PUBLIC
+    )
     async with serve(more_methods=(method,)) as server:
         status, text = await asyncio.to_thread(read_watch_lines, server.port)
         assert status == 200

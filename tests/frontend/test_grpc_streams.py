@@ -6,7 +6,7 @@ import grpc
 import pytest
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
 
-from kvstore.api import Method
+from kvstore.api import Method, Policy
 from kvstore.net.http2.frames import ACK, DATA, PING, WINDOW_UPDATE, frame
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, headers_frame, rpc_error, serve
 from tests.waiting import WAIT_S, until
@@ -33,7 +33,14 @@ class Echo:
 
     @property
     def method(self) -> Method:
-        return Method("/etcdserverpb.Test/Echo", None, RangeRequest, RangeResponse, stream_handler=self.handle)
+        return Method(
+            "/etcdserverpb.Test/Echo",
+            None,
+            RangeRequest,
+            RangeResponse,
+            stream_handler=self.handle,
+            policy=Policy.PUBLIC,
+        )
 
 
 def start_echo(server: Server, **options):

@@ -14,7 +14,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Method
+from kvstore.api import ApiError, Method, Policy
 from kvstore.frontend import MESSAGE_BYTES_MAX, Frontend
 from kvstore.net.http2.frames import ACK, PING, frame
 from kvstore.sim.workloads.actions import expand_entries
@@ -53,7 +53,7 @@ async def test_api_error_becomes_grpc_status(code):
     async def reject(request, context):
         raise ApiError(code, "text: byte for byte ü")
 
-    method = Method("/etcdserverpb.Test/Reject", reject, RangeRequest, RangeResponse)
+    method = Method("/etcdserverpb.Test/Reject", reject, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
     async with serve(more_methods=(method,)) as server:
         assert await rpc_error(server.call("Test/Reject", get(b"a"))) == (
             grpc.StatusCode[code.name],
@@ -70,8 +70,8 @@ async def test_handler_bug_is_logged_but_not_disclosed(caplog):
         return None
 
     methods = (
-        Method("/etcdserverpb.Test/Fail", fail, RangeRequest, RangeResponse),
-        Method("/etcdserverpb.Test/ReturnNone", return_none, RangeRequest, RangeResponse),
+        Method("/etcdserverpb.Test/Fail", fail, RangeRequest, RangeResponse, policy=Policy.PUBLIC),
+        Method("/etcdserverpb.Test/ReturnNone", return_none, RangeRequest, RangeResponse, policy=Policy.PUBLIC),
     )
     async with serve(more_methods=methods) as server:
         for name in ("Test/Fail", "Test/ReturnNone"):
@@ -92,7 +92,7 @@ async def test_metadata_and_timeout_reach_handler():
         contexts.append((context.requires_leader, context.timeout_s))
         return RangeResponse()
 
-    method = Method("/etcdserverpb.Test/Watch", record_context, RangeRequest, RangeResponse)
+    method = Method("/etcdserverpb.Test/Watch", record_context, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
     async with serve(more_methods=(method,)) as server:
         await server.call("Test/Watch", get(b"a"), metadata=(("hasleader", "true"),), timeout=60)
         await server.call("Test/Watch", get(b"a"))
@@ -226,7 +226,7 @@ async def test_error_raised_on_cancellation_is_ignored(caplog):
             cancelled.set()
             raise ApiError(Code.UNAVAILABLE, "gave up") from None
 
-    method = Method("/etcdserverpb.Test/Block", handler, RangeRequest, RangeResponse)
+    method = Method("/etcdserverpb.Test/Block", handler, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
     async with serve(more_methods=(method,), in_flight_max=1) as server:
         call = server.call("Test/Block", get(b"a"))
         await entered.wait()

@@ -18,6 +18,9 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
 from kvstore.api.errors import Quarantined
 
+PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
+"""The first path segments of all GET routes. They need no authentication, so they must reveal no keys or values."""
+
 _PROBE_TIMEOUT_S: Final = 2.0
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
@@ -66,6 +69,8 @@ class Probes:
         parameters = parse_qs(query, keep_blank_values=True)
         excluded, verbose = parameters.get("exclude", []), "verbose" in parameters
         match path.split("/"):
+            case ["", first, *_] if first not in PUBLIC_PATHS:
+                return None
             case ["", "version"]:
                 return _json_response(200, {"etcdserver": ETCD_API_VERSION, "etcdcluster": ETCD_API_VERSION})
             case ["", "metrics"]:

@@ -1,0 +1,53 @@
+"""The description of an RPC method: its path, message classes, handlers and access policy."""
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any
+
+from google.protobuf.message import Message
+
+from kvstore.api.base import Context
+from kvstore.api.kv import BatchHandler
+
+StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes | list[bytes]]]
+"""Consumes requests and yields responses, as messages or already encoded. Fails by raising `ApiError`."""
+
+Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
+"""Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
+
+
+class Policy(Enum):
+    """Who may call a method while authentication is enabled."""
+
+    PUBLIC = auto()
+    """Anyone who can connect."""
+    USER = auto()
+    """Any authenticated user. Access to keys also takes a permission for them."""
+    USER_OR_PEER = auto()
+    """Also a node that presents its peer certificate, as it does before joining."""
+    ROOT = auto()
+    """Users with the root role."""
+
+
+@dataclass(frozen=True, slots=True)
+class Method:
+    """An RPC method at `/package.Service/Name`. It has either a `handler` or a `stream_handler`."""
+
+    path: str
+    handler: Handler | None
+    request_class: type[Message]
+    response_class: type[Message]
+    stream_handler: StreamHandler | None = None
+    batch_handler: BatchHandler | None = None
+    policy: Policy = field(kw_only=True)
+
+    @property
+    def service(self) -> str:
+        """The service name, including its package."""
+        return self.path.split("/")[1]
+
+    @property
+    def name(self) -> str:
+        """The method name within its service."""
+        return self.path.split("/")[2]

@@ -62,7 +62,7 @@ def restore(
 
     Args:
         backup: The backup file.
-        data_dir: A missing or empty directory.
+        data_dir: A missing or empty directory, or the root of an empty volume.
         bump_revision: Amount to add to the revision. None derives the revision from the clock at the first start.
         mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
         progress: Called with the size in bytes of each copied chunk.
@@ -73,7 +73,7 @@ def restore(
     Raises:
         AdminError: If the backup is corrupt, the directory is unusable or the bump is too large.
     """
-    if data_dir.exists() and any(data_dir.iterdir()):
+    if data_dir.exists() and any(path.name != "lost+found" for path in data_dir.iterdir()):
         raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
     directory = DataDirectory(data_dir)
     incoming = directory.state.with_name("state.db.restoring")

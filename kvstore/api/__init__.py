@@ -4,7 +4,7 @@ Handlers reach the replica through `Backend` and report failures by raising `Api
 transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and JSON.
 """
 
-from kvstore.api.backend import Backend, HeaderFields, NodeStatus, SessionSink, SnapshotData
+from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus, SessionSink, SnapshotData
 from kvstore.api.base import REQUEST_TIMEOUT_S, Context
 from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
 from kvstore.api.kv import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, BatchHandler
@@ -25,6 +25,7 @@ __all__ = [
     "HeaderFields",
     "Method",
     "NoLeader",
+    "NodeLimits",
     "NodeStatus",
     "NotReady",
     "Policy",

@@ -19,6 +19,7 @@ from kvstore.api.errors import ApiError
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration
 from kvstore.state import Result, Store
+from kvstore.state.validation import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 
 SessionSink = Callable[[Sequence[tuple[int, Result]]], None]
 """Receives a session's (sequence, result) pairs, once per replica iteration. Must not raise or block."""
@@ -31,6 +32,14 @@ class HeaderFields(NamedTuple):
     member_id: int
     raft_term: int
     """The round of the durably promised ballot. It never decreases."""
+
+
+class NodeLimits(NamedTuple):
+    """The values of `--max-request-bytes`, `--max-txn-ops` and `--quota-backend-bytes`. They may differ by node."""
+
+    request_bytes_max: int = REQUEST_BYTES_MAX
+    txn_operations_max: int = TXN_OPERATIONS_MAX
+    quota_bytes: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +79,8 @@ class StateBackend(Protocol):
 
 class Backend(StateBackend, Protocol):
     """The node operations that handlers use. Coroutines raise `ApiError`; callers must apply their own deadline."""
+
+    limits: NodeLimits
 
     async def write(self, entry: Entry) -> Message:
         """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.

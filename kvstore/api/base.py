@@ -18,8 +18,10 @@ from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
+from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.txn import txn_may_be_expensive
+from kvstore.state.validation import TXN_OPERATIONS_MAX
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
@@ -271,6 +273,13 @@ class Service:
         response = await self._with_deadline(self._backend.write(entry), context)
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
+
+    def logged_txn_limit(self) -> int:
+        """Return the value for `Entry.txn_operations_max`: this node's limit, once every member can read that field."""
+        limit = self._backend.limits.txn_operations_max
+        if limit == TXN_OPERATIONS_MAX or self._backend.configuration().version < VERSION_ENTRY_OPTIONS:
+            return 0
+        return limit
 
     async def check_cost(self, entry: Entry, context: Context) -> None:
         """Measure a validated write before it is proposed, because measuring it in the log delays all later writes.

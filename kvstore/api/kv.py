@@ -77,7 +77,7 @@ class KvService(Service):
         await self._check_call(context)
         try:
             check_put(request)
-            check_size(request)
+            check_size(request, self._backend.limits.request_bytes_max)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
         return await self._write(Entry(put=request), PutResponse, context)
@@ -87,7 +87,7 @@ class KvService(Service):
         await self._check_call(context)
         try:
             check_delete_range(request)
-            check_size(request)
+            check_size(request, self._backend.limits.request_bytes_max)
             entry = Entry(delete_range=request)
             await self.check_cost(entry, context)
         except RequestRejected as error:
@@ -98,17 +98,20 @@ class KvService(Service):
         """Execute a transaction. It bypasses the log if no branch can write."""
         await self._check_call(context)
         try:
-            check_txn(request, self._backend.store.limits)
+            operations_max = self._backend.limits.txn_operations_max
+            check_txn(request, self._backend.store.limits, operations_max=operations_max)
             if txn_is_readonly(request):
                 if not _is_serializable(request):
                     await self._read_barrier(context)
                 return self._fill_header(
                     await self._read(
-                        lambda: _with_capacity_check(self._backend.store.read_txn_in_steps(request), context)
+                        lambda: _with_capacity_check(
+                            self._backend.store.read_txn_in_steps(request, operations_max), context
+                        )
                     )
                 )
-            check_size(request)
-            entry = Entry(txn=request)
+            check_size(request, self._backend.limits.request_bytes_max)
+            entry = Entry(txn=request, txn_operations_max=self.logged_txn_limit())
             await self.check_cost(entry, context)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None

@@ -1,5 +1,6 @@
 """etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer."""
 
+import re
 from collections.abc import AsyncIterator
 from hashlib import sha256
 
@@ -10,6 +11,9 @@ from kvproto.etcd.rpc_pb2 import (
     AlarmType,
     DefragmentRequest,
     DefragmentResponse,
+    DowngradeInfo,
+    DowngradeRequest,
+    DowngradeResponse,
     HashKVRequest,
     HashKVResponse,
     HashRequest,
@@ -25,10 +29,10 @@ from kvproto.status import Code
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader, SnapshotFailed, TimedOut
-from kvstore.paxos.types import node_number
+from kvstore.paxos.types import VERSION_ENTRY_OPTIONS, node_number
 from kvstore.state.errors import RequestRejected
 
-ETCD_API_VERSION = "3.4.0"
+ETCD_API_VERSION = "3.6.0"
 """The etcd API version reported to clients, which parse and compare it. Not the version of this software."""
 
 
@@ -44,6 +48,9 @@ class MaintenanceService(Service):
             version=ETCD_API_VERSION,
             dbSize=store.size_bytes(),
             dbSizeInUse=store.size_in_use_bytes(),
+            dbSizeQuota=self._backend.limits.quota_bytes or -1,
+            storageVersion=ETCD_API_VERSION,
+            downgradeInfo=DowngradeInfo(enabled=False),
             leader=status.leader or 0,
             raftIndex=status.decided_end,
             raftAppliedIndex=store.applied_end,
@@ -51,7 +58,8 @@ class MaintenanceService(Service):
             errors=[NoLeader().message] if status.leader is None else [],
         )
         for alarm in store.alarms():  # in etcd's format, including the trailing space
-            response.errors.append(f"memberID:{alarm.memberID} alarm:{AlarmType.Name(alarm.alarm)} ")
+            member = f"memberID:{alarm.memberID} " if alarm.memberID else ""
+            response.errors.append(f"{member}alarm:{AlarmType.Name(alarm.alarm)} ")
         response.header.revision = store.revision
         self._fill_header(response)
         response.raftTerm = response.header.raft_term
@@ -61,7 +69,8 @@ class MaintenanceService(Service):
         """Activate, deactivate or list alarms."""
         await self._check_call(context)
         if request.action != AlarmRequest.GET:
-            return await self._write(Entry(alarm=request), AlarmResponse, context)
+            is_upgraded = self._backend.configuration().version >= VERSION_ENTRY_OPTIONS
+            return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
         await self._read_barrier(context)
         response = AlarmResponse()
@@ -74,6 +83,19 @@ class MaintenanceService(Service):
     async def defragment(self, _request: DefragmentRequest, _context: Context) -> DefragmentResponse:
         """Do nothing, because the node vacuums its database incrementally in the background."""
         return DefragmentResponse()
+
+    async def downgrade(self, request: DowngradeRequest, context: Context) -> DowngradeResponse:
+        """Refuse with etcd's errors, because no version of etcd can read this cluster's data.
+
+        Raises:
+            ApiError: Always.
+        """
+        await self._check_call(context)
+        if request.action == DowngradeRequest.CANCEL:
+            raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
+        if not re.fullmatch(r"\d+\.\d+(\.\d+)?", request.version):
+            raise ApiError(Code.INVALID_ARGUMENT, "etcdserver: wrong downgrade target version format")
+        raise ApiError(Code.INVALID_ARGUMENT, "etcdserver: invalid downgrade target version")
 
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
         """Return the state hash, which is equal on all nodes that have applied the same slots."""

@@ -63,6 +63,7 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
         _method("/etcdserverpb.Maintenance/Status", Policy.USER, maintenance.status),
         _method("/etcdserverpb.Maintenance/Alarm", Policy.USER, maintenance.alarm),
         _method("/etcdserverpb.Maintenance/Defragment", Policy.ROOT, maintenance.defragment),
+        _method("/etcdserverpb.Maintenance/Downgrade", maintenance.downgrade),
         _method("/etcdserverpb.Maintenance/Hash", Policy.ROOT, maintenance.hash),
         _method("/etcdserverpb.Maintenance/HashKV", Policy.ROOT, maintenance.hash_kv),
         _method("/etcdserverpb.Maintenance/MoveLeader", Policy.ROOT, maintenance.move_leader),

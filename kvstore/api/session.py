@@ -32,7 +32,16 @@ from kvstore.api.errors import ApiError, NoLeader, TimedOut
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
 from kvstore.state.txn import txn_may_be_expensive
-from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, check_delete_range, check_put, check_size, check_txn
+from kvstore.state.validation import (
+    ITEM_BYTES,
+    REQUEST_BYTES_MAX,
+    SMALL_BYTES,
+    TXN_TOTAL_MAX,
+    check_delete_range,
+    check_put,
+    check_size,
+    check_txn,
+)
 from kvstore.state.work import Work
 
 REQUESTS_MAX: Final = 4096
@@ -215,11 +224,12 @@ class _StreamReads:
                     response = self._buffer.batch.reads.add()
                     response.range.CopyFrom(range_response)
                 case "txn":
-                    check_txn(read.txn, store.limits)
+                    operations_max = self._backend.limits.txn_operations_max
+                    check_txn(read.txn, store.limits, operations_max=operations_max)
                     if not txn_is_readonly(read.txn):
                         self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
                         return
-                    txn_response = await self._read(lambda: store.read_txn_in_steps(read.txn))
+                    txn_response = await self._read(lambda: store.read_txn_in_steps(read.txn, operations_max))
                     response = self._buffer.batch.reads.add()
                     response.txn.CopyFrom(txn_response)
                 case _:
@@ -490,7 +500,12 @@ class _Stream:
         affordable = [
             entry for entry in batch.entries if entry.sequence < new_from or not await self._reject_if_expensive(entry)
         ]
-        entries = [entry for entry in affordable if self._admit(entry)]
+        entries = [
+            part
+            for entry in affordable
+            for part in self._split_oversized(entry)
+            if self._admit(part, is_new=part.sequence >= new_from)
+        ]
         if not entries:
             self.buffer.wake()
             return
@@ -510,7 +525,7 @@ class _Stream:
             if command == "delete_range":
                 check_delete_range(entry.delete_range)
             elif txn_may_be_expensive(entry.txn):
-                check_txn(entry.txn, self._backend.store.limits)
+                check_txn(entry.txn, self._backend.store.limits, operations_max=self._backend.limits.txn_operations_max)
             else:
                 return False
             await self._service.check_cost(entry, Context())
@@ -522,7 +537,19 @@ class _Stream:
             pass  # admitting and proposing the entry reports these
         return False
 
-    def _admit(self, entry: Entry) -> bool:
+    def _split_oversized(self, entry: Entry) -> list[Entry]:
+        """Turn a put batch above a lowered `--max-request-bytes` into single puts, since the limit is per request."""
+        puts, bytes_max = entry.put_batch, self._backend.limits.request_bytes_max
+        if bytes_max >= REQUEST_BYTES_MAX or puts.ByteSize() <= bytes_max or entry.sequence >= _SEQUENCE_END:
+            return [entry]
+        return [
+            Entry(
+                session=entry.session, sequence=entry.sequence + i, put={"key": puts.keys[i], "value": puts.values[i]}
+            )
+            for i in range(self._put_batch_length(entry))
+        ]
+
+    def _admit(self, entry: Entry, *, is_new: bool) -> bool:
         """Return whether to propose `entry`. An invalid request gets an error response; a protocol violation raises."""
         if entry.session != self._session or not entry.sequence:
             raise ApiError(
@@ -540,20 +567,25 @@ class _Stream:
             last = entry.sequence + pending.requests - 1
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: sequence {last} is not below 2^63; open a new session")
         self._add_in_flight(pending.requests, pending.size)
+        bytes_max = self._backend.limits.request_bytes_max
+        if not is_new:  # a node with a higher limit may have applied it
+            bytes_max = max(bytes_max, REQUEST_BYTES_MAX)
         try:
             match command:
                 case "put_batch":
-                    check_size(entry.put_batch)
+                    check_size(entry.put_batch, bytes_max)
                 case "put":
                     check_put(entry.put)
-                    if pending.size > 1 << 20:
-                        check_size(entry.put)
+                    if pending.size > bytes_max:
+                        check_size(entry.put, bytes_max)
                 case "delete_range":
                     check_delete_range(entry.delete_range)
-                    check_size(entry.delete_range)
+                    check_size(entry.delete_range, bytes_max)
                 case "txn":
-                    check_txn(entry.txn, self._backend.store.limits)
-                    check_size(entry.txn)
+                    # The state machine enforces this node's limit, after it has recognized a retry.
+                    entry.txn_operations_max = self._service.logged_txn_limit()
+                    check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_TOTAL_MAX)
+                    check_size(entry.txn, bytes_max)
                 case other:
                     raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: unsupported session command: {other or 'none'}")
         except RequestRejected as error:

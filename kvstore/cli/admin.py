@@ -290,6 +290,7 @@ def _progress() -> Progress:
 
 def main() -> None:
     """Run `kv-admin`."""
+    os.umask(0o077)  # backups and data directories hold every key
     cli(prog_name="kv-admin")
 
 

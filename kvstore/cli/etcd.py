@@ -1,12 +1,13 @@
 """The `kvstore-etcd` command: runs a node with etcd's flags, for tools that launch an etcd binary.
 
-Identity, address and timing flags have their etcd meaning. Flags that tune etcd's internals are ignored and logged.
-Flags that would be unsafe to ignore, such as those for TLS and discovery, are rejected.
+The options of `command` have their etcd meaning. `kvstore.cli.etcd_flags` lists the rest of etcd's flags, each of which
+is either ignored with a log line or refused.
 """
 
 import asyncio
 import itertools
 import logging
+import os
 import re
 import sys
 from dataclasses import replace
@@ -16,13 +17,17 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 import click
+from click.core import ParameterSource
 
 from kvstore.api import ETCD_API_VERSION
+from kvstore.cli.etcd_flags import IGNORED, REFUSED, check_refused, read_config_file
 from kvstore.cli.server import (
     HELP_SETTINGS,
+    METRICS_URLS_HELP,
     RETENTION_HELP,
     WATCH_PROGRESS_HELP,
     compaction_mode_option,
+    request_limit_options,
     run_command,
     run_node,
 )
@@ -43,6 +48,14 @@ logger = logging.getLogger(__name__)
 
 _CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
+_LOG_LEVELS: Final = {
+    "debug": "debug",
+    "info": "info",
+    "warn": "warning",
+    "error": "error",
+    "panic": "error",
+    "fatal": "error",
+}
 
 EPILOG: Final = """\b
 Example:
@@ -54,69 +67,14 @@ To replace etcd for tools that look it up on PATH:
 
 Every flag is also an environment variable, as for etcd: --data-dir is ETCD_DATA_DIR."""
 
-IGNORED_FLAGS: Final = [
-    "backend-batch-interval",
-    "backend-batch-limit",
-    "cors",
-    "debug",
-    "enable-pprof",
-    "enable-v2",
-    "experimental-backend-bbolt-freelist-type",
-    "experimental-compaction-batch-limit",
-    "experimental-corrupt-check-time",
-    "experimental-initial-corrupt-check",
-    "experimental-warning-apply-duration",
-    "grpc-keepalive-interval",
-    "grpc-keepalive-min-time",
-    "grpc-keepalive-timeout",
-    "host-whitelist",
-    "initial-election-tick-advance",
-    "log-format",
-    "log-outputs",
-    "log-package-levels",
-    "logger",
-    "max-concurrent-streams",
-    "max-request-bytes",
-    "max-snapshots",
-    "max-txn-ops",
-    "max-wals",
-    "metrics",
-    "pre-vote",
-    "snapshot-count",
-    "strict-reconfig-check",
-    "unsafe-no-fsync",
-    "wal-dir",
-]
-
-REJECTED_FLAGS: Final = [
-    "auth-token",
-    "auto-tls",
-    "cert-file",
-    "client-cert-allowed-hostname",
-    "client-cert-auth",
-    "client-crl-file",
-    "config-file",
-    "discovery",
-    "discovery-srv",
-    "force-new-cluster",
-    "key-file",
-    "listen-metrics-urls",
-    "peer-auto-tls",
-    "peer-cert-allowed-cn",
-    "peer-cert-file",
-    "peer-client-cert-auth",
-    "peer-key-file",
-    "peer-trusted-ca-file",
-    "proxy",
-    "trusted-ca-file",
-]
-
 
 def build_config(
     *,
     name: str,
     data_dir: str | None,
     listen_client_urls: str,
+    listen_client_http_urls: str | None,
+    listen_metrics_urls: str | None,
     advertise_client_urls: str,
     listen_peer_urls: str,
     initial_advertise_peer_urls: str | None,
@@ -128,7 +86,9 @@ def build_config(
     auto_compaction_mode: str,
     auto_compaction_retention: str,
     quota_backend_bytes: int,
-    watch_progress_interval: str,
+    max_request_bytes: int,
+    max_txn_ops: int,
+    watch_progress_notify_interval: str,
 ) -> ServerConfig:
     """Translate etcd's flags to a `ServerConfig`.
 
@@ -148,8 +108,11 @@ def build_config(
             f"--initial-cluster has {members[name]} for {name}, --initial-advertise-peer-urls has {advertised}"
         )
     directory = Path(data_dir or f"{name}.etcd")
-    if directory.is_dir() and not any(directory.iterdir()):
-        directory.chmod(0o700)  # launchers often create the directory with default permissions
+    if (directory / "member").is_dir() and not (directory / "state.db").exists():
+        raise ConfigError(
+            f"{directory} holds etcd's data, which kvstore cannot read; copy it from the running etcd with "
+            "`kv-admin import-etcd`, and restore that into an empty directory"
+        )
     is_new, position = initial_cluster_state == "new", list(members).index(name)
     addresses = [address for other, address in members.items() if other != name]
     node_id: int | None = read_node_id(directory)
@@ -162,6 +125,8 @@ def build_config(
     # The other members' numbers matter only for bootstrap.
     peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
     peers[node_id] = members[name]
+    if listen_client_http_urls:
+        listen_client_urls += f",{listen_client_http_urls}"
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
     config = ServerConfig.build(
         node_id=node_id,
@@ -173,9 +138,12 @@ def build_config(
         heartbeat_ms=heartbeat_interval,
         election_timeout_ms=election_timeout,
         auto_compaction_mode=auto_compaction_mode,
-        auto_compaction_retention=auto_compaction_retention,
+        auto_compaction_retention=auto_compaction_retention or "0",
         quota_backend_bytes=quota_backend_bytes or QUOTA_BYTES,
-        watch_progress_interval=watch_progress_interval,
+        watch_progress_interval=watch_progress_notify_interval,
+        listen_metrics_urls=listen_metrics_urls,
+        max_request_bytes=max_request_bytes,
+        max_txn_ops=max_txn_ops,
     )
     return replace(
         config,
@@ -217,9 +185,12 @@ def _parse_url(url: str, flag: str) -> Address:
 
 
 @click.command(epilog=EPILOG, context_settings={"auto_envvar_prefix": "ETCD", **HELP_SETTINGS})
+@click.option("--config-file", metavar="FILE", help="etcd's YAML file. It replaces all other flags and variables.")
 @click.option("--name", default="default", help="Name of this member.")
 @click.option("--data-dir", metavar="DIR", help="Data directory.  [default: NAME.etcd]")
 @click.option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
+@click.option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")
+@click.option("--listen-metrics-urls", metavar="URL,…", help=METRICS_URLS_HELP)
 @click.option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
 @click.option("--listen-peer-urls", metavar="URL", default=_PEER_URL, help="URL to listen on for peers.")
 @click.option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
@@ -236,36 +207,51 @@ def _parse_url(url: str, flag: str) -> Address:
 @compaction_mode_option
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
 @click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
+@request_limit_options
 @click.option(
-    "--watch-progress-notify-interval",
-    "--experimental-watch-progress-notify-interval",
-    "watch_progress_interval",
-    metavar="DURATION",
-    default=WATCH_PROGRESS_INTERVAL,
-    help=WATCH_PROGRESS_HELP,
+    "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )
-@click.option("--log-level", default="info", help="Log level: debug, info, warn or error.")
-@click.option("--version", is_flag=True, help="Show the etcd API version and the kvstore version, and exit.")
+@click.option(
+    "--log-level",
+    type=click.Choice(list(_LOG_LEVELS), case_sensitive=False),
+    default="info",
+    help="Lowest level to log.",
+)
+@click.option("--log-format", type=click.Choice(["console", "json"]), default="console", help="Text or JSON lines.")
+@click.option(
+    "--version",
+    is_flag=True,
+    allow_from_autoenv=False,
+    help="Show the etcd API version and the kvstore version, and exit.",
+)
 @click.pass_context
-def command(context: click.Context, /, *, log_level: str, version: bool, **settings: Any) -> None:
+def command(context: click.Context, /, **settings: Any) -> None:
     """Run a kvstore node with etcd's command-line flags.
 
-    Flags that tune etcd's internals are ignored. TLS, authentication, discovery and proxy flags are rejected.
+    Flags of etcd that are not listed here are logged as ignored if that is harmless, and otherwise refused.
     """
-    ignored_flags = [name for name in IGNORED_FLAGS if settings.pop(name.replace("-", "_")) is not None]
-    for name in REJECTED_FLAGS:
-        value = settings.pop(name.replace("-", "_"))
-        if value is not None and value != "false":
-            raise ConfigError(f"--{name} {value} is not supported and cannot be safely ignored")
-    if version:
+    if settings["version"]:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
-    level = {"warn": "warning", "panic": "error", "fatal": "error"}.get(log_level, log_level)
+    ignored = {}
+    if settings["config_file"]:
+        settings, ignored = _load_config_file(context)
+    del settings["config_file"], settings["version"]
+    for variable in os.environ:
+        if variable.startswith("ETCD_") and _parameter_name(variable) not in context.params:
+            ignored[variable] = "etcd has no such flag"
+    for flag, reason in IGNORED.items():
+        if settings.pop(flag.replace("-", "_")) is not None:
+            ignored[flag] = reason
+    for flag in REFUSED:
+        check_refused(flag, settings.pop(flag.replace("-", "_")) or "")
+    level, is_json = _LOG_LEVELS[settings.pop("log_level")], settings.pop("log_format") == "json"
     try:
         config = build_config(**settings)
-        configure(level=level, log_format="text", node_id=config.node_id)
-        if ignored_flags:
-            logger.info("ignoring unsupported flags", extra={"flags": ignored_flags})
+        configure(level=level, log_format="json" if is_json else "text", node_id=config.node_id)
+        for reason in dict.fromkeys(ignored.values()):
+            flags = [flag for flag in ignored if ignored[flag] == reason]
+            logger.warning("ignoring flags", extra={"flags": flags, "reason": reason})
         run_node(serve(config))
     except ReplacementNeeded as error:
         raise ClusterMismatch(
@@ -275,14 +261,41 @@ def command(context: click.Context, /, *, log_level: str, version: bool, **setti
         ) from error
 
 
-for _name in (*IGNORED_FLAGS, *REJECTED_FLAGS):
+for _name in (*IGNORED, *REFUSED):
     # etcd's flags can appear with or without a value.
     command.params.append(click.Option([f"--{_name}"], is_flag=False, flag_value="true", hidden=True))
 
 
+def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the command's parameters according to `--config-file` alone, and the reason for each ignored setting."""
+    path = Path(context.params["config_file"])
+    ignored = {
+        name.replace("_", "-"): "--config-file replaces all flags and variables"
+        for name in context.params
+        if name != "config_file" and context.get_parameter_source(name) is not ParameterSource.DEFAULT
+    }
+    known = {flag for parameter in command.params for flag in parameter.opts}
+    arguments = []
+    for flag, value in read_config_file(path).items():
+        if f"--{flag}" in known:
+            arguments.append(f"--{flag}={value}")
+        else:
+            ignored[flag] = "etcd has no such flag"
+    try:
+        return command.make_context(context.info_name, arguments, auto_envvar_prefix=None).params, ignored
+    except click.UsageError as error:
+        raise ConfigError(f"--config-file {path}: {error.format_message()}") from error
+
+
+def _parameter_name(variable: str) -> str:
+    return variable.removeprefix("ETCD_").removeprefix("EXPERIMENTAL_").lower()
+
+
 def main() -> None:
-    """Run `kvstore-etcd`. Like etcd, accept `-name` as well as `--name`."""
-    arguments = [f"-{argument}" if re.match(r"-[a-z]{2}", argument) else argument for argument in sys.argv[1:]]
+    """Run `kvstore-etcd`. Like etcd, accept `-name` for `--name`, and the `experimental-` prefix that 3.6 dropped."""
+    arguments = [re.sub(r"^--?(experimental-)?(?=[a-z]\w)", "--", argument) for argument in sys.argv[1:]]
+    for variable in [name for name in os.environ if name.startswith("ETCD_EXPERIMENTAL_")]:
+        os.environ.setdefault(variable.replace("EXPERIMENTAL_", ""), os.environ[variable])
     run_command(command, "kvstore-etcd", arguments)
 
 

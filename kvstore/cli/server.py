@@ -5,7 +5,7 @@ import gc
 import os
 import shlex
 import sys
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -28,10 +28,12 @@ from kvstore.server.logs import LogFormat, configure
 from kvstore.server.server import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 from kvstore.state.errors import StateUnusable
+from kvstore.state.validation import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_MAX
 from kvstore.storage.errors import StorageError
 
 EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
+_REQUEST_BYTES_CEILING: Final = 32 << 20  # half of the largest message between peers
 
 EPILOG: Final = """\b
 Examples:
@@ -56,12 +58,30 @@ RETENTION_HELP: Final = (
     "revisions. 0 disables auto-compaction."
 )
 WATCH_PROGRESS_HELP: Final = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
+METRICS_URLS_HELP: Final = "Further URLs that serve only /metrics, /health, /livez, /readyz and /version."
 compaction_mode_option = click.option(
     "--auto-compaction-mode",
     type=click.Choice(list(DEFAULT_RETENTION)),
     default="periodic",
     help="Compact MVCC history by age or by number of revisions.",
 )
+
+
+def request_limit_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Add `--max-request-bytes` and `--max-txn-ops` to a command."""
+    size = click.option(
+        "--max-request-bytes",
+        type=click.IntRange(1, _REQUEST_BYTES_CEILING),
+        default=REQUEST_BYTES_MAX,
+        help="Size of the largest write that this node accepts.",
+    )
+    operations = click.option(
+        "--max-txn-ops",
+        type=click.IntRange(1, TXN_TOTAL_MAX),
+        default=TXN_OPERATIONS_MAX,
+        help="Most compares, or operations per branch, in a transaction that this node accepts.",
+    )
+    return size(operations(function))
 
 
 def run_command(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> NoReturn:
@@ -82,6 +102,7 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
     Raises:
         ConfigError: If the hard limit on open files is too low.
     """
+    os.umask(0o077)  # the data directory itself may be a volume that others can read
     # Requests create few reference cycles. Collecting less often saves about 10% of a put's CPU time.
     gc.collect()
     gc.freeze()
@@ -178,6 +199,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     metavar="URL,…",
     help="Client URLs in the member list. A wildcard host is replaced.  [default: http://LISTEN_CLIENT]",
 )
+@click.option("--listen-metrics-urls", metavar="URL,…", help=METRICS_URLS_HELP)
 @click.option("--data-dir", metavar="DIR", help="Data directory, created with mode 0700.  [default: kv-data/ID]")
 @click.option("--heartbeat-ms", default=100, help="Heartbeat interval in milliseconds.")
 @click.option("--election-timeout-ms", default=1000, help="Election timeout in milliseconds. At least 3 heartbeats.")
@@ -206,6 +228,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     default=QUOTA_BYTES,
     help="Database size in bytes above which writes that add data are rejected (NOSPACE alarm). 0 disables the quota.",
 )
+@request_limit_options
 @click.option(
     "--watch-progress-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

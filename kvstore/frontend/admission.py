@@ -29,7 +29,7 @@ IN_FLIGHT_BYTES_MAX: Final = 512 << 20
 BUFFERED_BYTES_MAX: Final = 512 << 20
 STREAMS_MAX: Final = 10_000
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
-"""Above the request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
+"""Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
 
 
 class Quota:
@@ -114,8 +114,12 @@ class Dispatcher:
         self,
         *,
         in_flight_max: int = IN_FLIGHT_MAX,
+        request_bytes_max: int = REQUEST_BYTES_MAX,
         on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
+        # Never below the default, because kvclient puts many requests into one message.
+        self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
+        self.request_bytes_max = request_bytes_max
         self._on_corruption = on_corruption
         self.methods: dict[str, Method] = {}  # by path; `Frontend.suspend` removes entries, so do not cache them
         self.fallback: Method | None = None  # serves all other paths

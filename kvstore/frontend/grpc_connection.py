@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler
-from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher, parse_request
+from kvstore.frontend.admission import Admission, Dispatcher, parse_request
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     CallReceived,
@@ -149,7 +149,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     """Serves one gRPC connection, and calls `on_closed` when it ends."""
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
-        super().__init__(Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=dispatcher.receive_budget), on_closed)
+        super().__init__(
+            Connection(message_bytes_max=dispatcher.message_bytes_max, quota=dispatcher.receive_budget), on_closed
+        )
         self._dispatcher = dispatcher
         self._buffered_bytes = 0
         self._tasks = _CallTasks()
@@ -268,7 +270,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 self._send_error(stream_id, self._dispatcher.record_failure(error, method))
                 continue
             size = len(message)
-            if batch_handler is None or not batch_handler.accepts(request):
+            if batch_handler is None or size > self._dispatcher.request_bytes_max or not batch_handler.accepts(request):
                 self._start_single(stream_id, method, head, request, size)
                 continue
             if len(batch.requests) == BATCH_REQUESTS_MAX or batch.size + size > BATCH_BYTES_MAX:

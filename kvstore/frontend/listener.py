@@ -6,6 +6,7 @@ gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 prefac
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final, NoReturn, Protocol, cast
 
 from google.protobuf.empty_pb2 import Empty
@@ -20,11 +21,13 @@ from kvstore.frontend.reflection import reflection_method
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.validation import REQUEST_BYTES_MAX
 
 SNIFF_TIMEOUT_S: Final = 10.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 _DRAIN_POLL_S: Final = 0.01
 _DRAIN_IDLE_POLLS: Final = 20  # counting polls instead of time extends the drain on an overloaded machine
+_PROBE_CONNECTIONS_MAX: Final = 16
 _LINGER_S: Final = 0.2
 
 
@@ -43,9 +46,7 @@ _ConnectionFactory = Callable[[Callable[[], None]], Any]
 class _Connections:
     """A server's open connections: `sniffing` until their protocol is known, and `clients` afterwards."""
 
-    def __init__(self, *, make_grpc: _ConnectionFactory, make_http: _ConnectionFactory) -> None:
-        self.make_grpc = make_grpc
-        self.make_http = make_http
+    def __init__(self) -> None:
         self.clients: set[_Connection] = set()
         self.sniffing: set[asyncio.Transport] = set()
 
@@ -53,7 +54,16 @@ class _Connections:
 class _ProtocolSniffer(asyncio.Protocol):
     """Reads the first bytes of a connection, then replaces itself with the gRPC or HTTP/1.1 protocol."""
 
-    def __init__(self, connections: _Connections, release: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        connections: _Connections,
+        release: Callable[[], None],
+        *,
+        make_grpc: _ConnectionFactory,
+        make_http: _ConnectionFactory,
+    ) -> None:
+        self._make_grpc = make_grpc
+        self._make_http = make_http
         self._connections = connections
         self._buffer = b""
         self._release = release
@@ -73,7 +83,7 @@ class _ProtocolSniffer(asyncio.Protocol):
         assert transport is not None
         connections = self._connections
         is_http2 = self._buffer.startswith(PREFACE)
-        make = connections.make_grpc if is_http2 else connections.make_http
+        make = self._make_grpc if is_http2 else self._make_http
 
         def on_closed() -> None:
             connections.clients.discard(client)
@@ -113,6 +123,7 @@ class Frontend:
     Args:
         methods: The API's methods by gRPC path. `resume` can add more.
         metrics: The registry served at `/metrics`. The frontend adds its own collector.
+        request_bytes_max: Size of the largest request that the API accepts.
         in_flight_max: Limit on concurrent unary calls.
         connections_max: Limit on open connections. Defaults to the clients' share of the file descriptor limit.
         tls: If set, all connections must use TLS.
@@ -124,6 +135,7 @@ class Frontend:
         methods: Mapping[str, Method],
         *,
         metrics: CollectorRegistry | None = None,
+        request_bytes_max: int = REQUEST_BYTES_MAX,
         in_flight_max: int = IN_FLIGHT_MAX,
         connections_max: int | None = None,
         tls: ssl.SSLContext | None = None,
@@ -134,17 +146,25 @@ class Frontend:
             tls.set_alpn_protocols(["http/1.1", "h2"])
         self._methods: dict[str, Method] = {}
         self._health = HealthService()
-        dispatcher = self._dispatcher = Dispatcher(in_flight_max=in_flight_max, on_corruption=on_corruption)
+        dispatcher = self._dispatcher = Dispatcher(
+            in_flight_max=in_flight_max, request_bytes_max=request_bytes_max, on_corruption=on_corruption
+        )
         self.resume(methods)
         metrics = metrics or CollectorRegistry()
         probes, converter = Probes(dispatcher.find, metrics), Converter()
-        self._connections = _Connections(
-            make_grpc=lambda on_closed: GrpcConnection(dispatcher, on_closed),
-            make_http=lambda on_closed: HttpConnection(dispatcher, probes, converter, on_closed),
-        )
+        self._connections = _Connections()
+        make_grpc = partial(GrpcConnection, dispatcher)
+        make_http = partial(HttpConnection, dispatcher, probes, converter)
+        make_probe = partial(make_http, probes_only=True)
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
+        # With a connection limit of its own, so that clients cannot crowd out a liveness probe.
+        self._probe_listener = Listener(
+            partial(_ProtocolSniffer, self._connections, make_grpc=make_probe, make_http=make_probe),
+            limit=_PROBE_CONNECTIONS_MAX,
+            tcp_timeout_s=TCP_TIMEOUT_S,
+        )
         self._listener = Listener(
-            lambda release: _ProtocolSniffer(self._connections, release),
+            partial(_ProtocolSniffer, self._connections, make_grpc=make_grpc, make_http=make_http),
             limit=connections_max or connection_limits().clients,
             tcp_timeout_s=TCP_TIMEOUT_S,
             tls=tls,
@@ -165,20 +185,23 @@ class Frontend:
         """The number of open streaming calls."""
         return self._dispatcher.streams.used
 
-    def listen(self, address: str) -> int:
+    def listen(self, address: str, *, probes_only: bool = False) -> int:
         """Bind `HOST:PORT` before `start` and return the port. Port 0 picks a free one.
+
+        With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data.
 
         Raises:
             OSError: If the address cannot be bound.
         """
         try:
-            return self._listener.listen(address)
+            return (self._probe_listener if probes_only else self._listener).listen(address)
         except OSError as error:
             raise OSError(f"cannot listen on {address}: {error}") from error
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> None:
         """Start accepting connections, in tasks created by `spawn`."""
         self._listener.start(spawn)
+        self._probe_listener.start(spawn)
 
     def set_serving(self, serving: bool) -> None:
         """Set the gRPC health status, which is initially NOT_SERVING. Requests are served regardless."""
@@ -229,6 +252,7 @@ class Frontend:
             busy = dispatcher.saw_late_request or dispatcher.requests.used or dispatcher.streams.used
             idle_polls = 0 if busy else idle_polls + 1
         await self._listener.close()
+        await self._probe_listener.close()
         for transport in list(self._connections.sniffing):
             transport.abort()
         clients = list(self._connections.clients)

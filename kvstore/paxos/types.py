@@ -24,7 +24,7 @@ ReadId = NewType("ReadId", int)
 NODE_NUMBER_MAX: Final = 2**31 - 1
 _GENERATION_SHIFT: Final = 32
 
-VERSION: Final = 3
+VERSION: Final = 4
 """The highest cluster version that this release supports.
 
 A new command, message or snapshot format needs a new version, and may be used only once `Configuration.version` has
@@ -32,6 +32,8 @@ reached it.
 """
 VERSION_MIN: Final = 3
 """The version of a cluster that was created before versions were replicated."""
+VERSION_ENTRY_OPTIONS: Final = 4
+"""The version from which a log entry may set `txn_operations_max` and `allows_member_zero`."""
 
 
 def acceptor_id(number: int, generation: int) -> NodeId:

@@ -15,6 +15,7 @@ from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_NUMBER_MAX, NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
+from kvstore.state.validation import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 from kvstore.storage.recovery import read_node_id
 
 DEFAULT_PEER_PORT = 2380
@@ -25,7 +26,7 @@ QUOTA_BYTES = 8 << 30
 WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_MIN_S = 0.1
 
-_SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
+_SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
 class ConfigError(Exception):
@@ -93,7 +94,7 @@ def parse_retention(mode: str, retention: str) -> HistoryRetention:
 
 def parse_duration(text: str, *, flag: str) -> float:
     """Convert a Go-style duration such as `1h30m` to seconds, or raise a `ConfigError` that names `flag`."""
-    parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s)", text)
+    parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s|us|ns)", text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
         raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
     return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
@@ -142,6 +143,9 @@ class ServerConfig:
     quota_bytes: int | None = None  # size limit of the state database
     disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
     watch_progress_s: float = PROGRESS_INTERVAL_S
+    listen_metrics: tuple[Address, ...] = ()
+    request_bytes_max: int = REQUEST_BYTES_MAX
+    txn_operations_max: int = TXN_OPERATIONS_MAX
 
     @property
     def advertise_peer(self) -> Address:
@@ -172,6 +176,9 @@ class ServerConfig:
         auto_compaction_mode: str = "periodic",
         auto_compaction_retention: str | None = None,
         quota_backend_bytes: int = QUOTA_BYTES,
+        listen_metrics_urls: str | None = None,
+        max_request_bytes: int = REQUEST_BYTES_MAX,
+        max_txn_ops: int = TXN_OPERATIONS_MAX,
         disk_free_min_mib: int = DISK_FREE_MIN_MIB,
         watch_progress_interval: str = WATCH_PROGRESS_INTERVAL,
     ) -> "ServerConfig":
@@ -235,6 +242,9 @@ class ServerConfig:
             log_retention_slots=log_retention_slots,
             log_retention_mib=log_retention_mib,
             quota_bytes=quota_backend_bytes if quota_backend_bytes > 0 else None,
+            listen_metrics=_parse_metrics_urls(listen_metrics_urls or ""),
+            request_bytes_max=max_request_bytes,
+            txn_operations_max=max_txn_ops,
             disk_free_min_bytes=max(0, disk_free_min_mib) << 20,
             auto_compaction=parse_retention(
                 auto_compaction_mode, auto_compaction_retention or DEFAULT_RETENTION[auto_compaction_mode]
@@ -254,6 +264,11 @@ def _check_join_flags(node_id: int | None, *, has_peers: bool, has_join: bool, l
 
 def _parse_endpoints(text: str) -> tuple[Address, ...]:
     return tuple(Address.parse(part.strip().removeprefix("http://"), flag="--join") for part in text.split(","))
+
+
+def _parse_metrics_urls(text: str) -> tuple[Address, ...]:
+    urls = filter(None, map(str.strip, text.split(",")))
+    return tuple(Address.parse(url.removeprefix("http://"), flag="--listen-metrics-urls") for url in urls)
 
 
 def _parse_initial_members(peers: str, node_id: int | None) -> dict[NodeId, Address]:

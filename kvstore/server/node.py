@@ -24,7 +24,7 @@ from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
 
-from kvstore.api.backend import HeaderFields, NodeStatus, SessionSink
+from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionSink
 from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
     ApiError,
@@ -147,6 +147,7 @@ class Node:
         transport: Carries messages to other nodes.
         free_space: Called when the disk is full; returns whether it freed any space.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
+        limits: What this node accepts from clients.
 
     Attributes:
         corruption: Why the node is quarantined, or None if it is not.
@@ -161,10 +162,12 @@ class Node:
         *,
         free_space: Callable[[], bool],
         election_timeout_s: float = 1.0,
+        limits: NodeLimits = NodeLimits(),  # noqa: B008 - immutable
     ) -> None:
         assert log.cluster_info is not None, "the cluster is not bootstrapped"
         self.replica = replica
         self.store = replica.store
+        self.limits = limits
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
         self._snapshotter = Snapshotter(log.directory.state)

@@ -30,7 +30,7 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 from prometheus_client import CollectorRegistry, ProcessCollector
 
-from kvstore.api import ApiError, all_methods
+from kvstore.api import ApiError, NodeLimits, all_methods
 from kvstore.bootstrap import (
     SnapshotNeeded,
     mark_log_rolled_back,
@@ -166,7 +166,10 @@ class Server:
         self._metrics = CollectorRegistry()
         ProcessCollector(registry=self._metrics)
         self._frontend = Frontend(
-            {}, metrics=self._metrics, on_corruption=lambda error: self._required_node().quarantine(error)
+            {},
+            metrics=self._metrics,
+            request_bytes_max=config.request_bytes_max,
+            on_corruption=lambda error: self._required_node().quarantine(error),
         )
         self._crashing = self._is_leaving = False
         self._is_verified = False
@@ -195,6 +198,9 @@ class Server:
         with _reporting_bind_errors("--listen-client"):
             for _, address in clients:
                 self._frontend.listen(str(address))
+        with _reporting_bind_errors("--listen-metrics-urls"):
+            for address in config.listen_metrics:
+                self._frontend.listen(str(address), probes_only=True)
         await self._frontend.start(self._spawn)
 
         startup = Startup(config, log, store, self._frontend)
@@ -221,8 +227,9 @@ class Server:
     ) -> None:
         config, frontend, store = self._config, self._frontend, replica.store
         timeout_s = config.election_timeout_ms / 1000
+        limits = NodeLimits(config.request_bytes_max, config.txn_operations_max, config.quota_bytes)
         node = self._node = Node(
-            replica, log, transport, free_space=space.release_reserve, election_timeout_s=timeout_s
+            replica, log, transport, free_space=space.release_reserve, election_timeout_s=timeout_s, limits=limits
         )
         snapshots = self._snapshots = SnapshotCache(node)
         self._cleanup.push_async_callback(snapshots.close)

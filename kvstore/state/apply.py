@@ -140,7 +140,7 @@ class Executor:
             case "delete_range":
                 return (yield from self._delete_range(entry.delete_range))
             case "txn":
-                return (yield from self._txn(entry.txn))
+                return (yield from self._txn(entry.txn, entry.txn_operations_max))
             case "lease_grant":
                 lease = self._revisions.leases.grant(slot, entry.lease_grant.ID, entry.lease_grant.TTL)
                 return LeaseGrantResponse(header=self._header(), ID=lease.id, TTL=lease.ttl_s)
@@ -154,7 +154,8 @@ class Executor:
                 self._revisions.compact(entry.compaction.revision)
                 return CompactionResponse(header=self._header())
             case "alarm":
-                return AlarmResponse(header=self._header(), alarms=self._alarms.apply(entry.alarm))
+                alarms = self._alarms.apply(entry.alarm, allows_member_zero=entry.allows_member_zero)
+                return AlarmResponse(header=self._header(), alarms=alarms)
             case "publish_member":
                 return self._members.publish(entry.publish_member)
             case "open_session":
@@ -185,8 +186,8 @@ class Executor:
         self._budget.check_response()
         return response
 
-    def _txn(self, request: TxnRequest) -> Work[TxnResponse]:
-        check_txn(request, self._limits, limit_total=self._budget.enforced)
+    def _txn(self, request: TxnRequest, operations_max: int) -> Work[TxnResponse]:
+        check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
         self._budget.begin_command()
         response = yield from execute_txn(self._revisions, request, self._budget)
         self._revisions.end_write()

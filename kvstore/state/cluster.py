@@ -114,8 +114,12 @@ class Alarms:
         ):
             raise NoSpace
 
-    def apply(self, request: AlarmRequest) -> list[AlarmMember]:
-        """Execute etcd's `Maintenance.Alarm`. Member 0 and type NONE are wildcards.
+    def apply(self, request: AlarmRequest, *, allows_member_zero: bool = False) -> list[AlarmMember]:
+        """Execute etcd's `Maintenance.Alarm`. Member 0 and type NONE are wildcards, except in an activation.
+
+        Args:
+            request: The action, member and alarm type.
+            allows_member_zero: Whether NOSPACE may be activated for member 0, which is no member in particular.
 
         Returns:
             The alarms that were activated, deactivated or listed.
@@ -130,11 +134,13 @@ class Alarms:
         ]
         match request.action:
             case AlarmRequest.ACTIVATE if request.alarm in (NOSPACE, CORRUPT):
-                if request.memberID not in {member.node_id for member in self._members.all()}:
+                alarm_key = (request.memberID, request.alarm)
+                needs_member = not (allows_member_zero and alarm_key == (0, NOSPACE))
+                if needs_member and request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
                 self.corrupt_activations += request.alarm == CORRUPT
-                if not matching:
-                    matching = [(request.memberID, request.alarm)]
+                matching = [alarm_key]
+                if alarm_key not in self.active:
                     ALARMS.write(self._connection, matching)
                     self._hash.add_event("alarm raised", *matching[0])
             case AlarmRequest.DEACTIVATE:

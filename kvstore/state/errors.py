@@ -84,7 +84,7 @@ class TooManyOperations(RequestRejected):
 
 
 class RequestTooLarge(RequestRejected):
-    """The encoded request exceeds `validation.REQUEST_BYTES_MAX`."""
+    """The encoded request exceeds `--max-request-bytes`."""
 
     message = "etcdserver: request is too large"
 

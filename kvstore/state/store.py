@@ -458,13 +458,13 @@ class Store:
         """Run `read_txn_in_steps` to its end without pausing."""
         return finish(self.read_txn_in_steps(request))
 
-    def read_txn_in_steps(self, request: TxnRequest) -> Work[TxnResponse]:
+    def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Work[TxnResponse]:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
 
         Raises:
             RequestRejected: In the same cases as `range_in_steps`.
         """
-        check_txn(request, self.limits)
+        check_txn(request, self.limits, operations_max=operations_max)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
         pin = self.pin(self.revision)
         return (

@@ -55,8 +55,11 @@ BUFFER_BYTES_MAX: Final = 8 << 20
 RANGE_BYTES_MAX: Final = 256 << 20
 """Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""
 
+REQUEST_BYTES_MAX: Final = 3 * 512 * 1024
+"""The default of `--max-request-bytes`."""
 
-REQUEST_BYTES_MAX = 3 * 512 * 1024
+TXN_OPERATIONS_MAX: Final = 128
+"""The default of `--max-txn-ops`."""
 
 _SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
 _SORT_TARGETS = tuple(RangeRequest.SortTarget.values())
@@ -68,7 +71,7 @@ _COMPARE_TARGETS = tuple(Compare.CompareTarget.values())
 class Limits:
     """Limits that affect the results of commands, and so must be equal on all replicas. The database records them."""
 
-    txn_operations_max: int = 128
+    txn_operations_max: int = TXN_OPERATIONS_MAX
     """Operations per branch. A nested transaction gets what its parent leaves unused, as in etcd."""
 
     txn_depth_max: int = 16
@@ -113,9 +116,9 @@ def interval(key: bytes, range_end: bytes) -> Interval:
     return Interval(key, None if range_end == b"\0" else range_end)
 
 
-def check_size(request: Message) -> None:
+def check_size(request: Message, bytes_max: int = REQUEST_BYTES_MAX) -> None:
     """Check the encoded size. Only the API does this: a decided entry is applied regardless of its size."""
-    if request.ByteSize() > REQUEST_BYTES_MAX:
+    if request.ByteSize() > bytes_max:
         raise RequestTooLarge
 
 
@@ -148,12 +151,17 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
         raise KeyNotProvided
 
 
-def check_txn(request: TxnRequest, limits: Limits, *, limit_total: bool = True) -> None:
-    """Check a transaction recursively. `limit_total` enables `TXN_TOTAL_MAX`.
+def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, limit_total: bool = True) -> None:
+    """Check a transaction. A nonzero `operations_max` overrides `limits`; `limit_total` enables `TXN_TOTAL_MAX`.
 
     Sizes are checked first, which bounds the cost of the search for duplicate keys.
     """
-    _check_shape(request, limits.txn_operations_max, limits.txn_depth_max, TXN_TOTAL_MAX if limit_total else inf)
+    _check_shape(
+        request,
+        operations_max or limits.txn_operations_max,
+        limits.txn_depth_max,
+        TXN_TOTAL_MAX if limit_total else inf,
+    )
     _check_writes(request.success)
     _check_writes(request.failure)
 

@@ -6,9 +6,13 @@ The directory contains:
     acceptor.db  the acceptor log: Paxos promises and votes, like etcd's WAL
     high-water   the last known end of the acceptor log
     state.db     the state machine database
+
+An existing directory keeps its mode, because it may be the root of a volume that belongs to an orchestrator. The files
+are private regardless: the commands create them under umask 077, and `DataDirectory.lock` restores their modes.
 """
 
 import fcntl
+import logging
 import os
 import sqlite3
 import stat
@@ -18,8 +22,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from kvstore import platform
-from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable, UnsafeDirectory
+from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable
 
+logger = logging.getLogger(__name__)
+
+_OWN_PREFIXES = (
+    "acceptor.db",
+    "high-water",
+    "lock",
+    "log-put-back",
+    "new-cluster",
+    "old-cluster",
+    "reserve",
+    "state.db",
+    "state-",
+)
 _STATE_SWAP_LOCK = threading.Lock()
 
 
@@ -36,7 +53,6 @@ class DataDirectory:
     """The data directory at `path`, which is created if missing.
 
     Raises:
-        UnsafeDirectory: If other users can access it.
         DirectoryUnusable: If it cannot be created or is not a directory.
     """
 
@@ -57,15 +73,12 @@ class DataDirectory:
             status = path.stat()
         if not stat.S_ISDIR(status.st_mode):
             raise DirectoryUnusable(path, reason="it is not a directory")
-        mode = stat.S_IMODE(status.st_mode)
-        if mode & 0o077:
-            raise UnsafeDirectory(path, mode=mode)
 
     def lock(self) -> None:
         """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process."""
         assert self._lock_fd is None, "locked already"
         with translate_os_errors(self._lock_file):
-            fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT, 0o600)
+            fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             os.ftruncate(fd, 0)
@@ -78,6 +91,18 @@ class DataDirectory:
             os.close(fd)
             raise DirectoryUnusable(self._lock_file, reason=error.strerror or str(error)) from error
         self._lock_fd = fd
+        self._make_files_private()
+
+    def _make_files_private(self) -> None:
+        """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""
+        if self.path.stat().st_mode & stat.S_IWOTH:
+            logger.warning("any user can replace files in the data directory; run chmod o-w", extra={"path": self.path})
+        for path in self.path.iterdir():
+            try:
+                if path.name.startswith(_OWN_PREFIXES) and not path.is_symlink() and path.stat().st_mode & 0o077:
+                    path.chmod(0o700 if path.is_dir() else 0o600)
+            except OSError as error:  # the file belongs to another user, or the file system has no modes
+                logger.warning("cannot make a file private", extra={"path": path, "reason": error.strerror})
 
     def unlock(self) -> None:
         """Release the lock if it is held."""

@@ -67,16 +67,6 @@ class DirectoryLocked(StorageError):
         self.pid = pid
 
 
-class UnsafeDirectory(StorageError):
-    """Other users can access the data directory."""
-
-    def __init__(self, directory: Path, *, mode: int) -> None:
-        super().__init__(
-            f"data directory {directory} has mode {mode:04o} and is accessible to other users; "
-            f"it must be 0700: chmod 700 {directory}"
-        )
-
-
 class DirectoryUnusable(StorageError):
     """A file system operation in the data directory failed."""
 

@@ -10,7 +10,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 from kvproto.session_pb2 import Leader
 
-from kvstore.api import ApiError, Context, HeaderFields, NodeStatus, SessionSink
+from kvstore.api import ApiError, Context, HeaderFields, NodeLimits, NodeStatus, SessionSink
 from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.paxos.types import Configuration
 from kvstore.state import PutBatchResult, Rejection, Result, SessionOpened, Store
@@ -45,6 +45,7 @@ class FakeReplica:
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:")
         self.store = Store(self._connection)
+        self.limits = NodeLimits()
         self.quorum = asyncio.Event()
         self.quorum.set()
         self.has_leader = True

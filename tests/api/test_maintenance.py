@@ -39,7 +39,10 @@ def test_status():
 
     assert response == StatusResponse(
         header=header(2),
-        version="3.4.0",
+        version="3.6.0",
+        storageVersion="3.6.0",
+        dbSizeQuota=-1,
+        downgradeInfo={},
         dbSize=replica.store.size_bytes(),
         dbSizeInUse=replica.store.size_in_use_bytes(),
         leader=1,

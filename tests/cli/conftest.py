@@ -36,7 +36,9 @@ def run_main(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Callab
         monkeypatch.setattr(module, "serve", serve)
     monkeypatch.chdir(tmp_path)
     handlers, level = list(logging.root.handlers), logging.root.level
+    umask = os.umask(0o022)
     yield run
+    os.umask(umask)
     logging.root.handlers[:] = handlers
     logging.root.setLevel(level)
     assert not configs, "a node was started despite an error"

@@ -99,7 +99,7 @@ def test_status(connect, server):
         decided=1,
         applied=1,
         size_bytes=status.size_bytes,
-        version="3.4.0",
+        version="3.6.0",
         revision=2,
     )
     assert status.size_bytes > 0

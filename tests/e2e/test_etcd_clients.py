@@ -74,7 +74,7 @@ def check_maintenance(etcdctl: Etcdctl) -> None:
     assert etcdctl("compaction", revision, fails=True).endswith("required revision has been compacted")
     assert etcdctl("defrag").startswith("Finished defragmenting")
     assert etcdctl("endpoint", "health", "-w", "json").startswith("[")
-    assert "3.4.0" in etcdctl("endpoint", "status")
+    assert "3.6.0" in etcdctl("endpoint", "status")
     assert etcdctl("endpoint", "hashkv").startswith("127.0.0.1:")
     assert etcdctl("alarm", "list") == etcdctl("alarm", "disarm") == ""
     assert etcdctl("member", "list").count("started") == 3

@@ -169,7 +169,7 @@ def test_endpoint_status(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None
     (own,) = json.loads(etcdctl("endpoint", "status", "-w", "json"))
     status = own["Status"]
     assert status["leader"] == leader
-    assert status["version"] == "3.4.0"
+    assert status["version"] == "3.6.0"
     assert status["dbSize"] >= status["dbSizeInUse"] > 0
     assert status["raftIndex"] >= status["raftAppliedIndex"] > 0
 

@@ -117,11 +117,6 @@ def test_peers_of_another_cluster(cluster: LocalCluster, data_dir: Path) -> None
     assert line.startswith("data directory of another cluster")
 
 
-def test_world_readable_data_dir(stopped_cluster: LocalCluster, data_dir: Path) -> None:
-    data_dir.chmod(0o755)
-    assert re.search("has mode 0755.*must be 0700", data_dir_error(data_dir, peers_flag(stopped_cluster)))
-
-
 @pytest.mark.parametrize("path", ["file", "file/data"])
 def test_data_dir_is_not_a_directory(tmp_path: Path, path: str) -> None:
     (tmp_path / "file").write_text("content")

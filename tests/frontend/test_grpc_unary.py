@@ -37,7 +37,7 @@ async def test_unary_round_trips():
         assert (await server.call("KV/Range", get(key))).kvs[0].value == b"1"
         assert (await server.call("KV/Txn", txn(success=[get(key)]))).succeeded
         assert await server.call("KV/DeleteRange", delete(key)) == DeleteRangeResponse(header=header(3), deleted=1)
-        assert (await server.call("Maintenance/Status", StatusRequest())).version == "3.4.0"
+        assert (await server.call("Maintenance/Status", StatusRequest())).version == "3.6.0"
         assert (await server.call("Cluster/MemberList", MemberListRequest())).members[0].ID == 1
 
 

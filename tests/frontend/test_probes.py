@@ -47,7 +47,10 @@ async def test_probes_report_the_condition_without_writing(cause, failing):
 
 async def test_bodies_match_etcd():
     async with serve() as server:
-        assert await http_request(server, "GET", "/version") == (200, {"etcdserver": "3.4.0", "etcdcluster": "3.4.0"})
+        assert await http_request(server, "GET", "/version") == (
+            200,
+            {"etcdserver": "3.6.0", "etcdcluster": "3.6.0", "storage": "3.6.0"},
+        )
         assert await http_request(server, "GET", "/health") == (200, {"health": "true", "reason": ""})
         assert await http_request(server, "GET", "/readyz") == (200, b"ok\n")
         assert await http_request(server, "GET", "/livez?verbose") == (200, b"[+]serializable_read ok\nok\n")

@@ -44,7 +44,7 @@ async def test_grpc_and_json_share_the_port(authority):
                 response_deserializer=RangeResponse.FromString,
             )
             assert (await range_stub(RangeRequest(key=b"a"), timeout=60)).header.cluster_id == 0xC1
-        assert await asyncio.to_thread(version, server.port, client_context(authority)) == "3.4.0"
+        assert await asyncio.to_thread(version, server.port, client_context(authority)) == "3.6.0"
 
 
 def version(port: int, client_tls: ssl.SSLContext) -> str:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.paxos.types import Slot
-from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable, UnsafeDirectory
+from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable
 from tests.storage.helpers import open_sqlite
 
 PROJECT = Path(__file__).parents[2]
@@ -38,12 +38,14 @@ def test_new_directory_has_mode_0700(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "deep" / "data").stat().st_mode) == 0o700
 
 
-@pytest.mark.parametrize("mode", [0o750, 0o705, 0o777, 0o701])
-def test_directory_accessible_to_others_is_rejected(tmp_path: Path, mode: int) -> None:
-    tmp_path.chmod(mode)
-    with pytest.raises(UnsafeDirectory, match=f"has mode {mode:04o}"):
-        open_sqlite(tmp_path)
-    assert list(tmp_path.iterdir()) == []
+def test_own_files_become_private_and_others_are_left_alone(tmp_path: Path) -> None:
+    open_sqlite(tmp_path).close()
+    (tmp_path / "notes").touch()
+    for path in (tmp_path, *tmp_path.iterdir()):
+        path.chmod(0o775)
+    open_sqlite(tmp_path).close()
+    shared = [path for path in (tmp_path, *tmp_path.iterdir()) if path.stat().st_mode & 0o077]
+    assert shared == [tmp_path, tmp_path / "notes"]
 
 
 def test_regular_file_is_rejected(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method
-from kvstore.frontend.admission import MESSAGE_BYTES_MAX, Admission, Dispatcher
+from kvstore.frontend.admission import Admission, Dispatcher
 from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_stream_error, http_status
 from kvstore.frontend.gateway.probes import HttpResponse, Probes
 from kvstore.net.http2 import BufferQuota
@@ -47,7 +47,9 @@ _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
     "etcdserverpb.Maintenance/Alarm": ("/maintenance/alarm",),
     "etcdserverpb.Maintenance/Status": ("/maintenance/status",),
     "etcdserverpb.Maintenance/Defragment": ("/maintenance/defragment",),
-    "etcdserverpb.Maintenance/HashKV": ("/maintenance/hash", "/maintenance/hashkv"),
+    "etcdserverpb.Maintenance/Downgrade": ("/maintenance/downgrade",),
+    "etcdserverpb.Maintenance/Hash": ("/maintenance/hash",),
+    "etcdserverpb.Maintenance/HashKV": ("/maintenance/hashkv",),
     "etcdserverpb.Maintenance/Snapshot": ("/maintenance/snapshot",),
     "etcdserverpb.Maintenance/MoveLeader": ("/maintenance/transfer-leadership",),
     "v3lockpb.Lock/Lock": ("/lock/lock",),
@@ -60,9 +62,7 @@ _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 
 
-BODY_BYTES_MAX: Final = 2 * MESSAGE_BYTES_MAX  # allows for base64 and field names
 HEAD_BYTES_MAX: Final = 64 << 10
-_RECEIVED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX  # the current request plus pipelined ones
 REQUEST_TIMEOUT_S: Final = 30.0
 IDLE_TIMEOUT_S: Final = 300.0
 
@@ -80,7 +80,7 @@ ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for
 
 
 class HttpConnection(asyncio.Protocol):
-    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends."""
+    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends. With `probes_only`, it serves no API."""
 
     def __init__(
         self,
@@ -88,7 +88,11 @@ class HttpConnection(asyncio.Protocol):
         probes: Probes,
         converter: Converter,
         on_closed: Callable[[], None],
+        *,
+        probes_only: bool = False,
     ) -> None:
+        self._routes = {} if probes_only else ROUTES
+        self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
         self._dispatcher = dispatcher
         self._admission = Admission(dispatcher)
         self._probes = probes
@@ -142,7 +146,7 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, or abort the connection if they exceed its buffer limit."""
-        if not self._receive_budget.add(len(data)) or self._receive_budget.bytes > _RECEIVED_BYTES_MAX:
+        if not self._receive_budget.add(len(data)) or self._receive_budget.bytes > 2 * self._body_bytes_max:
             self.abort()
             return
         self._report_buffered()
@@ -213,7 +217,7 @@ class HttpConnection(asyncio.Protocol):
                         return
                 case h11.Data():
                     self._body += event.data
-                    if len(self._body) > BODY_BYTES_MAX:
+                    if len(self._body) > self._body_bytes_max:
                         self._reject_and_close(_TOO_LARGE)
                         return
                 case h11.EndOfMessage():
@@ -241,7 +245,7 @@ class HttpConnection(asyncio.Protocol):
 
     async def _handle_request(self, request: h11.Request, body: bytes) -> None:
         target, _, query = request.target.decode("latin-1").partition("?")
-        route = ROUTES.get(target)
+        route = self._routes.get(target)
         method = None if route is None else self._dispatcher.find(route)
         try:
             if request.method in (b"GET", b"HEAD"):

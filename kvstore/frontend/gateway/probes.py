@@ -1,6 +1,6 @@
 """HTTP endpoints for probes and monitoring: `/health`, `/livez`, `/readyz`, `/version` and `/metrics`.
 
-Checks, query parameters and response bodies follow etcd 3.5. Probes call the same handlers as clients do, and never
+Checks, query parameters and response bodies follow etcd 3.6. Probes call the same handlers as clients do, and never
 write: alarms come from the local state.
 """
 
@@ -24,7 +24,7 @@ PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 _PROBE_TIMEOUT_S: Final = 2.0
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
-_ALARM: Final = re.compile(r"memberID:(\d+) alarm:(\w+)")
+_ALARM: Final = re.compile(r"(?:memberID:(\d+) )?alarm:(\w+)")
 """How etcd's `StatusResponse.errors` reports an alarm."""
 
 _Check = Callable[[], Awaitable[None]]
@@ -72,7 +72,7 @@ class Probes:
             case ["", first, *_] if first not in PUBLIC_PATHS:
                 return None
             case ["", "version"]:
-                return _json_response(200, {"etcdserver": ETCD_API_VERSION, "etcdcluster": ETCD_API_VERSION})
+                return _json_response(200, dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_API_VERSION))
             case ["", "metrics"]:
                 return HttpResponse(200, CONTENT_TYPE_LATEST, generate_latest(self._metrics))
             case ["", "health"]:
@@ -148,7 +148,7 @@ async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpRes
 
 
 def _alarms(status: Any) -> list[tuple[int, str]]:
-    return [(int(match[1]), match[2]) for error in status.errors if (match := _ALARM.match(error))]
+    return [(int(match[1] or 0), match[2]) for error in status.errors if (match := _ALARM.match(error))]
 
 
 def _json_response(status: int, value: object) -> HttpResponse:

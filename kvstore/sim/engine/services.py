@@ -11,7 +11,7 @@ from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest
 from kvproto.status import Code
 
-from kvstore.api.backend import Backend, HeaderFields
+from kvstore.api.backend import Backend, HeaderFields, NodeLimits
 from kvstore.api.base import Context
 from kvstore.api.concurrency import LockService, WaitQueues
 from kvstore.api.errors import ApiError
@@ -262,6 +262,7 @@ class _Backend:
         self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: Post
     ) -> None:
         self.store = store
+        self.limits = NodeLimits()
         self.ended = False
         self._node_id = node_id
         self._handler = handler

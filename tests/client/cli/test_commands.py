@@ -196,14 +196,14 @@ def test_status_is_a_table(kv, server):
     assert heading == ["endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version"]
     assert row[:6] == [server.endpoint, "1", "1", "7", "1", "1"]
     assert row[6].endswith(" KiB")
-    assert row[7] == "3.4.0"
+    assert row[7] == "3.6.0"
 
 
 def test_status_plain_and_json(kv, server):
     plain = kv.ok("-o", "plain", "status").decode()
     assert plain.count("\n") == 1
     endpoint, member_id, leader, ballot, decided, applied, size, version = plain.rstrip("\n").split("\t")
-    assert [endpoint, member_id, leader, ballot, decided, applied, version] == [server.endpoint, *"1170", "0", "3.4.0"]
+    assert [endpoint, member_id, leader, ballot, decided, applied, version] == [server.endpoint, *"1170", "0", "3.6.0"]
     assert int(size) > 0
     (document,) = json.loads(kv.ok("-o", "json", "status"))
     assert document == {
@@ -214,7 +214,7 @@ def test_status_plain_and_json(kv, server):
         "decided": 0,
         "applied": 0,
         "size": int(size),
-        "version": "3.4.0",
+        "version": "3.6.0",
         "revision": 1,
         "learner": False,
     }

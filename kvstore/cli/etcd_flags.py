@@ -1,0 +1,141 @@
+"""The flags of etcd 3.4 to 3.6 that `kvstore-etcd` ignores or refuses, and etcd's YAML configuration file.
+
+A flag is ignored only if that can neither lose data nor let in a client that etcd would keep out. The flags that take
+effect are the options of `kvstore.cli.etcd.command`.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import yaml
+
+from kvstore.server.config import ConfigError
+
+
+def _reason_by_flag(flags_by_reason: Mapping[str, str]) -> dict[str, str]:
+    return {flag: reason for reason, flags in flags_by_reason.items() for flag in flags.split()}
+
+
+IGNORED: Final = _reason_by_flag(
+    {
+        "it tunes etcd's storage engine": """
+            backend-batch-interval backend-batch-limit backend-bbolt-freelist-type bootstrap-defrag-threshold-megabytes
+            compaction-batch-limit compaction-sleep-interval max-snapshots max-wals memory-mlock
+            snapshot-catchup-entries snapshot-count stop-grpc-service-on-defrag txn-mode-write-with-shared-buffer""",
+        "it tunes etcd's internals": """
+            downgrade-check-time feature-gates initial-election-tick-advance raft-read-timeout raft-write-timeout""",
+        "this check is always on": """
+            compact-hash-check-enabled compact-hash-check-time corrupt-check-time initial-corrupt-check pre-vote
+            strict-reconfig-check""",
+        "connection settings are fixed": """
+            grpc-keepalive-interval grpc-keepalive-min-time grpc-keepalive-timeout max-concurrent-streams
+            socket-reuse-address socket-reuse-port""",
+        "logs go to standard error, filtered by --log-level": """
+            debug enable-log-rotation log-output log-outputs log-package-levels log-rotation-config-json logger
+            warning-apply-duration warning-unary-request-duration""",
+        "there is no tracing or Go profiling": """
+            distributed-tracing-address distributed-tracing-instance-id distributed-tracing-sampling-rate
+            distributed-tracing-service-name enable-distributed-tracing enable-pprof""",
+        "it only applies to discovery": """
+            discovery-cacert discovery-cert discovery-dial-timeout discovery-fallback discovery-insecure-skip-tls-verify
+            discovery-insecure-transport discovery-keepalive-time discovery-keepalive-timeout discovery-key
+            discovery-password discovery-proxy discovery-request-timeout discovery-srv-name discovery-user""",
+        "there is no v2 API": """
+            enable-v2 enable-v2v3 proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval
+            proxy-write-timeout v2-deprecation""",
+        "a new leader always gives leases their full TTL": "enable-lease-checkpoint enable-lease-checkpoint-persist",
+        "all metrics are always exported": "metrics",
+        "any number of members can be learners": "max-learners",
+        "browsers are never granted cross-origin access": "cors",
+        "it only applies to --auto-tls": "self-signed-cert-validity",
+        "passwords are hashed with Argon2": "bcrypt-cost",
+        "the cluster issues its own tokens, which every member accepts": "auth-token",
+        "the JSON gateway is always on, with the same access control as gRPC": "enable-grpc-gateway",
+        "the log is always kept in --data-dir": "wal-dir",
+        "the log is always synced": "unsafe-no-fsync",
+    }
+)
+"""Why each flag has no effect."""
+
+REFUSED: Final = _reason_by_flag(
+    {
+        "list the members in --initial-cluster": "discovery discovery-endpoints discovery-srv discovery-token",
+        "stop the node and run `kv-admin force-new-cluster DIR` once": "force-new-cluster",
+        "there is no v2 proxy; connect clients to the members": "proxy",
+        "the Host header is not checked; use TLS against DNS rebinding": "host-whitelist",
+        "enable authentication, which maps common names to users": "client-cert-allowed-cn",
+        "there is no authentication": "auth-token-ttl",
+        "there is no TLS": """
+            auto-tls cert-file cipher-suites client-cert-allowed-hostname client-cert-auth client-cert-file
+            client-crl-file client-key-file key-file peer-auto-tls peer-cert-allowed-cn peer-cert-allowed-hostname
+            peer-cert-file peer-client-cert-auth peer-client-cert-file peer-client-key-file peer-crl-file peer-key-file
+            peer-skip-client-san-verification peer-trusted-ca-file tls-max-version tls-min-version trusted-ca-file""",
+    }
+)
+"""Why each flag prevents the start, unless its value turns the feature off."""
+
+_OFF: Final = ("", "0", "f", "false", "off")
+_PREFIX_BY_SECTION: Final = {
+    "client-transport-security": "",
+    "peer-transport-security": "peer-",
+    "socket-options": "socket-",
+    "discovery-config": "discovery-",
+}
+_FLAG_BY_SETTING: Final = {
+    "allowed-cn": "client-cert-allowed-cn",
+    "allowed-hostname": "client-cert-allowed-hostname",
+    "peer-allowed-cn": "peer-cert-allowed-cn",
+    "peer-allowed-hostname": "peer-cert-allowed-hostname",
+    "discovery-discovery-token": "discovery-token",
+}
+
+
+def check_refused(flag: str, value: str) -> None:
+    """Raise `ConfigError` if `value` turns on the feature of a flag in `REFUSED`."""
+    if value.lower() not in _OFF and (flag, value) != ("host-whitelist", "*"):
+        raise ConfigError(f"--{flag} {value} is not supported: {REFUSED[flag]}")
+
+
+def read_config_file(path: Path) -> dict[str, str]:
+    """Read etcd's YAML or JSON configuration file.
+
+    Returns:
+        The settings that are not empty, as the names and values of the equivalent flags.
+
+    Raises:
+        ConfigError: If the file is unreadable or malformed.
+    """
+    try:
+        document = yaml.safe_load(path.read_bytes()) or {}
+    except OSError as error:
+        raise ConfigError(f"--config-file {path}: {error.strerror}") from error
+    except yaml.YAMLError as error:
+        raise ConfigError(f"--config-file {path}: not YAML: {' '.join(str(error).split())}") from error
+    if not isinstance(document, dict):
+        raise ConfigError(f"--config-file {path}: expected lines of the form `name: value`")
+    for section, prefix in _PREFIX_BY_SECTION.items():
+        settings = document.pop(section, None) or {}
+        if not isinstance(settings, dict):
+            raise ConfigError(f"--config-file {path}: expected indented `name: value` lines under {section}")
+        document |= {f"{prefix}{name}": value for name, value in settings.items()}
+    flags = {}
+    for setting, value in document.items():
+        flag = _FLAG_BY_SETTING.get(setting, str(setting)).removeprefix("experimental-")
+        if text := _flag_value(flag, value):
+            flags[flag] = text
+    return flags
+
+
+def _flag_value(flag: str, value: object) -> str:
+    match value:
+        case None:
+            return ""
+        case bool():
+            return str(value).lower()
+        case int() if flag.endswith(("-notify-interval", "-duration")):
+            return f"{value}ns" if value else ""  # Go writes durations as nanoseconds
+        case list():
+            return ",".join(map(str, value))
+        case _:
+            return str(value)

@@ -6,8 +6,8 @@ transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and 
 
 from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus, SessionSink, SnapshotData
 from kvstore.api.base import REQUEST_TIMEOUT_S, Context
+from kvstore.api.batch import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, BatchHandler
 from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
-from kvstore.api.kv import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, BatchHandler
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.api.method import Handler, Method, Policy, StreamHandler
 from kvstore.api.registry import all_methods, etcd_methods

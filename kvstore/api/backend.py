@@ -15,7 +15,6 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
 
-from kvstore.api.errors import ApiError
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration
 from kvstore.state import Result, Store
@@ -92,8 +91,8 @@ class Backend(StateBackend, Protocol):
             ApiError: If the proposal fails or the state machine rejects the entry.
         """
 
-    async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
-        """Write an entry that holds a `PutBatch`, and return each put's revision or error."""
+    async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
+        """Write several entries like `write`, but return rejections among the results instead of raising them."""
 
     async def read_barrier(self) -> None:
         """Wait until `store` reflects all writes completed before this call (the Linearizable reads invariant)."""

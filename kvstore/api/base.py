@@ -6,7 +6,7 @@ replicated log.
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import accumulate
@@ -17,9 +17,10 @@ from kvproto.etcd.rpc_pb2 import RequestOp, ResponseHeader, TxnRequest
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut
+from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, write_error
 from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
 from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.results import Rejection, Result
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import TXN_OPERATIONS_MAX
 from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
@@ -270,7 +271,9 @@ class Service:
             stop_watching()
 
     async def _write(self, entry: Entry, response_class: type[ResponseT], context: Context) -> ResponseT:
-        response = await self._with_deadline(self._backend.write(entry), context)
+        (response,) = await self._write_all([entry], context)
+        if isinstance(response, Rejection):
+            raise write_error(response)
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 
@@ -280,6 +283,10 @@ class Service:
         if limit == TXN_OPERATIONS_MAX or self._backend.configuration().version < VERSION_ENTRY_OPTIONS:
             return 0
         return limit
+
+    async def _write_all(self, entries: Sequence[Entry], context: Context) -> Sequence[Result]:
+        """Replicate validated entries under one deadline. Every unary write takes this path."""
+        return await self._with_deadline(self._backend.write_all(entries), context)
 
     async def check_cost(self, entry: Entry, context: Context) -> None:
         """Measure a validated write before it is proposed, because measuring it in the log delays all later writes.

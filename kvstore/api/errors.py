@@ -7,6 +7,7 @@ failed with UNAVAILABLE is safe to retry.
 from kvproto.status import Code
 
 from kvstore.state.errors import RequestRejected
+from kvstore.state.results import Rejection
 
 
 class ApiError(Exception):
@@ -95,3 +96,8 @@ class Quarantined(ApiError):
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "kvstore: this node's data is corrupt; use another endpoint")
+
+
+def write_error(rejection: Rejection) -> ApiError:
+    """Return the error for the client of a write that the state machine rejected, or whose response is lost."""
+    return LeadershipLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)

@@ -4,17 +4,15 @@ Requests are validated before they are proposed, so an invalid one uses no log s
 never use one: they wait for a read barrier, unless they are serializable, and then read the local state. A long read
 runs in steps, all of which see the revision at which it started.
 
-Per-call overhead dominates the cost of a plain put or get, so the frontend passes those that arrive together to
-`BatchedKvService`. Its puts share one log entry and its gets share one read barrier. The responses are the same.
+Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same responses.
 
 A *read barrier* waits until the local state has reached the leader's read index. Handlers raise `ApiError`.
 """
 
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Iterator
+from typing import TypeVar
 
-from kvproto.command_pb2 import Entry, PutBatch
+from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
     CompactionRequest,
     CompactionResponse,
@@ -24,7 +22,6 @@ from kvproto.etcd.rpc_pb2 import (
     PutResponse,
     RangeRequest,
     RangeResponse,
-    ResponseHeader,
     TxnRequest,
     TxnResponse,
 )
@@ -35,12 +32,6 @@ from kvstore.state import txn_is_readonly
 from kvstore.state.errors import RequestRejected
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 from kvstore.state.work import Work, finish
-
-BATCH_REQUESTS_MAX: Final = 256
-BATCH_BYTES_MAX: Final = 1 << 20  # a batch is one log entry, which cannot be split across slots
-
-BatchResponses = Iterator[bytes | ApiError]
-"""Each request's encoded response or error, in order. Built lazily, so consume it without yielding to the loop."""
 
 T = TypeVar("T")
 
@@ -148,57 +139,3 @@ def _ranges(request: TxnRequest) -> Iterator[RangeRequest]:
             yield from _ranges(operation.request_txn)  # `check_txn` has bounded the depth
         else:
             yield operation.request_range
-
-
-@dataclass(frozen=True, slots=True)
-class BatchHandler:
-    """Serves several calls of one method that have equal contexts. `accepts` selects the eligible requests."""
-
-    accepts: Callable[[Any], bool]
-    handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
-
-
-class BatchedKvService(Service):
-    """Batch handlers for plain puts and gets. A raised `ApiError` applies to every request of the batch."""
-
-    async def put(self, puts: Sequence[PutRequest], context: Context) -> BatchResponses:
-        """Write all keys in one log entry. Each put gets its own revision."""
-        await self._check_call(context)
-        batch = PutBatch(keys=[put.key for put in puts], values=[put.value for put in puts])
-        results = await self._with_deadline(self._backend.write_put_batch(Entry(put_batch=batch)), context)
-        return self._encode_puts(results)
-
-    async def get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
-        """Read all keys after one read barrier."""
-        await self._check_call(context)
-        await self._read_barrier(context)
-        return self._encode_gets(gets, context)
-
-    def _encode_puts(self, results: Sequence[int | ApiError]) -> BatchResponses:
-        response = self._fill_header(PutResponse())
-        header = response.header
-        for revision in results:
-            if isinstance(revision, ApiError):
-                yield revision
-            else:
-                header.revision = revision
-                yield response.SerializeToString()
-
-    def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
-        store = self._backend.store
-        not_found = self._fill_header(RangeResponse(header=ResponseHeader(revision=store.revision))).SerializeToString()
-        found = RangeResponse.FromString(not_found)
-        found.count = 1
-        kv = found.kvs.add()
-        for request in gets:
-            if not context.has_capacity():
-                yield TooManyRequests()
-                continue
-            kv.key = request.key
-            kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = store.get(request.key)
-            yield found.SerializeToString() if kv.version else not_found
-
-
-def is_plain_get(request: RangeRequest) -> bool:
-    """Return whether the request reads one key and sets no options."""
-    return bool(request.key) and len(request.ListFields()) == 1

@@ -5,7 +5,7 @@ the leader, which owns the lease timers (`kvstore.replica.leases`).
 """
 
 import asyncio
-import random
+import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from typing import Any, Final
 
@@ -34,15 +34,20 @@ _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
 
 
+def grant_entry(request: LeaseGrantRequest) -> Entry:
+    """Build the log entry for a grant, with a random id if the request has none."""
+    while not request.ID:
+        request.ID = secrets.randbits(63)
+    return Entry(lease_grant=request)
+
+
 class LeaseService(Service):
     """Handlers of `etcdserverpb.Lease`."""
 
     async def grant(self, request: LeaseGrantRequest, context: Context) -> LeaseGrantResponse:
         """Grant a lease, with a random id if the request has none."""
         await self._check_call(context)
-        if not request.ID:
-            request.ID = random.SystemRandom().randrange(1, 1 << 63)
-        return await self._write(Entry(lease_grant=request), LeaseGrantResponse, context)
+        return await self._write(grant_entry(request), LeaseGrantResponse, context)
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
         """Revoke a lease and delete its keys."""

@@ -8,7 +8,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvstore.api.base import Context
-from kvstore.api.kv import BatchHandler
+from kvstore.api.batch import BatchHandler
 
 StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes | list[bytes]]]
 """Consumes requests and yields responses, as messages or already encoded. Fails by raising `ApiError`."""

@@ -1,18 +1,20 @@
 """The table of RPC methods: maps each gRPC path to its handler and message classes."""
 
+from dataclasses import replace
+
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.api.backend import Backend
+from kvstore.api.batch import BatchService
 from kvstore.api.cluster import ClusterService
 from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
-from kvstore.api.kv import BatchedKvService, BatchHandler, KvService, is_plain_get
+from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.api.method import Handler, Method, Policy, StreamHandler
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
-from kvstore.state.validation import is_plain_put
 
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
@@ -26,7 +28,7 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
         watch_progress_s: Interval between progress notifications to idle watches.
     """
     kv = KvService(backend)
-    batched = BatchedKvService(backend)
+    batched = BatchService(backend).handlers()
     maintenance = MaintenanceService(backend)
     cluster = ClusterService(backend)
     watches = WatchService(backend, progress_interval_s=watch_progress_s)
@@ -35,13 +37,8 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
-        _method(
-            "/etcdserverpb.KV/Range",
-            Policy.USER,
-            kv.range_in_parts,
-            batch_handler=BatchHandler(is_plain_get, batched.get),
-        ),
-        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put, batch_handler=BatchHandler(is_plain_put, batched.put)),
+        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts),
+        _method("/etcdserverpb.KV/Put", Policy.USER, kv.put),
         _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range),
         _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn),
         _method("/etcdserverpb.KV/Compact", Policy.ROOT, kv.compact, message_prefix="Compaction"),
@@ -63,7 +60,7 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
         _method("/etcdserverpb.Maintenance/Status", Policy.USER, maintenance.status),
         _method("/etcdserverpb.Maintenance/Alarm", Policy.USER, maintenance.alarm),
         _method("/etcdserverpb.Maintenance/Defragment", Policy.ROOT, maintenance.defragment),
-        _method("/etcdserverpb.Maintenance/Downgrade", maintenance.downgrade),
+        _method("/etcdserverpb.Maintenance/Downgrade", Policy.ROOT, maintenance.downgrade),
         _method("/etcdserverpb.Maintenance/Hash", Policy.ROOT, maintenance.hash),
         _method("/etcdserverpb.Maintenance/HashKV", Policy.ROOT, maintenance.hash_kv),
         _method("/etcdserverpb.Maintenance/MoveLeader", Policy.ROOT, maintenance.move_leader),
@@ -74,7 +71,7 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
         _method("/etcdserverpb.Cluster/MemberUpdate", Policy.ROOT, cluster.member_update),
         _method("/etcdserverpb.Cluster/MemberPromote", Policy.ROOT, cluster.member_promote),
     )
-    return {method.path: method for method in methods}
+    return {method.path: replace(method, batch_handler=batched.get(method.path)) for method in methods}
 
 
 def all_methods(backend: Backend, *, watch_progress_s: float) -> dict[str, Method]:
@@ -92,11 +89,10 @@ def _method(
     handler: Handler | None = None,
     *,
     stream_handler: StreamHandler | None = None,
-    batch_handler: BatchHandler | None = None,
     message_prefix: str = "",
 ) -> Method:
     """Describe an etcd method. Its message classes are named after the method unless `message_prefix` is given."""
     _, service, name = path.split("/")
     module, prefix = ETCD_PACKAGES[service.partition(".")[0]], message_prefix or name
     request_class, response_class = getattr(module, f"{prefix}Request"), getattr(module, f"{prefix}Response")
-    return Method(path, handler, request_class, response_class, stream_handler, batch_handler, policy=policy)
+    return Method(path, handler, request_class, response_class, stream_handler, policy=policy)

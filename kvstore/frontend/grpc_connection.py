@@ -1,7 +1,7 @@
 """The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
 A unary call that arrives complete takes a fast path. Such calls from one socket read share a task if their headers are
-equal and the method's `BatchHandler` accepts them. Cancelling one call of a batch does not stop its execution.
+equal and the method's `BatchHandler` accepts them. Cancelling one of several calls does not stop its execution.
 
 All other calls are handled as streams, with backpressure in both directions: unconsumed requests keep the client's
 flow-control window closed, and unread responses block the handler.
@@ -259,7 +259,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _start_group(self, method: Method, head: RequestHead, calls: list[tuple[int, bytes]]) -> None:
         open_calls = self._calls.open
-        batch_handler = method.batch_handler if len(calls) > 1 else None
+        batch_handler = method.batch_handler
         batch = _Batch(method, head)
         for stream_id, message in calls:
             if stream_id not in open_calls:
@@ -273,7 +273,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             if batch_handler is None or size > self._dispatcher.request_bytes_max or not batch_handler.accepts(request):
                 self._start_single(stream_id, method, head, request, size)
                 continue
-            if len(batch.requests) == BATCH_REQUESTS_MAX or batch.size + size > BATCH_BYTES_MAX:
+            if len(batch.requests) == BATCH_REQUESTS_MAX or (batch.requests and batch.size + size > BATCH_BYTES_MAX):
                 self._start_batch(batch)
                 batch = _Batch(method, head)
             batch.stream_ids.append(stream_id)
@@ -283,10 +283,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._start_batch(batch)
 
     def _start_batch(self, batch: _Batch) -> None:
-        """Run the calls as a batch, or individually if there is only one or the quota does not cover them all."""
+        """Run the calls as a batch, or individually if the quota does not cover them all."""
         count, size = len(batch.requests), batch.size
-        if count > 1 and self._admission.try_acquire(count, size):
-            task = self._tasks.start(batch, self._run_batch(batch))
+        if self._admission.try_acquire(count, size):
+            key = batch if count > 1 else batch.stream_ids[0]  # a lone call can be cancelled
+            task = self._tasks.start(key, self._run_batch(key, batch))
             task.add_done_callback(lambda _: self._admission.release(count, size))
             return
         for stream_id, request in zip(batch.stream_ids, batch.requests, strict=True):
@@ -307,7 +308,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         finally:
             self._tasks.remove(stream_id)
 
-    async def _run_batch(self, batch: _Batch) -> None:
+    async def _run_batch(self, key: object, batch: _Batch) -> None:
         method, stream_ids = batch.method, batch.stream_ids
         assert method.batch_handler is not None, f"{method.path} has no batch handler"
         completed = failures = 0
@@ -326,7 +327,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 self._send_error(stream_id, api_error)
         finally:
             self._dispatcher.completed[method.path, "OK"] += completed - failures
-            self._tasks.remove(batch)
+            self._tasks.remove(key)
 
     # Streaming calls
 

@@ -137,7 +137,7 @@ class NodeSession:
                 self._requeue(request_id)
                 continue
             self._pending_count -= self._pending.pop(request_id).requests
-            if rejection is not None and rejection.outcome_unknown:
+            if isinstance(result, Rejection) and result.outcome_unknown:
                 responses.append(WriteFailed(request_id, WriteOutcome.UNKNOWN))
             else:
                 responses.append(WriteApplied(request_id, result))

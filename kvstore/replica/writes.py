@@ -23,7 +23,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import NodeId, ProposalId
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
-from kvstore.state.validation import LIMITS_VERSION, is_plain_put
+from kvstore.state.validation import LIMITS_VERSION
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 
@@ -52,38 +52,6 @@ class Submission(NamedTuple):
 def count_requests(entry: Entry) -> int:
     """Return the number of client requests in an entry."""
     return len(entry.put_batch.keys) if entry.HasField("put_batch") else 1
-
-
-def coalesce_puts(entries: Iterable[Submission]) -> Iterator[Entry]:
-    """Merge consecutive plain puts of a session into put batches, which are much cheaper to log and apply."""
-    puts: list[Entry] = []
-    next_position = (0, 0)  # the (session, sequence) that would extend `puts`
-    for submission in entries:
-        entry = submission.entry
-        if puts and (submission[1:3] != next_position or entry.unanswered_from or not _is_plain(entry)):
-            yield _merge_puts(puts)
-            puts = []
-        if puts or _is_plain(entry):
-            puts.append(entry)
-            next_position = (submission.session, submission.sequence + 1)
-        else:
-            yield entry
-    if puts:
-        yield _merge_puts(puts)
-
-
-def _merge_puts(puts: list[Entry]) -> Entry:
-    first = puts[0]
-    if len(puts) == 1:
-        return first
-    merged = Entry(session=first.session, sequence=first.sequence, unanswered_from=first.unanswered_from)
-    merged.put_batch.keys.extend([entry.put.key for entry in puts])
-    merged.put_batch.values.extend([entry.put.value for entry in puts])
-    return merged
-
-
-def _is_plain(entry: Entry) -> bool:
-    return bool(entry.session) and entry.HasField("put") and is_plain_put(entry.put)
 
 
 def _mark_outcome_unknown(result: Result) -> Result:
@@ -319,20 +287,22 @@ class WritePipeline:
         """
         proposal = Proposal(CommandBatch(), 0, [], has_forwarded=False)
         batch = proposal.batch
+        bytes_max = self._bytes_max
         forwarded_first = self._next_batch % 2 == 1
         for is_forwarded in (forwarded_first, not forwarded_first):
             requests_max = self._entries_max - proposal.requests
-            bytes_max = self._bytes_max - (batch.ByteSize() if proposal.requests else 0)
             is_first = not proposal.requests
             if is_forwarded:
                 taken = self._received.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=is_first)
                 for forwarded in taken:
                     batch.entries.extend(forwarded.batch.entries)
+                    bytes_max -= forwarded.size_bytes
                 proposal.has_forwarded = bool(taken)
                 proposal.requests += _total_requests(taken)
             else:
                 proposal.local = self._take_local(requests_max, bytes_max, at_least_one=is_first)
-                batch.entries.extend(coalesce_puts(proposal.local))
+                batch.entries.extend([submission.entry for submission in proposal.local])
+                bytes_max -= sum([submission.size_bytes for submission in proposal.local])
                 proposal.requests += _total_requests(proposal.local)
         if not proposal.requests:
             return None
@@ -349,7 +319,7 @@ class WritePipeline:
             self._next_forward += 1
             self._forwards[number] = _SentForward(local, now + self._resend_s)
             batch = CommandBatch()
-            batch.entries.extend(coalesce_puts(local))
+            batch.entries.extend([submission.entry for submission in local])
             yield number, batch
 
     def take_received(self) -> list[ReceivedForward]:

@@ -27,7 +27,6 @@ from kvproto.session_pb2 import Leader
 from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionSink
 from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
-    ApiError,
     LeadershipLost,
     LeaderTransferTimedOut,
     NoLeader,
@@ -35,6 +34,7 @@ from kvstore.api.errors import (
     Quarantined,
     SnapshotFailed,
     TooManyRequests,
+    write_error,
 )
 from kvstore.bootstrap import load_configurations
 from kvstore.failpoints import failpoint
@@ -65,12 +65,11 @@ from kvstore.replica.steps import (
     TruncateLog,
     WriteApplied,
     WriteFailed,
-    WriteOutcome,
 )
 from kvstore.replica.writes import Overloaded
 from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.results import PutBatchResult, Rejection, Result
+from kvstore.state.results import Rejection, Result
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DiskFull, StorageError
 from kvstore.transport.transport import PeerTransport
@@ -95,26 +94,27 @@ class _PendingRequests(Generic[T]):
         self._futures: dict[int, asyncio.Future[T]] = {}
 
     async def wait(self, request_id: int) -> T:
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._futures[request_id] = future
+        return (await self.wait_all([request_id]))[0]
+
+    async def wait_all(self, request_ids: Sequence[int]) -> list[T]:
+        create_future = asyncio.get_running_loop().create_future
+        futures = {request_id: create_future() for request_id in request_ids}
+        self._futures |= futures
         try:
-            return await future
+            return [await future for future in futures.values()]
         finally:
-            del self._futures[request_id]
+            for request_id in request_ids:
+                del self._futures[request_id]
 
     def resolve(self, request_id: int, result: T) -> None:
         future = self._futures.get(request_id)
         if future is not None and not future.done():
             future.set_result(result)
 
-    def fail(self, request_id: int, error: Exception) -> None:
-        future = self._futures.get(request_id)
-        if future is not None and not future.done():
-            future.set_exception(error)
-
     def fail_all(self, make_error: Callable[[], Exception]) -> None:
-        for request_id in self._futures:
-            self.fail(request_id, make_error())
+        for future in self._futures.values():
+            if not future.done():
+                future.set_exception(make_error())
 
     def __len__(self) -> int:
         return len(self._futures)
@@ -230,44 +230,33 @@ class Node:
 
     async def write(self, entry: Entry) -> Response:
         """Replicate `entry` and return its etcd response, or raise `ApiError`."""
-        result = await self.replicate(entry)
+        (result,) = await self.write_all([entry])
         if isinstance(result, Rejection):
-            raise _api_error(result)
+            raise write_error(result)
         assert isinstance(result, Response), f"unexpected result of a client write: {result}"
         return result
 
-    async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
-        """Replicate a put batch and return the revision or the error of each put."""
-        result = await self.replicate(entry)
-        assert isinstance(result, PutBatchResult), f"unexpected result of a put batch: {result}"
-        if not result.rejections:
-            return result.revisions
-        rejections = {index: _api_error(rejection) for index, rejection in result.rejections.items()}
-        return [rejections.get(index, revision) for index, revision in enumerate(result.revisions)]
-
-    async def replicate(self, entry: Entry) -> Result:
-        """Return the result of `entry` once it is applied here.
+    async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
+        """Replicate `entries` and return their results once all are applied here.
 
         Raises:
-            ApiError: If the node is overloaded or the write failed. Also raised in place of a cancellation if the
-                entry was certainly not proposed, so that a client that timed out knows it can retry.
+            ApiError: If the node is overloaded. Also raised in place of a cancellation if certainly none of the
+                entries was proposed, so that a client that timed out knows it can retry.
         """
+        request_ids: list[int] = []
         try:
-            request_id = self.replica.write(entry)
+            request_ids.extend(map(self.replica.write, entries))
+            self._count_requests(len(entries))
+            return await self._writes.wait_all(request_ids)
         except Overloaded:
+            for request_id in request_ids:
+                self.replica.cancel_write(request_id)
             raise TooManyRequests from None
-        self._count_requests(1)
-        try:
-            return await self._writes.wait(request_id)
         except asyncio.CancelledError:
-            if self.replica.cancel_write(request_id):
-                raise self._write_error(WriteOutcome.NOT_PROPOSED) from None
+            unproposed = [self.replica.cancel_write(request_id) for request_id in request_ids]
+            if all(unproposed):
+                raise (NoLeader if self.replica.status().leader is None else NotProposed) from None
             raise
-
-    def _write_error(self, reason: WriteOutcome) -> ApiError:
-        if reason is WriteOutcome.UNKNOWN:
-            return LeadershipLost()
-        return NoLeader() if self.replica.status().leader is None else NotProposed()
 
     async def open_session(self, token_hash: bytes) -> int:
         """Replicate a new exactly-once session and return its id."""
@@ -667,8 +656,9 @@ class Node:
         match response:
             case WriteApplied(request_id, result):
                 self._writes.resolve(request_id, result)
-            case WriteFailed(request_id, reason):
-                self._writes.fail(request_id, self._write_error(reason))
+            case WriteFailed(request_id):
+                lost = LeadershipLost()
+                self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
             case ReadAllowed(request_id):
                 self._reads.resolve(request_id, None)
             case LeaseTtlResult(request_id, remaining_s):
@@ -709,7 +699,3 @@ class Node:
             self._leaderless_since = monotonic_clock()
         self._leadership_changed.set()
         self._on_leadership.notify()
-
-
-def _api_error(rejection: Rejection) -> ApiError:
-    return LeadershipLost() if rejection.outcome_unknown else ApiError(rejection.code, rejection.message)

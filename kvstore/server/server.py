@@ -519,7 +519,7 @@ async def publish_member(member: PublishMember, node: Node) -> None:
             await node.read_barrier()
             if member in node.store.members():
                 return
-            await node.replicate(Entry(publish_member=member))
+            await node.write_all([Entry(publish_member=member)])
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():

@@ -13,7 +13,7 @@ from kvproto.session_pb2 import Leader
 from kvstore.api import ApiError, Context, HeaderFields, NodeLimits, NodeStatus, SessionSink
 from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.paxos.types import Configuration
-from kvstore.state import PutBatchResult, Rejection, Result, SessionOpened, Store
+from kvstore.state import Rejection, Result, SessionOpened, Store
 
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))
 
@@ -66,21 +66,16 @@ class FakeReplica:
         self.applied_watchers: list[Callable[[], None]] = []
 
     async def write(self, entry: Entry) -> Message:
-        self.proposed.append(entry)
-        await self._wait()
-        result = self.apply(entry)
+        (result,) = await self.write_all([entry])
         if isinstance(result, Rejection):
             raise ApiError(result.code, result.message)
         assert isinstance(result, Message)
         return result
 
-    async def write_put_batch(self, entry: Entry) -> Sequence[int | ApiError]:
-        self.proposed.append(entry)
+    async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
+        self.proposed += entries
         await self._wait()
-        result = self.apply(entry)
-        assert isinstance(result, PutBatchResult)
-        errors = {index: ApiError(rejection.code, rejection.message) for index, rejection in result.rejections.items()}
-        return [errors.get(index, revision) for index, revision in enumerate(result.revisions)]
+        return self.apply_all(entries)
 
     async def open_session(self, token_hash: bytes) -> int:
         await self._wait()

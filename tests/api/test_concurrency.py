@@ -211,8 +211,8 @@ async def test_observe_reports_only_leader_values():
 class CommittingNode(Node):
     """Applies a proposed write even if its caller is cancelled, as a real cluster does."""
 
-    async def write(self, entry: Entry) -> Message:
-        return await asyncio.shield(super().write(entry))
+    async def write_all(self, entries):
+        return await asyncio.shield(super().write_all(entries))
 
 
 @pytest.mark.parametrize("attempts", [1, 3])

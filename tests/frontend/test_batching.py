@@ -3,15 +3,18 @@
 import asyncio
 from contextlib import asynccontextmanager
 
+import pytest
 from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 
+from kvstore.api import ApiError, Context, etcd_methods
 from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.sim.workloads.actions import expand_entries
+from tests.api.fake_replica import FakeReplica
 from tests.frontend.helpers import Server, connect, serve
 from tests.net.http2.peer import HEADERS, Peer
-from tests.state.helpers import entry, get, grant, put
+from tests.state.helpers import delete, entry, get, grant, put, revoke, txn
 from tests.waiting import until
 
 GET = tuple((name, value.replace("Put", "Range")) for name, value in HEADERS)
@@ -63,7 +66,39 @@ async def test_batch_shares_one_entry_or_read_barrier():
         assert ranges[4].kvs[0].mod_revision == 6
 
 
-async def test_invalid_and_non_plain_requests_run_individually():
+WRITES = {
+    "KV/Put": [put(b"a", lease=1), put(b"a", lease=9), put(b""), put(b"a", prev_kv=True), put(b"b")],
+    "KV/DeleteRange": [delete(b"a", prev_kv=True), delete(b""), delete(b"a")],
+    "KV/Txn": [
+        txn(success=[put(b"b"), get(b"a")]),
+        txn(success=[put(b"a"), put(b"a")]),
+        txn(success=[put(b"a", lease=9)]),
+        txn(success=[delete(b"b")]),
+    ],
+    "Lease/LeaseGrant": [grant(2), grant(2), grant(3)],
+    "Lease/LeaseRevoke": [revoke(9), revoke(1), revoke(1)],
+}
+
+
+@pytest.mark.parametrize("method", WRITES)
+async def test_writes_share_a_log_position_and_respond_like_separate_calls(method):
+    path, reference = f"/etcdserverpb.{method}", FakeReplica()
+    headers = [(name, path if name == ":path" else value) for name, value in HEADERS]
+    async with serve() as server, http2_client(server) as client:
+        for replica in (reference, server.replica):
+            replica.apply_all([entry(grant(1)), entry(put(b"a", b"old"))])
+        calls = [client.call(request.SerializeToString(), headers=headers) for request in WRITES[method]]
+        statuses = await client.statuses(*calls)
+        assert server.replica.store.applied_end == 2
+    for request, call, status in zip(WRITES[method], calls, statuses, strict=True):
+        try:
+            expected = "0", (await etcd_methods(reference)[path].handler(request, Context())).SerializeToString()
+        except ApiError as error:
+            expected = str(error.code.value), error.message
+        assert (status, client.messages(call)[0] if status == "0" else client.headers[call]["grpc-message"]) == expected
+
+
+async def test_invalid_requests_do_not_affect_their_batch():
     async with serve() as server, http2_client(server) as client:
         with_prev_kv = put(b"a", b"1", prev_kv=True).SerializeToString()
         calls = [client.call(data) for data in (put(b"a").SerializeToString(), b"\xff", with_prev_kv, b"")]

@@ -164,8 +164,8 @@ def test_put_batch_resent_into_expired_session_has_unknown_outcome(cluster: Clus
     request_id = follower.replica.write(put_batch("a", "b"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
-    cluster.run_until(lambda: request_id in follower.failures)
-    assert follower.failures == {request_id: WriteOutcome.UNKNOWN}
+    cluster.run_until(lambda: request_id in follower.results)
+    assert [result.outcome_unknown for result in follower.results[request_id].results()] == [True, True]
 
 
 def test_write_cancelled_while_queued_is_never_proposed() -> None:

@@ -9,8 +9,9 @@ import pytest
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
-from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed
+from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, TooManyRequests
 from kvstore.platform import monotonic_clock
+from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
 from kvstore.server.node import Node
@@ -98,6 +99,31 @@ def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: InProce
 def test_rejection_by_the_state_machine_is_raised(cluster: InProcessCluster) -> None:
     with pytest.raises(ApiError, match="etcdserver: key not found"):
         run(cluster, follower_of(cluster).write(Entry(put=PutRequest(key=b"key", ignore_value=True))))
+
+
+@single_node
+def test_batch_beyond_the_pending_limit_is_rejected_whole(cluster: InProcessCluster) -> None:
+    async def check(node: Node) -> None:
+        limit = ReplicaConfig(node_id=1, incarnation=1).sessionless_writes_max
+        with pytest.raises(TooManyRequests):
+            await node.write_all([put(b"key") for _ in range(limit + 1)])
+        results = await node.write_all([put(b"a"), put(b"b")])
+        assert [result.header.revision for result in results] == [2, 3]
+
+    run(cluster, check(node_of(cluster, 1)))
+
+
+@single_node
+def test_partly_proposed_batch_has_an_unknown_outcome(cluster: InProcessCluster, monkeypatch) -> None:
+    async def check(node: Node) -> None:
+        monkeypatch.setattr(node.replica._node_session, "_window", 1)  # one write in flight at a time
+        task = await start_task(node.write_all([put(b"key") for _ in range(50)]))
+        node.watch_applied(task.cancel)
+        await asyncio.wait([task])
+        assert task.cancelled(), "the client must not be told that nothing was proposed"
+        assert 2 < (await node.write(put(b"later"))).header.revision < 50
+
+    run(cluster, check(node_of(cluster, 1)))
 
 
 def test_write_that_times_out_without_a_leader_fails_definitely(cluster: InProcessCluster) -> None:
@@ -188,9 +214,9 @@ def test_log_write_failure_stops_the_node_without_a_response(cluster: InProcessC
 def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster, monkeypatch) -> None:
     async def check(node: Node) -> None:
         (member,) = node.store.members()
-        monkeypatch.setattr(node, "replicate", replicate := AsyncMock())
+        monkeypatch.setattr(node, "write_all", write_all := AsyncMock())
         await publish_member(member, node)
-        replicate.assert_not_called()
+        write_all.assert_not_called()
 
     run(cluster, check(node_of(cluster, 1)))
 

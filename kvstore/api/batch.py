@@ -1,0 +1,152 @@
+"""Batch handlers, which serve several unary calls of one method at once.
+
+A task, a deadline and a wake-up per call would cost more than executing a small request. The frontend therefore passes
+calls that arrive together, on one connection and with equal headers, to their method's `BatchHandler`. Clients get the
+same responses as from the method's ordinary handler. A batch is not a transaction: each write has its own outcome.
+"""
+
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import (
+    DeleteRangeRequest,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    ResponseHeader,
+    TxnRequest,
+)
+
+from kvstore.api.base import Context, Service
+from kvstore.api.errors import ApiError, TooManyRequests, write_error
+from kvstore.api.lease import grant_entry
+from kvstore.state import PutBatchResult, Rejection, txn_is_readonly
+from kvstore.state.errors import RequestRejected
+from kvstore.state.txn import txn_may_be_expensive
+from kvstore.state.validation import check_put, check_txn, is_plain_put
+
+BATCH_REQUESTS_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 1 << 20
+
+BatchResponses = Iterator[bytes | ApiError]
+"""Each request's encoded response or error, in order. Built lazily, so consume it without yielding to the loop."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchHandler:
+    """Serves one or more calls of a method that have equal contexts. The frontend has checked their sizes.
+
+    Attributes:
+        accepts: Selects the eligible requests. Invalid and possibly expensive ones go to the ordinary handler.
+        handle: Executes eligible requests. A raised `ApiError` applies to all of them.
+    """
+
+    accepts: Callable[[Any], bool]
+    handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
+
+
+class BatchService(Service):
+    """The batch handlers of etcd's KV and Lease services."""
+
+    def handlers(self) -> dict[str, BatchHandler]:
+        """Return the handlers by gRPC path."""
+        writer = self._write_handler
+        return {
+            "/etcdserverpb.KV/Range": BatchHandler(_is_plain_get, self._get),
+            "/etcdserverpb.KV/Put": writer(_put_entries, _is_valid_put),
+            "/etcdserverpb.KV/DeleteRange": writer(lambda batch: [Entry(delete_range=r) for r in batch], _is_one_key),
+            "/etcdserverpb.KV/Txn": writer(self._txn_entries, self._is_cheap_write),
+            "/etcdserverpb.Lease/LeaseGrant": writer(lambda batch: [grant_entry(r) for r in batch]),
+            "/etcdserverpb.Lease/LeaseRevoke": writer(lambda batch: [Entry(lease_revoke=r) for r in batch]),
+        }
+
+    def _write_handler(
+        self, to_entries: Callable[[Sequence[Any]], list[Entry]], accepts: Callable[[Any], bool] = lambda _: True
+    ) -> BatchHandler:
+        async def write(requests: Sequence[Any], context: Context) -> BatchResponses:
+            await self._check_call(context)
+            return self._encode_writes(await self._write_all(to_entries(requests), context))
+
+        return BatchHandler(accepts, write)
+
+    def _txn_entries(self, requests: Sequence[TxnRequest]) -> list[Entry]:
+        limit = self.logged_txn_limit()
+        return [Entry(txn=request, txn_operations_max=limit) for request in requests]
+
+    def _is_cheap_write(self, request: TxnRequest) -> bool:
+        if txn_may_be_expensive(request) or txn_is_readonly(request):
+            return False
+        try:
+            check_txn(request, self._backend.store.limits, operations_max=self._backend.limits.txn_operations_max)
+        except RequestRejected:
+            return False
+        return True
+
+    def _encode_writes(self, results: Sequence[Any]) -> BatchResponses:
+        fields = self._backend.header_fields()
+        for result in results:
+            if type(result) is Rejection:
+                yield write_error(result)
+            elif type(result) is PutBatchResult:
+                yield from self._encode_puts(result)
+            else:
+                header = result.header
+                header.cluster_id, header.member_id, header.raft_term = fields
+                yield result.SerializeToString()
+
+    def _encode_puts(self, result: PutBatchResult) -> BatchResponses:
+        response = self._fill_header(PutResponse())
+        header = response.header
+        for index, revision in enumerate(result.revisions):
+            header.revision = revision
+            yield response.SerializeToString() if revision else write_error(result.rejections[index])
+
+    async def _get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
+        """Read all keys after waiting once for the local state to reach the leader's read index."""
+        await self._check_call(context)
+        await self._read_barrier(context)
+        return self._encode_gets(gets, context)
+
+    def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
+        store = self._backend.store
+        not_found = self._fill_header(RangeResponse(header=ResponseHeader(revision=store.revision))).SerializeToString()
+        found = RangeResponse.FromString(not_found)
+        found.count = 1
+        kv = found.kvs.add()
+        for request in gets:
+            if not context.has_capacity():
+                yield TooManyRequests()
+                continue
+            kv.key = request.key
+            kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = store.get(request.key)
+            yield found.SerializeToString() if kv.version else not_found
+
+
+def _is_plain_get(request: RangeRequest) -> bool:
+    """Return whether the request reads one key and sets no options."""
+    return bool(request.key) and len(request.ListFields()) == 1
+
+
+def _is_valid_put(request: PutRequest) -> bool:
+    try:
+        check_put(request)
+    except RequestRejected:
+        return False
+    return True
+
+
+def _is_one_key(request: DeleteRangeRequest) -> bool:
+    return bool(request.key) and not request.range_end
+
+
+def _put_entries(puts: Sequence[PutRequest]) -> list[Entry]:
+    """Build the log entries for `puts`, in the compact form if none has options."""
+    if len(puts) == 1 or not all(map(is_plain_put, puts)):
+        return [Entry(put=put) for put in puts]
+    entry = Entry()
+    entry.put_batch.keys.extend([put.key for put in puts])
+    entry.put_batch.values.extend([put.value for put in puts])
+    return [entry]

@@ -107,6 +107,9 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 50, 100)
+    # glibc maps fresh pages for every large buffer, until it has seen a larger one freed (see M_MMAP_THRESHOLD in
+    # mallopt(3)). Those page faults cost more than copying a large value does.
+    bytes(8 << 20)
     if (limit := platform.raise_open_file_limit()) < _OPEN_FILES_MIN:
         node.close()
         raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")

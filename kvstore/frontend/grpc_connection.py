@@ -202,7 +202,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             groups, self._groups = self._groups, {}
             for method, head, calls in groups.values():
                 self._start_group(method, head, calls)
-        self._flush_soon()
+        if self._streams or self._connection.has_output:
+            self._flush_soon()
+        else:
+            self._report_buffered()
 
     def pause_writing(self) -> None:
         """Apply backpressure while the socket's write buffer is full."""
@@ -319,8 +322,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     failures += 1
                     self._send_error(stream_id, self._dispatcher.record_failure(response, method))
                 else:
-                    self._send_response(stream_id, response)
+                    self._calls.respond(stream_id, response)
+                    if len(response) > _LARGE_BYTES:
+                        self._flush()  # so that `_has_capacity` counts it before the next read runs
                 completed += 1
+            self._flush()  # now, because the node may be about to block on its disk
         except Exception as error:
             api_error = self._dispatcher.record_failure(error, method, calls=len(stream_ids) - completed)
             for stream_id in stream_ids[completed:]:

@@ -11,6 +11,7 @@ to be decided. An *epoch* is the sequence number of a membership configuration.
 """
 
 from collections.abc import Collection, Mapping
+from math import inf
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.types import Configuration, NodeId, Slot
@@ -43,6 +44,8 @@ class ConfigurationSchedule:
 
     def active(self, decided_end: Slot) -> tuple[Configuration, ...]:
         """Return the configurations that apply to slots ≥ `decided_end`, in slot order."""
+        if self._entries[-1].from_slot <= decided_end:
+            return (self._entries[-1].configuration,)
         later = tuple(entry.configuration for entry in self._entries if entry.from_slot > decided_end)
         return (self.at(decided_end), *later)
 
@@ -83,7 +86,7 @@ class ConfigurationSchedule:
         """
         floors = []
         for configuration in self.active(decided_end):
-            descending = sorted((values.get(voter, float("-inf")) for voter in configuration.voters), reverse=True)
+            descending = sorted([values.get(voter, -inf) for voter in configuration.voters], reverse=True)
             floors.append(descending[configuration.quorum_size - 1])
         return min(floors)
 

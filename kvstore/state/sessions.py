@@ -18,8 +18,9 @@ import struct
 from bisect import bisect_left, bisect_right, insort
 from dataclasses import dataclass, field
 from itertools import chain, takewhile
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
+from google.protobuf.message import Message
 from kvproto.command_pb2 import ExpireLeases
 from kvproto.etcd.rpc_pb2 import (
     AlarmResponse,
@@ -88,17 +89,15 @@ def logical_size(result: CommandResult) -> int:
 
     This size drives eviction, so it must not depend on the protobuf encoding (the Determinism invariant).
     """
-    match result:
-        case PutResponse():
-            return _pair_size(result.prev_kv) if result.HasField("prev_kv") else 0
-        case DeleteRangeResponse():
-            return sum(_pair_size(kv) for kv in result.prev_kvs)
-        case TxnResponse():
-            return sum(_operation_size(operation) for operation in result.responses)
-        case Rejection(outcome_unknown=True):
-            return RESPONSE_BYTES_MAX  # a dropped response must move the session's floor as the full one did
-        case _:
-            return 0
+    if type(result) is TxnResponse:
+        return sum(map(_operation_size, result.responses[:]))  # a slice iterates faster than the container
+    if type(result) is PutResponse:
+        return _pair_size(result.prev_kv) if result.HasField("prev_kv") else 0
+    if type(result) is DeleteRangeResponse:
+        return sum(map(_pair_size, result.prev_kvs))
+    if type(result) is Rejection and result.outcome_unknown:
+        return RESPONSE_BYTES_MAX  # a dropped response must move the session's floor as the full one did
+    return 0
 
 
 def _operation_size(operation: ResponseOp) -> int:
@@ -122,6 +121,8 @@ def _pair_size(kv: KeyValue) -> int:
 def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
     """Encode a result as the (kind, number, body) columns of the response cache."""
     match result:
+        case Message():
+            return _MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
         case LeasesExpired():
             return "leases_expired", 0, ExpireLeases(ids=result.lease_ids).SerializeToString()
         case SessionOpened():
@@ -132,8 +133,6 @@ def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
             return "member_published", result.node_id, b""
         case Rejection():
             return f"{_REJECTION_KIND} {result.code.name}", int(result.outcome_unknown), result.message.encode()
-        case _:
-            return _MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
 
 
 def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
@@ -156,12 +155,8 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
             raise AssertionError(f"cached response has unknown kind {kind!r}")
 
 
-class _Span(NamedTuple):
-    """Put `sequence + n` got `revision + n`, for n below `length`."""
-
-    sequence: int
-    revision: int
-    length: int
+_Span = tuple[int, int, int]
+"""(sequence, revision, length): put `sequence + n` got `revision + n`, for n below `length`."""
 
 
 class PutRevisions:
@@ -178,33 +173,32 @@ class PutRevisions:
     def add(self, sequence: int, revision: int, length: int = 1) -> None:
         """Record `length` consecutive puts, none of which is recorded yet."""
         spans = self._spans
-        index = bisect_right(spans, (sequence,))
+        index = len(spans) if spans and spans[-1][0] < sequence else bisect_right(spans, (sequence,))
         if index:
             first_sequence, first_revision, count = spans[index - 1]
             if first_sequence + count == sequence and first_revision + count == revision:
-                spans[index - 1] = _Span(first_sequence, first_revision, count + length)
+                spans[index - 1] = (first_sequence, first_revision, count + length)
                 return
-        spans.insert(index, _Span(sequence, revision, length))
+        spans.insert(index, (sequence, revision, length))
 
     def get(self, sequence: int) -> int | None:
         """Return the revision of a put, or None if it is not recorded."""
         index = bisect_right(self._spans, (sequence + 1,)) - 1
         if index < 0:
             return None
-        span = self._spans[index]
-        offset = sequence - span.sequence
-        return span.revision + offset if offset < span.length else None
+        first, revision, length = self._spans[index]
+        return revision + sequence - first if sequence < first + length else None
 
     def discard_through(self, floor: int) -> None:
         """Discard the puts with sequence numbers up to and including `floor`."""
         spans = self._spans
         count = 0
-        for span in spans:
-            overlap = floor + 1 - span.sequence
+        for sequence, revision, length in spans:
+            overlap = floor + 1 - sequence
             if overlap <= 0:
                 break
-            if overlap < span.length:
-                spans[count] = _Span(span.sequence + overlap, span.revision + overlap, span.length - overlap)
+            if overlap < length:
+                spans[count] = (sequence + overlap, revision + overlap, length - overlap)
                 break
             count += 1
         del spans[:count]
@@ -218,7 +212,7 @@ class PutRevisions:
         """Decode the output of `pack`."""
         numbers = iter(struct.unpack(f"<{len(packed) // 8}Q", packed))
         puts = cls()
-        puts._spans = [_Span(*span) for span in zip(numbers, numbers, numbers, strict=True)]
+        puts._spans = list(zip(numbers, numbers, numbers, strict=True))
         return puts
 
 

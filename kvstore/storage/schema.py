@@ -18,11 +18,11 @@ from kvstore.storage.directory import translate_os_errors
 from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
 FORMAT_VERSION = 2  # has the tables of version 1, whose readers would overlook membership changes
-PAGE_BYTES = 4096
-# WAL length that triggers a checkpoint. With 30 kB records, 256 has the same mean cost as SQLite's default of 1,000
-# but lowers the worst append from 5.8 ms to 1.8 ms.
-CHECKPOINT_FRAMES = 256
-FREE_PAGES_MAX = 2048  # free pages kept for reuse after truncation
+# Page size of a new log. Against 4 KiB, appending 400 kB takes a third less CPU time, and 300 bytes about the same.
+PAGE_BYTES = 16384
+# WAL size that triggers a checkpoint. A larger one has the same mean cost, but makes the worst append slower.
+CHECKPOINT_BYTES = 3 << 19
+FREE_PAGES_MAX = 512  # free pages kept for reuse after truncation
 # SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
 SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 
@@ -87,7 +87,7 @@ def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
 
     This is best effort: a full disk must not prevent startup.
     """
-    working_bytes = (CHECKPOINT_FRAMES + CHECKPOINT_FRAMES // 4) * (PAGE_BYTES + 24)
+    working_bytes = CHECKPOINT_BYTES + CHECKPOINT_BYTES // 8
     try:
         if not wal.exists() or wal.stat().st_size < working_bytes:
             connection.execute("INSERT INTO ballast (bytes) VALUES (zeroblob(?))", (working_bytes,))

@@ -121,7 +121,7 @@ class SqliteAcceptorLog:
         self._peers_changed = False
         self._peers_due = 0  # commit count at which the peer sequences are next stored
         self._commits = 0
-        self._wal_frames = 0
+        self._wal_bytes = 0
         self._failure: str | None = None
         self._closed = False
 
@@ -160,15 +160,15 @@ class SqliteAcceptorLog:
         index = self._index
         rows = build_rows(write.records, sequence=index.sequence, chain=index.chain)
         assert rows, f"write {write.write_id} has no records"
-        with self._transaction():
-            self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
+        self._insert(rows)
         size = 0
         for row in rows:
             index.add(row)
             size += _ROW_OVERHEAD_BYTES + (0 if row.value is None else len(row.value))
         self._write_high_water_mark()
-        self._wal_frames += 3 + size // schema.PAGE_BYTES
-        if self._wal_frames >= schema.CHECKPOINT_FRAMES:
+        # An estimate: each commit rewrites the last page, and adding pages rewrites three more that refer to them.
+        self._wal_bytes += schema.PAGE_BYTES + size + 3 * min(size, schema.PAGE_BYTES)
+        if self._wal_bytes >= schema.CHECKPOINT_BYTES:
             self._checkpoint()
 
     def recover(self, *, from_slot: Slot) -> RecoveredLog:
@@ -263,6 +263,23 @@ class SqliteAcceptorLog:
         self._high_water.write_durably(self._index.high_water_mark(self._identity))
         self._high_water.start()
 
+    def _insert(self, rows: list[Row]) -> None:
+        """Commit `rows`. A single statement is atomic by itself, which saves the usual case two more statements."""
+        if len(rows) > 1 or self._peers_are_due or self._failure is not None:
+            with self._transaction():
+                self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
+            return
+        assert not self._connection.in_transaction, "the row would not be committed"
+        try:
+            self._connection.execute(_INSERT, tuple(rows[0]))
+        except sqlite3.Error as error:
+            raise self._write_error(error) from error
+        self._commits += 1
+
+    @property
+    def _peers_are_due(self) -> bool:
+        return self._peers_changed and self._commits >= self._peers_due
+
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         """Commit the body. `DiskFull` rolls it back; after `LogWriteFailed`, every later write fails too."""
@@ -271,7 +288,7 @@ class SqliteAcceptorLog:
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             yield
-            peers_due = self._peers_changed and self._commits >= self._peers_due
+            peers_due = self._peers_are_due
             if peers_due:
                 write_peer_sequences(self._connection, self._peer_sequences)
             self._connection.execute("COMMIT")
@@ -301,7 +318,7 @@ class SqliteAcceptorLog:
             raise
 
     def _checkpoint(self) -> None:
-        self._wal_frames = 0
+        self._wal_bytes = 0
         try:
             busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         except sqlite3.Error as error:

@@ -24,6 +24,7 @@ from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.restore import prepare_for_restore
+from kvstore.state.validation import Interval
 from kvstore.state.verification import Verification
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.records import decode_value, encode_value
@@ -85,7 +86,7 @@ def restore(
             if result != "ok":
                 raise AdminError(f"{backup} is corrupt: {' '.join(str(result).split())}")
             store = Store(connection)
-            (keys,) = connection.execute("SELECT count(*) FROM head WHERE deleted = 0").fetchone()
+            keys = store.index.count(Interval(b"", None))
             summary = RestoreSummary(revision=store.revision, keys=keys, origin=origin)
             if bump_revision is not None:
                 origin += f" --bump-revision {bump_revision}"

@@ -1,6 +1,6 @@
 """Snapshot installation: how a node that lags behind its peers' truncated logs catches up.
 
-The snapshot is downloaded to a temporary file and verified while the node keeps voting and serving. Once it is
+The snapshot is downloaded to a temporary file, verified and indexed while the node keeps voting and serving. Once it is
 durable, a single rename between two iterations of the node loop makes it the state database. The pause therefore
 does not depend on the snapshot's size, and a crash leaves either the old database or the new one.
 """
@@ -21,6 +21,7 @@ from kvstore.paxos.types import NodeId, node_number
 from kvstore.snapshot.create import compute_digest
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateUnusable
+from kvstore.state.index import KeyIndex
 from kvstore.state.schema import mark_installed
 from kvstore.storage.directory import state_swap_lock, sync_directory, translate_os_errors
 from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable, StorageError
@@ -153,7 +154,7 @@ class SnapshotFetcher:
         try:
             await self._fetch(source, self._incoming)
             failpoint("snapshot.fetched")
-            applied_end = await asyncio.to_thread(self._prepare)
+            applied_end, index = await asyncio.to_thread(self._prepare)
         except SnapshotTransferError as error:
             logger.warning(
                 "snapshot transfer interrupted",
@@ -164,23 +165,25 @@ class SnapshotFetcher:
             logger.warning("discarding snapshot", extra={"peer": peer, "reason": error})
             self._incoming.discard()
             return
-        while not await self._run_exclusive(partial(self._install, applied_end)):
+        old_index = self._store.index
+        while not await self._run_exclusive(partial(self._install, applied_end, index)):
             logger.info("state.db is in use; delaying snapshot installation")
             await asyncio.sleep(_INSTALL_RETRY_S)
         self._incoming.discard()
         logger.info("installed snapshot", extra={"peer": peer, "applied_end": self._store.applied_end})
+        await asyncio.to_thread((old_index if self._store.index is index else index).release)
 
-    def _prepare(self) -> int:
-        """Verify the download and test that it opens as a store. Return its first unapplied log position."""
+    def _prepare(self) -> tuple[int, KeyIndex]:
+        """Verify the download and migrate it if needed. Return its first unapplied log position and its key index."""
         self._incoming.verify()
         with closing(open_state(self._incoming.path)) as connection:
-            store = Store(connection, self._store.limits)
+            store = Store(connection, self._store.limits, in_background=True)
             mark_installed(connection)
             is_detached = store.detach()
             assert is_detached, "the downloaded snapshot has another reader"
-            return store.applied_end
+            return store.applied_end, store.index
 
-    def _install(self, applied_end: int) -> bool:
+    def _install(self, applied_end: int, index: KeyIndex) -> bool:
         """Swap the database files. Return False, changing nothing, while the old database has other readers."""
         if applied_end <= self._store.applied_end:
             return True  # the node caught up during the download
@@ -190,5 +193,5 @@ class SnapshotFetcher:
             failpoint("install.before")
             replace_database(self._incoming.path, self._state)
             failpoint("install.after")
-            self._store.attach(open_state(self._state))
+            self._store.attach(open_state(self._state), index)
         return True

@@ -4,7 +4,6 @@
 `validation` for stateless request checks and `errors` for the exceptions.
 """
 
-from kvstore.state.history import Change
 from kvstore.state.leases import Lease
 from kvstore.state.results import (
     LeasesExpired,
@@ -16,6 +15,7 @@ from kvstore.state.results import (
     SessionOpened,
     SessionsExpired,
 )
+from kvstore.state.rows import Change
 from kvstore.state.schema import open_state
 from kvstore.state.store import Store
 from kvstore.state.txn import txn_is_readonly

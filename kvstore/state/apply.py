@@ -209,8 +209,8 @@ class Executor:
         revisions, leases = self._revisions, self._revisions.leases
         if leases.get(lease_id) is None:
             return False
-        for key, head, cost in revisions.heads_of_lease(lease_id):
-            revisions.delete(key, head)
+        for key, _, cost in revisions.heads_of_lease(lease_id):
+            revisions.delete(key)
             yield cost
         leases.remove(lease_id)
         revisions.end_write()

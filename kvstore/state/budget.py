@@ -14,14 +14,15 @@ response of theirs is too large, the writes are applied and only the response is
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
-from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 from kvstore.state.errors import LimitExceeded, ResponseDropped
 from kvstore.state.history import GarbageCollector
-from kvstore.state.ranges import page_edge, select_sizes
+from kvstore.state.ranges import match_filters
 from kvstore.state.revisions import Pin, Revisions
+from kvstore.state.rows import HEAD, make_head
 from kvstore.state.validation import (
     ITEM_BYTES,
     READ_BYTES_MAX,
@@ -31,7 +32,7 @@ from kvstore.state.validation import (
     Interval,
     interval,
 )
-from kvstore.state.work import BYTES_PER_UNIT, Work
+from kvstore.state.work import Work
 
 # Work is counted in steps. One step passes over an index entry, as counting a key or skipping a deleted one does.
 _KEY_STEPS: Final = 20
@@ -44,16 +45,12 @@ _SLOT_COMMANDS: Final = 4
 """A slot may cost as much as this many commands at their limits. After that it accepts only small commands."""
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
-"""SQLite follows the pages of a value to reach the columns behind it, so even an unread value has a cost."""
+"""Even an unread value is charged a little. That is part of limits version 1, so old batches depend on it."""
 
-_PAGE_KEYS: Final = 4096
+_PAGE_KEYS: Final = 1024
 
 _GARBAGE_MAX: Final = 500_000
 """Compacted tombstones that a slot passes over before it starts to garbage-collect them."""
-
-_UNCOMPACTED: Final = "count(*), total(length(key)) FROM head WHERE (row >= :history OR deleted = 0)"
-_GARBAGE: Final = "count(*) FROM head WHERE row < :history AND deleted"
-_CHANGED: Final = "count(*) FROM head WHERE row > :bound"
 
 _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
 
@@ -74,7 +71,6 @@ class Budget:
     def __init__(self, revisions: Revisions, gc: GarbageCollector | None = None) -> None:
         self._gc = gc
         self._revisions = revisions
-        self._history = (0, 0)  # a compacted revision and its first row
         self._unreported_steps = 0
         self.begin_slot(enforced=True)
 
@@ -108,43 +104,42 @@ class Budget:
         if self.enforced and request.prev_kv:
             yield from self._charge_range(RangeRequest(key=request.key, range_end=request.range_end))
 
-    def charge_compares(self, request: TxnRequest) -> Work[None]:
-        """Charge for the compares of one transaction, without those of its nested transactions."""
+    def charge_compare(self, compare: Compare) -> Work[None]:
+        """Charge for a compare of a range or of a value. All others are free."""
         if not self.enforced:
             return
-        for compare in request.compare:
-            with_value = compare.target == Compare.VALUE
-            if compare.range_end:
-                scan = RangeRequest(key=compare.key, range_end=compare.range_end, keys_only=not with_value)
-                yield from self._charge_scan(scan)
-            elif with_value:
-                self._charge_key(compare.key, with_value=True, returned=False)
-                yield self._take_cost()
+        if compare.range_end:
+            keys_only = compare.target != Compare.VALUE
+            yield from self._charge_scan(
+                RangeRequest(key=compare.key, range_end=compare.range_end, keys_only=keys_only)
+            )
+        else:
+            self._charge_key(compare.key, with_value=True, returned=False)
+            yield 1
 
-    def charge_operations(self, operations: Iterable[RequestOp]) -> Work[None]:
-        """Charge for the operations that a transaction will run, given in order with nested ones included."""
+    def charge_operations(self, operations: Iterable[tuple[str, Any]]) -> Work[None]:
+        """Charge for what a transaction will run: (field of `RequestOp`, request), in order, with nested ones."""
         if not self.enforced:
             return
         puts: list[tuple[bytes, int]] = []  # key and value length, sorted
         deletes: list[Interval] = []
         after_write = False
-        for operation in operations:
+        for kind, request in operations:
             self._response_bytes += ITEM_BYTES
-            match operation.WhichOneof("request"):
+            match kind:
                 case "request_put":
-                    put = (operation.request_put.key, self.charge_put(operation.request_put))
+                    put = (request.key, self.charge_put(request))
                     puts.insert(bisect_left(puts, put), put)
                     after_write = True
                 case "request_delete_range":
-                    delete = operation.request_delete_range
-                    yield from self.charge_delete(delete)
-                    if delete.range_end:
-                        deletes.append(interval(delete.key, delete.range_end))
+                    yield from self.charge_delete(request)
+                    if request.range_end:
+                        deletes.append(interval(request.key, request.range_end))
                     after_write = True
                 case "request_range":
-                    yield from self._charge_range(operation.request_range, after_write=after_write)
+                    yield from self._charge_range(request, after_write=after_write)
                     if puts:
-                        self._charge_own_puts(operation.request_range, puts)
+                        self._charge_own_puts(request, puts)
             yield self._take_cost()
         if len(deletes) > 1:
             yield from self._charge_overlaps(deletes)
@@ -191,7 +186,7 @@ class Budget:
         head = self._revisions.live_head(key)
         if head is None:
             return 0
-        length = len(self._revisions.value(head.row)) if with_value else 0
+        length = head.value_length if with_value else 0
         self._charge(_KEY_STEPS, read_bytes=length, response_bytes=len(key) + length + ITEM_BYTES if returned else 0)
         return length
 
@@ -213,15 +208,17 @@ class Budget:
         """
         revisions = self._revisions
         is_historical = 0 < request.revision < revisions.revision
-        bound = revisions.rows_end_at(request.revision) - 1 if is_historical else None
+        # Writes and compaction continue while a read-only transaction is measured.
+        revisions.check_readable(request.revision, current=revisions.revision)
+        pin = Pin(revisions, request.revision if is_historical else revisions.revision)
+        rows_end = revisions.rows_end_at(pin.revision)
         keys = interval(request.key, request.range_end)
-        entries, changed = yield from self._charge_index(keys, bound)
+        entries, changed = yield from self._charge_index(keys, rows_end if is_historical else None)
         if request.revision > 0:
             self._charge(entries * _HISTORY_STEPS)  # even counting has to look up each key's row
         if changed:
-            # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `revisions`).
-            (first,) = revisions.connection.execute("SELECT min(id) FROM revisions WHERE id > ?", (bound,)).fetchone()
-            newer = revisions.rows_end - first
+            # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `rows.Head`).
+            newer = revisions.rows.end - rows_end
             head = None if request.range_end else revisions.live_head(request.key)
             if head is not None and head.create_revision <= request.revision:
                 newer = min(newer, head.version)  # never deleted since then, so its version counts all its changes
@@ -230,55 +227,56 @@ class Budget:
         if request.count_only or not entries:
             return sizes
         reads_values, keys_only = _reads_values(request), request.keys_only
-        for rows in select_sizes(revisions, request, bound):
-            for key_length, value_length, matches in rows:
+        descending = request.sort_order == RangeRequest.DESCEND
+        rest: Interval | None = keys
+        size = 4  # pages start small because a range with a limit needs only its first keys
+        while rest is not None:
+            page, heads, rest = yield from revisions.page(rest, rows_end, size, descending=descending)
+            size = min(8 * size, _PAGE_KEYS)
+            for key, packed, matches in zip(page, heads, match_filters(request, heads), strict=True):
+                value_length = make_head(HEAD.unpack(packed)).value_length
                 read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
                 self._charge(_KEY_STEPS - 1, read_bytes=read_bytes)
                 if matches:
                     if 0 < matches_max == len(sizes):
                         return sizes  # the range reads one more match to learn whether there are more
-                    sizes.append(key_length + ITEM_BYTES + (0 if keys_only else value_length))
+                    sizes.append(len(key) + ITEM_BYTES + (0 if keys_only else value_length))
             yield self._take_cost()
         return sizes
 
-    def _charge_index(self, keys: Interval, bound: int | None = None) -> Work[tuple[int, int]]:
-        """Charge for one pass over the index. Return the number of entries, and of those changed after row `bound`."""
+    def _charge_index(self, keys: Interval, rows_end: int | None = None) -> Work[tuple[int, int]]:
+        """Charge for one pass over the index. Return the number of entries, and of those from `rows_end` on."""
         self._charge(_SCAN_STEPS)
-        revisions = self._revisions
-        if self._history[0] != self._compacted:
-            self._history = (self._compacted, revisions.rows_end_at(self._compacted - 1))
+        index, compacted = self._revisions.index, self._compacted
         # Page boundaries depend on garbage collection, so only the totals are charged, capped just beyond the limit.
         entries_max = (_SMALL_STEPS if self._slot_is_full else _STEPS_MAX + _SCAN_STEPS) - self._steps + 1
         entries = changed = key_bytes = 0
-        start: bytes | None = keys.start
-        while start is not None and entries < entries_max:
-            revisions.flush()
-            edge = page_edge(revisions, start, keys.end, _PAGE_KEYS)
-            page, start = Interval(start, edge or keys.end), edge
-            count, size = self._select(_UNCOMPACTED, page)
-            entries += count
-            key_bytes += size
-            if bound is not None:
-                changed += self._select(_CHANGED, page, bound)[0]
-            yield 1 + (_PAGE_KEYS if edge else count) // _KEY_STEPS + size // BYTES_PER_UNIT
+        rest: Interval | None = keys
+        while rest is not None and entries < entries_max:
+            page, rest = index.page(rest, _PAGE_KEYS, with_deleted=True)
+            heads = list(map(HEAD.unpack, index.heads(page)))
+            lengths = [
+                len(key)
+                for key, (_, revision, _, version, _, _, _, _, _) in zip(page, heads, strict=True)
+                if version or revision >= compacted
+            ]
+            entries += len(lengths)
+            key_bytes += sum(lengths)
+            if rows_end is not None:
+                changed += sum([head[0] >= rows_end for head in heads])
+            yield 1 + len(page) // 8
             if self._gc is not None and self._gc.is_due:
-                yield self._assist_gc(self._gc, page)
+                yield self._assist_gc(self._gc, len(page) - len(lengths))
         self._charge(min(entries, entries_max))
         self._charge(read_bytes=key_bytes)
         return entries, changed
 
-    def _select(self, query: str, keys: Interval, bound: int = 0) -> list[int]:
-        sql = f"SELECT {query} AND key >= :start{'' if keys.end is None else ' AND key < :end'}"
-        parameters = {"start": keys.start, "end": keys.end, "bound": bound, "history": self._history[1]}
-        return [int(column) for column in self._revisions.connection.execute(sql, parameters).fetchone()]
-
-    def _assist_gc(self, gc: GarbageCollector, page: Interval) -> int:
-        """Collect garbage in proportion to the compacted tombstones in `page`, and return the work units spent.
+    def _assist_gc(self, gc: GarbageCollector, garbage: int) -> int:
+        """Collect garbage in proportion to the compacted tombstones just passed, and return the work units spent.
 
         Other replicas may have removed them already, so they cannot be charged. Without this, a command could pass over
         them thousands of times for free.
         """
-        (garbage,) = self._select(_GARBAGE, page)
         self._garbage += garbage
         if not garbage or self._garbage <= _GARBAGE_MAX:
             return garbage // _KEY_STEPS
@@ -319,7 +317,7 @@ class Budget:
         return cost
 
     def _charge(self, steps: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
-        self._unreported_steps += steps + _KEY_STEPS * (read_bytes // BYTES_PER_UNIT)
+        self._unreported_steps += steps
         self._steps += steps
         self._read_bytes += read_bytes
         self._response_bytes += response_bytes

@@ -1,8 +1,8 @@
 """Row checksums, and the tables that carry them.
 
 SQLite has no checksums: it returns a flipped bit as data, and `integrity_check` does not notice. Rows therefore end in
-a CRC-32, which detects disk faults but not tampering. `revisions` has its own, faster checksum. `head` has none, as
-`verification` checks it against `revisions`. All other tables are accessed through a `ChecksummedTable`.
+a CRC-32, which detects disk faults but not tampering. `revisions` has its own, faster checksums (see `rows`). All other
+tables are accessed through a `ChecksummedTable`.
 """
 
 import sqlite3
@@ -12,38 +12,13 @@ from zlib import crc32
 
 from kvstore.state.errors import StateCorrupt
 
-CHECKSUM: Final = "checksum - previous - milestone - ordinal"
-"""The stored checksum includes the links to a key's older rows, which depend on local garbage collection.
-Subtracting them gives a value that is equal on all replicas.
-"""
-ROW: Final = f"id, revision, key, value, create_revision, version, lease, {CHECKSUM}"
-"""The columns that `check_row` takes."""
 
-
-def row_checksum(  # noqa: PLR0917 - called for every row that is written or read
+def row_checksum(  # noqa: PLR0917 - the columns of a row
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
 ) -> int:
-    """Compute the checksum of a `revisions` row. The integer columns are folded into the CRC's initial value."""
+    """Compute the checksum of a change that HashKV is made of, and that format 8 stored."""
     mixed = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
     return crc32(value, crc32(key, row ^ version ^ mixed ^ (mixed >> 32)))
-
-
-def check_row(  # noqa: PLR0917 - called for every row that is read
-    row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int, checksum: int
-) -> None:
-    """Raise `StateCorrupt` if a `revisions` row does not match its checksum."""
-    try:
-        computed = row_checksum(row, revision, key, value, create_revision, version, lease)
-    except TypeError:  # a flipped bit in a row's header changes the types of its columns
-        raise StateCorrupt(f"row {row} is unreadable") from None
-    if computed != checksum:
-        raise StateCorrupt(f"checksum mismatch in row {row}: stored {checksum!r}, computed {computed}")
-
-
-def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-    """Run `check_row` on the rows selected by `clause`, which starts with FROM."""
-    for row in connection.execute(f"SELECT {ROW} {clause}", parameters):
-        check_row(*row)
 
 
 class ChecksummedTable:
@@ -96,7 +71,6 @@ def record_checksum(row: tuple[Any, ...]) -> int:
 
 META: Final = ChecksummedTable("meta", {"name": str, "value": str})
 LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "granted_in": int})
-LEASE_KEYS: Final = ChecksummedTable("lease_keys", {"lease": int, "key": bytes}, key_length=2, without_rowid=True)
 ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key_length=2, without_rowid=True)
 MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "client_urls": str, "peer_urls": str})
 CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "configuration": bytes})
@@ -118,4 +92,4 @@ PROGRESS: Final = ChecksummedTable(
     | {"state_hash": str, "hash_version": int, "hash_begun_at": int},
 )
 
-CHECKSUMMED_TABLES: Final = (META, PROGRESS, MEMBERS, CONFIGURATIONS, ALARMS, LEASES, LEASE_KEYS, SESSIONS, RESPONSES)
+CHECKSUMMED_TABLES: Final = (META, PROGRESS, MEMBERS, CONFIGURATIONS, ALARMS, LEASES, SESSIONS, RESPONSES)

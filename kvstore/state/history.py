@@ -5,31 +5,15 @@ A key's *head* is its newest row in the `revisions` table. A *pinned* revision i
 
 from contextlib import closing
 from dataclasses import dataclass
-from typing import NamedTuple
 from zlib import crc32
 
-from kvproto.etcd.rpc_pb2 import KeyValue, RangeResponse
-
-from kvstore.state.checksums import ROW, check_row
-from kvstore.state.errors import Compacted
+from kvstore.state.checksums import row_checksum
+from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.revisions import Revisions
-from kvstore.state.work import Work
+from kvstore.state.rows import Change
+from kvstore.state.work import BYTES_PER_UNIT, Work
 
 _GC_BYTES_MAX = 8 << 20
-_HASH_ROWS_MAX = 1000
-_HASH_BYTES_MAX = 1 << 20
-
-_GC_CANDIDATES = (
-    "SELECT r.id, r.previous, CASE r.version WHEN 0 THEN r.key END, length(r.key) + ifnull(length(p.value), 0)"
-    " FROM revisions r LEFT JOIN revisions p ON p.id = r.previous WHERE r.id >= ? AND r.id < ? ORDER BY r.id LIMIT ?"
-)
-_DELETE = "DELETE FROM revisions WHERE id = ?"
-_DELETE_HEAD = "DELETE FROM head WHERE key = ? AND row = ?"
-
-_CHANGES = f"SELECT {ROW}, previous FROM revisions WHERE id >= ? AND id < ? ORDER BY id"  # noqa: S608 - constants
-_REVISION = "SELECT revision FROM revisions WHERE id = ?"
-_KEY_VALUE = f"SELECT {ROW} FROM revisions WHERE id = ? AND version > 0"  # noqa: S608 - constants
-_HASH_PAGE = f"SELECT {ROW} FROM revisions WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"  # noqa: S608 - constants
 
 
 @dataclass(slots=True)
@@ -88,43 +72,24 @@ class GarbageCollector:
         )
 
     def _collect(self, current: _Pass, rows_max: int) -> None:
-        execute, executemany = self._revisions.connection.execute, self._revisions.connection.executemany
-        rows, size = [], 0
-        with closing(execute(_GC_CANDIDATES, (current.next_row, current.rows_end, rows_max))) as cursor:
-            for columns in cursor:
-                rows.append(columns[:-1])
-                size += columns[-1]
-                if size >= _GC_BYTES_MAX:
-                    break
-        deletions = [(key, row) for row, _, key in rows if key is not None and row < current.newest_from]
-        executemany(_DELETE, [(previous,) for _, previous, _ in rows if previous])
-        executemany(_DELETE, [(row,) for _, row in deletions])
-        executemany(_DELETE_HEAD, deletions)
-        if len(rows) == rows_max or size >= _GC_BYTES_MAX:
-            current.next_row = rows[-1][0] + 1
-        else:
+        rows = self._revisions.rows
+        page = rows.page(current.next_row, current.rows_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
+        lengths = rows.value_lengths([head.previous for _, head in page if head.previous])
+        garbage, size = [], 0
+        for key, head in page:
+            if head.previous:
+                garbage.append(head.previous)
+            if not head.version and head.row < current.newest_from:
+                garbage.append(head.row)
+                self._revisions.index.forget(key, head.row)
+            current.next_row = head.row + 1
+            size += lengths.get(head.previous, 0)
+            if size >= _GC_BYTES_MAX:
+                break
+        rows.delete(garbage)
+        if not page or current.next_row >= current.rows_end:
             self.gc_revision = current.revision
             self._pass = None
-
-
-class Change(NamedTuple):
-    """A put, or a delete if `version` is 0. `previous` is the id of the key's preceding row, or 0."""
-
-    row: int
-    revision: int
-    key: bytes
-    value: bytes
-    create_revision: int
-    version: int
-    lease: int
-    previous: int
-
-    @property
-    def record(self) -> bytes:
-        """The `KeyValue`, encoded as field 2 of an enclosing message such as `Event`."""
-        kv = KeyValue(key=self.key, value=self.value, version=self.version, lease=self.lease)
-        kv.create_revision, kv.mod_revision = self.create_revision, self.revision
-        return RangeResponse(kvs=[kv]).SerializeToString()
 
 
 class ChangeReader:
@@ -143,59 +108,52 @@ class ChangeReader:
             raise Compacted(required=from_revision, first_revision=revisions.compacted_revision)
         if from_revision > revisions.revision:
             return []
-        revisions.flush()
         revision, row = self._next
         start = from_row or (row if revision == from_revision else revisions.rows_end_at(from_revision - 1))
+        end = revisions.rows_end_at(revisions.revision)
         changes: list[Change] = []
-        size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
-        with closing(
-            revisions.connection.execute(_CHANGES, (start, revisions.rows_end_at(revisions.revision)))
-        ) as cursor:
-            for columns in cursor:
-                check_row(*columns[:-1])
-                change = Change._make((*columns[:-2], columns[-1]))
-                if changes and change.revision > changes[-1].revision:
-                    if len(changes) >= rows_max or size >= bytes_max:
+        revision = size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
+        with closing(revisions.rows.changes(start, end)) as rows:
+            for change in rows:
+                # Collected rows may precede the oldest intact revision. Any other gap is corruption.
+                if change.row != start and (changes or from_row or from_revision > self._gc.first_intact_revision):
+                    raise StateCorrupt(f"row {start} is missing")
+                if change.revision > revision:
+                    if changes and (len(changes) >= rows_max or size >= bytes_max):
                         break
-                    earlier_rows, earlier_size = len(changes), size
-                elif changes and (len(changes) - earlier_rows >= rows_max or size - earlier_size >= bytes_max):
+                    revision, earlier_rows, earlier_size = change.revision, len(changes), size
+                elif len(changes) - earlier_rows >= rows_max or size - earlier_size >= bytes_max:
                     return changes
                 changes.append(change)
-                size += len(change.key) + len(change.value)
+                size += len(change.record)
+                start = change.row + 1
+            else:
+                if start < end:
+                    raise StateCorrupt(f"row {start} is missing")
         if changes:
-            self._next = (changes[-1].revision + 1, changes[-1].row + 1)
+            self._next = (revision + 1, start)
         return changes
 
     def next_position(self, last: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
         row = last.row + 1
-        continues = self._next[1] != row and (
-            self._revisions.connection.execute(_REVISION, (row,)).fetchone() == (last.revision,)
-        )
+        continues = self._next[1] != row and row < self._revisions.rows_end_at(last.revision)
         return (last.revision, row) if continues else (last.revision + 1, 0)
 
-    def key_value(self, row: int) -> KeyValue | None:
-        """Return the pair stored in a row, or None if the row is a tombstone or does not exist."""
-        self._revisions.flush()
-        found = self._revisions.connection.execute(_KEY_VALUE, (row,)).fetchone()
-        if found is None:
-            return None
-        check_row(*found)
-        _, mod_revision, key, value, create_revision, version, lease, _ = found
-        return KeyValue(
-            key=key,
-            create_revision=create_revision,
-            mod_revision=mod_revision,
-            version=version,
-            value=value,
-            lease=lease,
-        )
+    def previous_record(self, change: Change) -> bytes:
+        """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
+        if change.version == 1 or not change.previous:
+            return b""
+        rows = self._revisions.rows
+        if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous]):
+            return b""
+        return rows.record(change.previous)
 
 
 class KvHash:
     """A resumable computation of etcd's `Maintenance.HashKV`.
 
-    The hash covers the verified checksums of all rows that survive garbage collection, so collection must be complete
+    The hash covers the contents of all rows that survive garbage collection, so collection must be complete
     when it starts. Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
 
     Args:
@@ -215,29 +173,13 @@ class KvHash:
         self.hashed_revision = revision if revision > 0 else revisions.revision
         self.compacted_revision = self.revision = revisions.compacted_revision  # pinned against garbage collection
         self._revisions = revisions
-        self._next_row = 0
         self._rows_end = revisions.rows_end_at(self.hashed_revision)
-        revisions.flush()  # the newest rows may not be in the table yet
         revisions.readers.add(self)
 
     def run(self) -> Work[int]:
         """Hash all pages and return the result."""
-        while not self._step():
-            yield _HASH_ROWS_MAX // 2
-        yield _HASH_ROWS_MAX // 2
+        for page in self._revisions.logical_rows(range(self._rows_end)):
+            for row in page:
+                self.hash = crc32(row_checksum(*row).to_bytes(4, "little"), self.hash)
+            yield len(page) + sum(len(key) + len(value) for _, _, key, value, *_ in page) // BYTES_PER_UNIT
         return self.hash
-
-    def _step(self) -> bool:
-        """Hash one page and return whether it was the last."""
-        size = 0
-        rows = self._revisions.connection.execute(_HASH_PAGE, (self._next_row, self._rows_end, _HASH_ROWS_MAX))
-        for count, columns in enumerate(rows, start=1):
-            check_row(*columns)
-            row, _, key, value, *_, checksum = columns
-            self.hash = crc32(checksum.to_bytes(4, "little"), self.hash)
-            self._next_row = row + 1
-            size += len(key) + len(value)
-            if size >= _HASH_BYTES_MAX or count == _HASH_ROWS_MAX:
-                rows.close()
-                return False
-        return True

@@ -1,6 +1,6 @@
-"""The replicated part of leases: their TTLs and attached keys.
+"""The replicated part of leases: their ids and TTLs.
 
-A key is attached to the lease of its latest put. Leases are stored only on disk, so the quota bounds their number.
+The key index lists a lease's keys. Leases are stored on disk behind a small cache, so the quota bounds their number.
 This module reads no clock (the Determinism invariant): the leader runs the timers and proposes expiry through the log.
 
 A ballot is the Paxos counterpart of a Raft term. `applied_end` is the first log position (slot) not yet applied.
@@ -9,7 +9,7 @@ A ballot is the Paxos counterpart of a Raft term. `applied_end` is the first log
 import sqlite3
 from typing import NamedTuple
 
-from kvstore.state.checksums import LEASE_KEYS, LEASES
+from kvstore.state.checksums import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.state_hash import StateHash
 
@@ -18,7 +18,8 @@ TTL_MIN_S = 2
 TTL_MAX_S = 9_000_000_000
 
 _DELETE = "DELETE FROM leases WHERE id = ?"
-_DETACH = "DELETE FROM lease_keys WHERE lease = ? AND key = ?"
+_CACHED_MAX = 16_384
+_PENDING_MAX = 1024
 
 
 class Lease(NamedTuple):
@@ -29,7 +30,7 @@ class Lease(NamedTuple):
 
 
 class LeaseTable:
-    """Access to the `leases` and `lease_keys` tables.
+    """Access to the `leases` table.
 
     Attributes:
         highest_ballot: The highest (round, node id) in which an applied batch was proposed.
@@ -40,19 +41,24 @@ class LeaseTable:
     ) -> None:
         self._connection = connection
         self._hash = state_hash
-        self._attachments: dict[tuple[int, bytes], bool] = {}  # unflushed changes: (lease, key) -> is attached
+        self._cache: dict[int, tuple[int, int, int]] = {}  # rows by id
+        self._pending: dict[int, tuple[int, int, int]] = {}  # granted, but not yet written
         self._changed: dict[int, Lease] = {}
         self.highest_ballot = highest_ballot
         self._batch_is_stale = False
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""
+        self.flush()
         return [Lease(id_, ttl_s) for id_, ttl_s, _ in LEASES.read(self._connection, "ORDER BY id")]
 
     def get(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
         found = self._find(lease_id)
         return None if found is None else Lease(*found[:2])
+
+    def __contains__(self, lease_id: int) -> bool:
+        return lease_id in self._cache or self._find(lease_id) is not None
 
     def begin_batch(self, ballot: tuple[int, int]) -> None:
         """Record the ballot in which the batch about to be applied was first proposed."""
@@ -87,39 +93,38 @@ class LeaseTable:
             raise LeaseNotFound
         if ttl_s > TTL_MAX_S:
             raise LeaseTtlTooLarge
-        if self.get(lease_id) is not None:
+        if lease_id in self:
             raise LeaseExists
         lease = Lease(lease_id, max(ttl_s, TTL_MIN_S))
-        LEASES.write(self._connection, [(*lease, slot)])
+        self._pending[lease_id] = (*lease, slot)
+        if len(self._pending) >= _PENDING_MAX:
+            self.flush()
         self._changed[lease_id] = lease
         self._hash.add_event("lease granted", *lease, slot)
         return lease
 
     def remove(self, lease_id: int) -> None:
         """Delete an existing lease whose keys have already been deleted."""
-        self._connection.execute(_DELETE, (lease_id,))
+        self._cache.pop(lease_id, None)
+        if self._pending.pop(lease_id, None) is None:
+            self._connection.execute(_DELETE, (lease_id,))
         self._changed[lease_id] = Lease(lease_id, 0)
         self._hash.add_event("lease ended", lease_id)
 
-    def move_key(self, key: bytes, *, old: int, new: int) -> None:
-        """Move a key between leases, where 0 means none. The state hash covers this through the key's row."""
-        if old:
-            self._attachments[old, key] = False
-        if new:
-            self._attachments[new, key] = True
-
     def flush(self) -> None:
-        """Write the buffered attachments to SQLite."""
-        if not self._attachments:
-            return
-        moves = sorted(self._attachments.items())
-        self._connection.executemany(_DETACH, [pair for pair, is_attached in moves if not is_attached])
-        LEASE_KEYS.write(self._connection, [pair for pair, is_attached in moves if is_attached])
-        self._attachments.clear()
+        """Write the buffered grants to SQLite."""
+        if self._pending:
+            LEASES.write(self._connection, self._pending.values())
+            self._pending.clear()
 
     def _find(self, lease_id: int) -> tuple[int, int, int] | None:
         """Return the lease's id, its TTL in seconds, and the slot that granted it."""
-        return next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)
+        found = self._cache.get(lease_id) or self._pending.get(lease_id)
+        if found is None and (found := next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)):
+            if len(self._cache) >= _CACHED_MAX:
+                self._cache.clear()
+            self._cache[lease_id] = found
+        return found
 
     def take_changes(self) -> list[Lease]:
         """Return the leases granted or removed since the last call."""

@@ -1,8 +1,7 @@
 """The file format of `state.db`, and the code that creates, opens and validates it.
 
 - `revisions`: every change of a key, in the order of application.
-- `head`: the id of each key's newest row in `revisions`, sorted by key.
-- `leases`, `lease_keys`: the leases and their attached keys.
+- `leases`: the leases. Their keys, like the order of all keys, are only in the in-memory index.
 - `sessions`, `answers`: client sessions and their cached responses.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data (the Atomic apply invariant).
@@ -21,14 +20,19 @@ import sqlite_utils
 from kvstore import platform
 from kvstore.state.checksums import CHECKSUMMED_TABLES, META, PROGRESS, record_checksum
 from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError, translate_open_error
+from kvstore.state.rows import COLUMNS
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
 from kvstore.state.validation import Limits
 
-FORMAT_VERSION: Final = 8
+FORMAT_VERSION: Final = 9
 """Incremented by every incompatible change to the file format."""
 
-_CACHE_KIB = 64 * 1024
-_WAL_BYTES = 5 << 20  # SQLite checkpoints after 1,000 frames of 4 KiB
+_READABLE_FORMATS = ("8", str(FORMAT_VERSION))  # see `migration`
+
+_CACHE_KIB = 16 * 1024
+PAGE_BYTES = 16 << 10  # a 4 KiB page holds only one value of 2 kB, and each page costs system calls
+_CHECKPOINT_BYTES = 4 << 20
+_WAL_BYTES = 5 << 20
 _NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
 INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 
@@ -82,10 +86,14 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
         connection = sqlite3.connect(path, isolation_level=None, cached_statements=256)
         try:
             platform.enable_full_fsync(connection)
-            connection.execute(f"PRAGMA auto_vacuum = {INCREMENTAL_VACUUM}")  # only affects a new file
+            connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+            connection.execute(f"PRAGMA auto_vacuum = {INCREMENTAL_VACUUM}")  # both affect only a new file
             (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
             connection.execute("PRAGMA synchronous = NORMAL")
             (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
+            (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+            connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_BYTES // page_bytes}")
+            connection.execute("PRAGMA secure_delete = FAST")  # some builds would write zeros to every freed page
             connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
             connection.execute(f"PRAGMA journal_size_limit = {_WAL_BYTES}")  # shrink it after a long read
             if (journal_mode, synchronous) != ("wal", _NORMAL):
@@ -123,8 +131,8 @@ def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
         return  # disk full or fallocate unsupported: the WAL grows on demand instead
 
 
-def prepare(connection: sqlite3.Connection, limits: Limits) -> None:
-    """Create the schema in an empty database, or validate an existing one.
+def prepare(connection: sqlite3.Connection, limits: Limits) -> int:
+    """Create the schema in an empty database, or validate an existing one. Return its format version.
 
     Raises:
         StateFormatError: If the format is unsupported or the stored limits differ from `limits`.
@@ -132,19 +140,18 @@ def prepare(connection: sqlite3.Connection, limits: Limits) -> None:
     """
     connection.execute("BEGIN IMMEDIATE")
     try:
-        db = sqlite_utils.Database(connection, recursive_triggers=False, execute_plugins=False)
-        if not db.table_names():
-            _create(db)
-            meta = _encode_limits(limits)
-            meta |= {"format_version": str(FORMAT_VERSION), "schema": _fingerprint(connection)}
-            META.write(connection, meta.items())
+        if not connection.execute("SELECT name FROM sqlite_master").fetchall():
+            create_schema(connection)
+            META.write(connection, _encode_limits(limits).items())
             write_progress(connection, Progress())
-        _check_limits(check_format(connection), limits)
+        meta = check_format(connection)
+        _check_limits(meta, limits)
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         raise
+    return int(meta["format_version"])
 
 
 def check_format(connection: sqlite3.Connection) -> dict[str, str]:
@@ -161,13 +168,13 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
         raise StateFormatError(f"not a state database: table meta is missing; found {sorted(tables)}")
     # Read the version first and without `META`, because other formats may lay out the table differently.
     row = connection.execute("SELECT * FROM meta WHERE name = 'format_version'").fetchone()
-    if row is not None and row[1] != str(FORMAT_VERSION) and (len(row) == 2 or record_checksum(row[:2]) == row[2]):
+    if row is not None and row[1] not in _READABLE_FORMATS and (len(row) == 2 or record_checksum(row[:2]) == row[2]):
         raise StateFormatError(
             f"the state database has format {row[1]}, but this release reads format {FORMAT_VERSION}: start the node "
             "with the release that wrote it, or run kv-admin rebuild"
         )
     meta = dict(META.read(connection, "ORDER BY name"))
-    if meta.get("schema") != _fingerprint(connection):
+    if "format_version" not in meta or meta.get("schema") != _fingerprint(connection):
         raise StateCorrupt("the schema does not match its fingerprint")
     return meta
 
@@ -190,31 +197,27 @@ def _check_limits(meta: dict[str, str], limits: Limits) -> None:
         raise StateFormatError(f"the state database was created with the limits {stored}, expected {expected}")
 
 
-def _create(db: sqlite_utils.Database) -> None:
-    # `previous` and `milestone` link to older rows of the same key, or are 0 (see the `revisions` module).
-    # `ordinal` numbers the key's rows and, unlike `version`, is not reset by a delete.
-    _create_table(
-        db,
-        "revisions",
-        {"id": int, "revision": int, "key": bytes, "value": bytes, "create_revision": int, "version": int, "lease": int}
-        | {"previous": int, "milestone": int, "ordinal": int, "checksum": int},
-        pk=("id",),
-    )
-    _create_table(db, "head", {"key": bytes, "row": int, "deleted": int}, pk=("key",), without_rowid=True)
+def create_schema(connection: sqlite3.Connection) -> None:
+    """Create the tables and views that are missing, and record the format version and the schema's fingerprint."""
+    db = sqlite_utils.Database(connection, recursive_triggers=False, execute_plugins=False)
+    existing = db.table_names()
+    if "revisions" not in existing:
+        _create_table(db, "revisions", COLUMNS, pk=("id",))
     for table in CHECKSUMMED_TABLES:
-        _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
-    db.create_view(
-        "current_keys",
-        f"SELECT {_readable('r.key')} AS key, {_readable('r.value')} AS value, r.create_revision AS create_revision,"  # noqa: S608 - constants
-        " r.revision AS mod_revision, r.version AS version, r.lease AS lease"
-        " FROM head h JOIN revisions r ON r.id = h.row WHERE h.deleted = 0 ORDER BY h.key",
+        if table.name not in existing:
+            _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
+    pair = f"{_readable('r.key')} AS key, {_readable('substr(record, length(record) - value_length + 1)')} AS value"
+    connection.execute(
+        f"CREATE VIEW IF NOT EXISTS current_keys AS SELECT {pair},"  # noqa: S608 - constants
+        " create_revision, revision AS mod_revision, version, lease FROM revisions r"
+        " WHERE version > 0 AND id NOT IN (SELECT previous FROM revisions) ORDER BY r.key"
     )
-    db.create_view(
-        "history",
-        "SELECT id, revision, CASE WHEN version = 0 THEN 'delete' ELSE 'put' END AS operation,"  # noqa: S608 - constants
-        f" {_readable('key')} AS key, {_readable('value')} AS value, create_revision, version, lease"
-        " FROM revisions ORDER BY id",
+    connection.execute(
+        "CREATE VIEW IF NOT EXISTS history AS"  # noqa: S608 - constants
+        " SELECT id, revision, CASE WHEN version = 0 THEN 'delete' ELSE 'put' END AS operation,"
+        f" {pair}, create_revision, version, lease FROM revisions r ORDER BY id"
     )
+    META.write(connection, [("format_version", str(FORMAT_VERSION)), ("schema", _fingerprint(connection))])
 
 
 def _create_table(

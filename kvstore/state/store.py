@@ -12,7 +12,7 @@ Reads through the store see everything applied so far; other connections see onl
 """
 
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TypeVar
 
@@ -31,19 +31,38 @@ from kvstore.state.apply import Executor
 from kvstore.state.budget import Budget
 from kvstore.state.checksums import CONFIGURATIONS
 from kvstore.state.cluster import Alarms, Members, MemberSet
-from kvstore.state.errors import KeyNotProvided, StateReplaced, UnknownCommand, translate_error, translate_open_error
-from kvstore.state.history import Change, ChangeReader, GarbageCollector, KvHash
+from kvstore.state.errors import (
+    KeyNotProvided,
+    StateCorrupt,
+    StateReplaced,
+    UnknownCommand,
+    translate_error,
+    translate_open_error,
+)
+from kvstore.state.history import ChangeReader, GarbageCollector, KvHash
+from kvstore.state.index import KeyIndex
 from kvstore.state.leases import Lease, LeaseTable
-from kvstore.state.ranges import execute_range, execute_range_in_parts
+from kvstore.state.migration import migrate
+from kvstore.state.ranges import RangeScan
 from kvstore.state.results import Result
 from kvstore.state.revisions import Pin, Revisions
-from kvstore.state.schema import INCREMENTAL_VACUUM, Progress, installed_end, prepare, read_progress, write_progress
+from kvstore.state.rows import Change, RowTable
+from kvstore.state.schema import (
+    FORMAT_VERSION,
+    INCREMENTAL_VACUUM,
+    Progress,
+    installed_end,
+    prepare,
+    read_progress,
+    write_progress,
+)
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
 from kvstore.state.txn import execute_txn, measure_txn, txn_is_readonly
 from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn
 from kvstore.state.work import Work, finish
 
+_PARSED_BYTES_MAX = 2048  # a smaller response is cheaper to parse than to send in parts
 _BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
 _USED_PAGES_PER_FREE_PAGE = 4
 """Vacuuming leaves this reserve of free pages, since new rows would otherwise grow the file again."""
@@ -60,17 +79,29 @@ class Store:
     Args:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
+        in_background: Load the key index more slowly, but without blocking other threads.
     """
 
-    def __init__(self, connection: sqlite3.Connection, limits: Limits = Limits()) -> None:  # noqa: B008 - frozen
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        limits: Limits = Limits(),  # noqa: B008 - frozen
+        *,
+        in_background: bool = False,
+    ) -> None:
         self.limits = limits
         self._in_iteration = False
         self.is_applying = False
         """Whether a slot is partly applied."""
-        self.attach(connection)
+        self.attach(connection, in_background=in_background)
 
-    def _load(self) -> None:
+    def _load(self, index: KeyIndex | None, *, in_background: bool = False) -> None:
         progress = read_progress(self._connection)
+        self._rows = RowTable(self._connection, end=progress.rows_end)
+        if index is None:
+            index = KeyIndex()
+            index.load(self._rows.all_heads(), in_background=in_background)
+        self.index = index
         self._applied_end = progress.applied_end
         if progress.hash_version == HASH_VERSION:
             self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.hash_start_slot)
@@ -80,12 +111,12 @@ class Store:
             self._connection, self._hash, highest_ballot=(progress.leader_round, progress.leader_node)
         )
         self._revisions = Revisions(
-            self._connection,
+            self._rows,
+            index,
             self._hash,
             self._leases,
             revision=progress.revision,
             compacted_revision=progress.compacted_revision,
-            rows_end=progress.rows_end,
         )
         self._gc = GarbageCollector(self._revisions, gc_revision=progress.gc_revision)
         self._changes = ChangeReader(self._revisions, self._gc)
@@ -101,7 +132,7 @@ class Store:
         self._mark_committed()
 
     def _mark_committed(self) -> None:
-        self._committed_end, self._committed_rows_end = self._applied_end, self._revisions.rows_end
+        self._committed_end, self._committed_rows_end = self._applied_end, self._rows.end
 
     # Status
 
@@ -118,7 +149,7 @@ class Store:
     @property
     def uncommitted_rows(self) -> int:
         """The number of key changes since the last commit."""
-        return self._revisions.rows_end - self._committed_rows_end
+        return self._rows.end - self._committed_rows_end
 
     @property
     def durable_end(self) -> int:
@@ -139,7 +170,7 @@ class Store:
     @property
     def rows_end(self) -> int:
         """The id of the next history row: one more than the total number of key changes."""
-        return self._revisions.rows_end
+        return self._rows.end
 
     @property
     def compacted_revision(self) -> int:
@@ -227,7 +258,7 @@ class Store:
             if members is not None:
                 for number in self._members.reconfigure(members):
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=number))
-            yield from self._hash.end_slot(slot, self._revisions.rows)
+            yield from self._hash.end_slot(slot, self._revisions.logical_rows)
         except sqlite3.Error as error:
             raise translate_error(error) from error
         self.is_applying = False
@@ -264,7 +295,8 @@ class Store:
         if not self._connection.in_transaction:
             return
         with _translated_errors():
-            self._revisions.flush()
+            self._rows.flush()
+            self._leases.flush()
             self._sessions.flush()
             write_progress(self._connection, self._progress())
             self._connection.execute("COMMIT")
@@ -277,7 +309,7 @@ class Store:
             revision=self._revisions.revision,
             compacted_revision=self._revisions.compacted_revision,
             gc_revision=self._gc.gc_revision,
-            rows_end=self._revisions.rows_end,
+            rows_end=self._rows.end,
             sessions_opened=self._sessions.last_id,
             leader_round=leader_round,
             leader_node=leader_node,
@@ -307,14 +339,23 @@ class Store:
                 self._connection.close()
         return not busy
 
-    def attach(self, connection: sqlite3.Connection) -> None:
-        """Validate and load a database. Called after `detach` to switch to an installed snapshot."""
+    def attach(
+        self, connection: sqlite3.Connection, index: KeyIndex | None = None, *, in_background: bool = False
+    ) -> None:
+        """Validate, migrate and load a database. Called after `detach` to switch to an installed snapshot.
+
+        Args:
+            connection: The database.
+            index: The index of another store that has just detached from this database. None loads it.
+            in_background: See the constructor.
+        """
         connection.isolation_level = None  # disable implicit transactions
         self._connection = connection
         self._durable_end = 0
         try:
-            prepare(connection, self.limits)
-            self._load()
+            if prepare(connection, self.limits) < FORMAT_VERSION:
+                migrate(connection)
+            self._load(index, in_background=in_background)
         except (sqlite3.Error, UnicodeDecodeError) as error:
             raise translate_open_error(error) from error
 
@@ -330,7 +371,36 @@ class Store:
         self.begin()
         self._revisions.bump(revision)
         self.commit()
-        self._load()  # discards the input to the state hash, which belongs to no slot
+        self._load(self.index)
+
+    def import_keys(self, pairs: Iterable[KeyValue], leases: Iterable[tuple[int, int]], revision: int) -> None:
+        """Fill an empty store with another system's data, outside the log, and commit.
+
+        Args:
+            pairs: The live keys, sorted by mod revision. They keep their revisions, versions and leases.
+            leases: The id and TTL in seconds of each lease.
+            revision: New current and compacted revision; not lower than any mod revision.
+        """
+        assert self._rows.end == 1, "the store is not empty"
+        self.begin()
+        with _translated_errors():
+            for lease_id, ttl_s in leases:
+                self._leases.grant(0, lease_id, ttl_s)
+            for pair in pairs:
+                self._revisions.import_pair(pair)
+            self._revisions.bump(revision)
+        self._applied_end = max(self._applied_end, 1)  # the leases count as granted in slot 0
+        self.commit()
+        self._load(self.index)  # discards the input to the state hash, which belongs to no slot
+
+    def check_index(self) -> None:
+        """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs. Blocks."""
+        derived = KeyIndex()
+        with _translated_errors():
+            self._rows.flush()
+            derived.load(self._rows.all_heads())
+        if derived != self.index:
+            raise StateCorrupt("the key index does not match the revisions table")
 
     def close(self) -> None:
         """Close the database without committing. Safe to call twice."""
@@ -360,7 +430,6 @@ class Store:
             return self._gc.is_due
         assert not self._in_iteration, "garbage collection during an iteration"
         with self._transaction():
-            self._revisions.flush()
             self._gc.step(rows_max)
         return self._gc.is_due
 
@@ -418,18 +487,45 @@ class Store:
             RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot replaces the database
                 meanwhile.
         """
-        check_range(request)
-        return (yield from _translate_read_errors(execute_range(self._revisions, request, at=self.revision)))
+        return (yield from self._read(self._scan(request))).fill(RangeResponse())
 
     def range_in_parts(self, request: RangeRequest) -> Work[tuple[list[bytes], RangeResponse]]:
-        """Read like `range_in_steps`, but encode a large response page by page, so that it is in memory only once.
+        """Read like `range_in_steps`, but leave the pairs encoded as they are stored.
 
         Returns:
             The encoded pairs and a response with the other fields, or no parts and the whole response if it is small.
             Concatenating the parts and the encoded response gives one valid message.
         """
+        scan = yield from self._read(self._scan(request))
+        response = scan.fill(RangeResponse(), with_pairs=scan.response_bytes <= _PARSED_BYTES_MAX)
+        return scan.parts, response
+
+    def range_page(self, request: RangeRequest, bytes_max: int) -> Work[RangeResponse]:
+        """Read like `range_in_steps`, but stop with `more` after about `bytes_max`, and count only the pairs read."""
+        return (yield from self._read(self._scan(request, bytes_max))).fill(RangeResponse())
+
+    def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Work[RangeScan]:
         check_range(request)
-        return (yield from _translate_read_errors(execute_range_in_parts(self._revisions, request, at=self.revision)))
+        scan = RangeScan(self._revisions, request, at=self.revision, bytes_max=bytes_max)
+        yield from scan.run(with_count=bytes_max is None)
+        return scan
+
+    def _read(self, work: Work[T]) -> Work[T]:
+        """Run a resumable read. Translate its SQLite errors, and end it if a snapshot replaces the database."""
+        index = self.index
+        try:
+            while index is self.index:
+                yield next(work)
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        except sqlite3.ProgrammingError:  # its connection is closed
+            pass
+        except sqlite3.Error as error:
+            raise translate_error(error) from error
+        finally:
+            work.close()
+        raise StateReplaced
 
     def measure_in_steps(self, request: TxnRequest) -> Work[None]:
         """Check a validated transaction against the current state without executing it.
@@ -438,7 +534,7 @@ class Store:
             RequestRejected: If it would be rejected, for example with `LimitExceeded`.
         """
         pin = self.pin(self.revision)
-        yield from _translate_read_errors(measure_txn(self._revisions, request, Budget(self._revisions), pin.revision))
+        yield from self._read(measure_txn(self._revisions, request, Budget(self._revisions), pin.revision))
 
     def begin_hash(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
@@ -452,7 +548,7 @@ class Store:
         Raises:
             StateReplaced: If a snapshot replaces the database meanwhile.
         """
-        return _translate_read_errors(scan.run())
+        return self._read(scan.run())
 
     def read_txn(self, request: TxnRequest) -> TxnResponse:
         """Run `read_txn_in_steps` to its end without pausing."""
@@ -467,11 +563,7 @@ class Store:
         check_txn(request, self.limits, operations_max=operations_max)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
         pin = self.pin(self.revision)
-        return (
-            yield from _translate_read_errors(
-                execute_txn(self._revisions, request, Budget(self._revisions), at=pin.revision)
-            )
-        )
+        return (yield from self._read(execute_txn(self._revisions, request, Budget(self._revisions), at=pin.revision)))
 
     def pin(self, revision: int) -> Pin:
         """Protect `revision` and later ones from garbage collection while the result is referenced."""
@@ -500,17 +592,12 @@ class Store:
         except sqlite3.Error as error:
             raise translate_error(error) from error
 
-    def key_value(self, row: int) -> KeyValue | None:
-        """Return the pair that `Change.previous` refers to, or None if the key was absent or the row is compacted."""
-        try:
-            return self._changes.key_value(row)
-        except sqlite3.Error as error:
-            raise translate_error(error) from error
-
     def previous_record(self, change: Change) -> bytes:
         """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
-        kv = self.key_value(change.previous)
-        return b"" if kv is None else RangeResponse(kvs=[kv]).SerializeToString()
+        try:
+            return self._changes.previous_record(change)
+        except sqlite3.Error as error:
+            raise translate_error(error) from error
 
     def leases(self) -> list[Lease]:
         """Return the leases, sorted by id."""
@@ -532,7 +619,7 @@ class Store:
         Raises:
             StateReplaced: If a snapshot replaces the database meanwhile.
         """
-        return _translate_read_errors(self._revisions.lease_keys(lease_id))
+        return (yield from self._read(self._revisions.lease_keys(lease_id)))
 
     def take_lease_changes(self) -> list[Lease]:
         """Return the leases that the last iteration granted or, with `ttl_s` 0, removed. The leader tracks these."""
@@ -559,16 +646,6 @@ class Store:
         """Return the stored (from_slot, encoded configuration) pairs, sorted by slot."""
         with _translated_errors():
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
-
-
-def _translate_read_errors(work: Work[T]) -> Work[T]:
-    """Translate the SQLite errors of a resumable read."""
-    try:
-        return (yield from work)
-    except sqlite3.ProgrammingError:  # its connection is closed
-        raise StateReplaced from None
-    except sqlite3.Error as error:
-        raise translate_error(error) from error
 
 
 @contextmanager

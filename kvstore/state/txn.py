@@ -17,13 +17,10 @@ from kvproto.etcd.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
-    KeyValue,
     PutRequest,
     PutResponse,
     RangeRequest,
-    RangeResponse,
     RequestOp,
-    ResponseOp,
     TxnRequest,
     TxnResponse,
 )
@@ -31,12 +28,16 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.budget import Budget
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.state.ranges import RangeScan
-from kvstore.state.revisions import Head, Revisions
-from kvstore.state.validation import ITEM_BYTES, interval
+from kvstore.state.records import as_field_3
+from kvstore.state.revisions import Revisions
+from kvstore.state.rows import HEAD, Head, make_head
+from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, Interval, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
+_COMPARED_KEYS_PER_STEP = 256
 _CHEAP_READS_MAX = 10  # this many values of the largest size fit into a response
 
+_VALUE = Compare.VALUE  # looking it up on the class is slow
 _OPERATORS: dict[int, Callable[[Any, Any], Any]] = {
     Compare.EQUAL: eq,
     Compare.GREATER: gt,
@@ -50,6 +51,7 @@ _OPERAND_FIELDS: dict[int, str] = {
     Compare.VALUE: "value",
     Compare.LEASE: "lease",
 }
+_HEAD_FIELDS = _OPERAND_FIELDS | {Compare.MOD: "revision"}
 
 
 def txn_is_readonly(request: TxnRequest) -> bool:
@@ -118,17 +120,25 @@ def execute_txn(
 def measure_txn(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work["_Plan"]:
     """Choose the branches and raise any rejection, without writing. The arguments are those of `execute_txn`."""
     plan = yield from _plan(revisions, request, budget, at)
-    operations = list(_operations(plan))
+    operations = list(_operations(plan)) if plan.nested else plan.operations
+    is_free = len(operations) * ITEM_BYTES <= SMALL_BYTES  # puts that read nothing are the usual case
     # etcd checks all puts before any range, which determines the error if both are invalid.
-    for operation in operations:
-        if operation.HasField("request_put"):
-            check_put_key(revisions, operation.request_put)
-            check_put_lease(revisions, operation.request_put)
+    for kind, operation in operations:
+        if kind != "request_put":
+            is_free = False
+            continue
+        if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
+            is_free = False
+            check_put_key(revisions, operation)
+        if operation.lease:
+            check_put_lease(revisions, operation)
+        if operation.lease or not is_free:
             yield 1
-    for operation in operations:
-        if operation.HasField("request_range"):
-            _check_revision(revisions, operation.request_range.revision)
-    yield from budget.charge_operations(operations)
+    if not is_free:
+        for kind, operation in operations:
+            if kind == "request_range":
+                _check_revision(revisions, operation.revision)
+        yield from budget.charge_operations(operations)
     return plan
 
 
@@ -137,7 +147,7 @@ def check_put_lease(revisions: Revisions, request: PutRequest) -> None:
 
     etcd checks this before `check_put_key` for a single put, but after it within a transaction.
     """
-    if request.lease and revisions.leases.get(request.lease) is None:
+    if request.lease and request.lease not in revisions.leases:
         raise LeaseNotFound
 
 
@@ -149,20 +159,18 @@ def check_put_key(revisions: Revisions, request: PutRequest) -> None:
 
 def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse, budget: Budget) -> int:
     """Apply a put that passed both checks, and return its cost in work units."""
-    key = request.key
-    head = revisions.head(key)
-    value, lease = request.value, request.lease
+    key, value, lease = request.key, request.value, request.lease
     size = len(key)
-    if head is not None and head.version:
+    if (request.prev_kv or request.ignore_value or request.ignore_lease) and (head := revisions.live_head(key)):
         if request.prev_kv and budget.response_bytes_left >= 0:
-            response.prev_kv.CopyFrom(_prev_kv(revisions, key, head, budget))
-            size += len(response.prev_kv.value)
+            response.MergeFromString(_previous_record(revisions, key, head, budget))
+            size += head.value_length
         if request.ignore_value:
-            value = revisions.value(head.row)
+            value = revisions.value(head)
         if request.ignore_lease:
             lease = head.lease
-    revisions.put(key, value, lease, head)
-    response.header.revision = revisions.visible_revision
+    revisions.put(key, value, lease)
+    response.header.revision = revisions.revision + 1
     return 1 + (size + len(value)) // BYTES_PER_UNIT
 
 
@@ -171,73 +179,77 @@ def execute_delete_range(
 ) -> Work[None]:
     """Delete the keys of a validated request as part of the write transaction in progress."""
     deleted, with_previous = 0, request.prev_kv
-    for key, head, cost in _heads(revisions, request.key, request.range_end):
-        if head.version:
-            if with_previous and budget.response_bytes_left >= 0:
-                previous = _prev_kv(revisions, key, head, budget)
-                response.prev_kvs.append(previous)
-                yield len(previous.value) // BYTES_PER_UNIT
-            revisions.delete(key, head)
-            deleted += 1
-        yield cost
+    if request.range_end:
+        pages: Iterable[list[bytes]] = revisions.live_pages(interval(request.key, request.range_end))
+    else:
+        pages = [[request.key]] if revisions.live_head(request.key) else []
+    for keys in pages:
+        for key in keys:
+            if with_previous and budget.response_bytes_left >= 0 and (head := revisions.head(key)):
+                response.MergeFromString(as_field_3(_previous_record(revisions, key, head, budget)))
+                yield 1 + head.value_length // BYTES_PER_UNIT
+            revisions.delete(key)
+        deleted += len(keys)
+        yield len(keys) + sum(map(len, keys)) // BYTES_PER_UNIT
     response.deleted = deleted
     response.header.revision = revisions.visible_revision
 
 
-def _prev_kv(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> KeyValue:
-    previous = revisions.key_value(key, head)
-    budget.add_to_response(len(key) + len(previous.value) + ITEM_BYTES)
-    return previous
+def _previous_record(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> bytes:
+    budget.add_to_response(len(key) + head.value_length + ITEM_BYTES)
+    return revisions.rows.record(head.row)
 
 
-def _execute_range(
-    revisions: Revisions, request: RangeRequest, response: RangeResponse, budget: Budget, at: int | None
-) -> Work[None]:
+def _scan(revisions: Revisions, request: RangeRequest, budget: Budget, at: int | None) -> Work[RangeScan]:
     """Read a range, or stop early once the command's response is certain to be dropped."""
-    scan = RangeScan(revisions, request, at=at, limited=False)
-    while scan.response_bytes <= budget.response_bytes_left and not scan.step():
-        yield scan.cost
-    yield scan.cost
+    scan = RangeScan(revisions, request, at=at, bytes_max=budget.response_bytes_left)
+    if budget.response_bytes_left >= 0:
+        yield from scan.run()
     budget.add_to_response(scan.response_bytes)
-    response.CopyFrom(scan.response)
+    return scan
 
 
-def _heads(revisions: Revisions, key: bytes, range_end: bytes) -> Iterable[tuple[bytes, Head, int]]:
-    if range_end:
-        return revisions.heads(interval(key, range_end))
-    head = revisions.head(key)
-    return () if head is None else ((key, head, 1),)
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Plan:
     """Which branch a transaction takes, and which branches its nested transactions take, in order."""
 
     succeeded: bool
-    operations: tuple[RequestOp, ...]
-    nested: tuple["_Plan", ...]
+    operations: list[tuple[str, Any]]  # the name of a field of `RequestOp`, and the request in it
+    nested: list["_Plan"]
 
 
 def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work[_Plan]:
-    yield from budget.charge_compares(request)
+    compares = request.compare[:]  # iterating over a repeated field ends with a slow IndexError
+    for compare in compares:
+        if compare.range_end or compare.target == _VALUE:
+            yield from budget.charge_compare(compare)
     succeeded = True
-    for compare in request.compare:
-        succeeded = succeeded and (yield from _evaluate(revisions, compare, at))
-    operations = tuple(request.success if succeeded else request.failure)
-    yield len(request.compare) + len(operations)
-    nested = []
-    for operation in operations:
-        if operation.HasField("request_txn"):
-            nested.append((yield from _plan(revisions, operation.request_txn, budget, at)))  # noqa: PERF401 - it yields
-    return _Plan(succeeded, operations, tuple(nested))
+    for compare in compares:
+        if compare.range_end or (at is not None and at != revisions.visible_revision):
+            succeeded = yield from _holds_for_range(revisions, compare, at)
+        else:
+            head = revisions.live_head(compare.key)
+            succeeded = _holds(revisions, compare, head)
+            if head is not None and compare.target == _VALUE:
+                yield head.value_length // BYTES_PER_UNIT
+        if not succeeded:
+            break
+    plan = _Plan(succeeded, [], [])
+    for operation in (request.success if succeeded else request.failure)[:]:
+        kind = operation.WhichOneof("request") or ""
+        plan.operations.append((kind, getattr(operation, kind)))
+        if kind == "request_txn":
+            plan.nested.append((yield from _plan(revisions, operation.request_txn, budget, at)))
+    yield 1 + (len(compares) + len(plan.operations)) // 4
+    return plan
 
 
-def _operations(plan: _Plan) -> Iterator[RequestOp]:
+def _operations(plan: _Plan) -> Iterator[tuple[str, Any]]:
     """Yield the operations that will run, in order. A nested transaction is followed by its own operations."""
     nested = iter(plan.nested)
-    for operation in plan.operations:
-        yield operation
-        if plan.nested and operation.HasField("request_txn"):
+    for kind, operation in plan.operations:
+        yield kind, operation
+        if kind == "request_txn":
             yield from _operations(next(nested))
 
 
@@ -252,58 +264,43 @@ def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: B
     response.header.SetInParent()  # a nested transaction's header stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
-    for operation in plan.operations:
-        result: ResponseOp = response.responses.add()
-        yield 1
-        match operation.WhichOneof("request"):
-            case "request_range":
-                yield from _execute_range(revisions, operation.request_range, result.response_range, budget, at)
+    add = response.responses.add
+    for kind, operation in plan.operations:
+        match kind:
             case "request_put":
-                yield execute_put(revisions, operation.request_put, result.response_put, budget)
+                yield execute_put(revisions, operation, add().response_put, budget)
+            case "request_range":
+                (yield from _scan(revisions, operation, budget, at)).fill(add().response_range)
+                yield 1
             case "request_delete_range":
-                yield from execute_delete_range(
-                    revisions, operation.request_delete_range, result.response_delete_range, budget
-                )
+                yield from execute_delete_range(revisions, operation, add().response_delete_range, budget)
+                yield 1
             case "request_txn":
-                yield from _execute(revisions, next(nested), result.response_txn, budget, at)
+                yield from _execute(revisions, next(nested), add().response_txn, budget, at)
+                yield 1
             case other:
                 raise AssertionError(f"unknown operation {other} passed validation")
 
 
-def _evaluate(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
-    """Return whether the compare holds for every key in its range.
-
-    If there is no such key, a value compare fails and all other targets count as zero.
-    """
-    holds = _OPERATORS[compare.result]
-    expected = getattr(compare, _OPERAND_FIELDS[compare.target])  # zero or empty if another field is set, as in etcd
+def _holds_for_range(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
+    """Return whether the compare holds for every key in its range or, if there is none, for an absent key."""
     found = False
     rows_end = revisions.rows_end_at(at or revisions.revision)
-    for _, newest, cost in _heads(revisions, compare.key, compare.range_end):
-        yield cost
-        head = revisions.head_before(newest, rows_end)
-        if head is None or not head.version:
-            continue
-        found = True
-        actual = _target_value(revisions, compare, head)
-        if isinstance(actual, bytes):
-            yield len(actual) // BYTES_PER_UNIT
-        if not holds(actual, expected):
-            return False
-    return found or (compare.target != Compare.VALUE and bool(holds(0, expected)))
+    rest: Interval | None = interval(compare.key, compare.range_end)
+    while rest is not None:
+        _, heads, rest = yield from revisions.page(rest, rows_end, _COMPARED_KEYS_PER_STEP)
+        for head in map(make_head, map(HEAD.unpack, heads)):
+            found = True
+            yield 1 + (head.value_length // BYTES_PER_UNIT if compare.target == _VALUE else 0)
+            if not _holds(revisions, compare, head):
+                return False
+    return found or _holds(revisions, compare, None)
 
 
-def _target_value(revisions: Revisions, compare: Compare, head: Head) -> int | bytes:
-    match compare.target:
-        case Compare.VERSION:
-            return head.version
-        case Compare.CREATE:
-            return head.create_revision
-        case Compare.MOD:
-            return head.revision
-        case Compare.VALUE:
-            return revisions.value(head.row)
-        case Compare.LEASE:
-            return head.lease
-        case other:
-            raise AssertionError(f"unknown compare target {other} passed validation")
+def _holds(revisions: Revisions, compare: Compare, head: Head | None) -> bool:
+    """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
+    target, holds = compare.target, _OPERATORS[compare.result]
+    expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd
+    if head is None:
+        return target != _VALUE and bool(holds(0, expected))
+    return bool(holds(revisions.value(head) if target == _VALUE else getattr(head, _HEAD_FIELDS[target]), expected))

@@ -3,12 +3,13 @@
 Rows are checked against their checksums. A corrupt SQLite page can also hide rows silently, which only shows as a
 dangling reference, so the tables are checked against each other too:
 
-- Every key with rows in `revisions` has an entry in `head`, which points to its newest row.
+- `revisions` has as many rows as were written and not garbage-collected.
 - After the compacted revision, row ids have no gaps and each row's predecessor exists.
-- `lease_keys` lists exactly the live keys that have a lease, and those leases exist.
+- The lease of every live key exists.
 - The counters in `progress` match the tables.
 
-Each step runs in its own read transaction, so the replica can keep writing.
+Each step runs in its own read transaction, so the replica can keep writing. A database of format 8, which has
+not been migrated yet, is checked by the rules of that format.
 """
 
 import sqlite3
@@ -16,8 +17,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.state.checksums import CHECKSUMMED_TABLES, RESPONSES, check_rows
+from kvstore.state.checksums import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, row_checksum
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.rows import check_rows
 from kvstore.state.schema import read_progress
 
 
@@ -71,7 +73,49 @@ _RULES: Final = {
     "sessions": (_Rule("session is ahead of progress", "t.id > :sessions_opened OR t.last_slot >= :applied_end"),),
     RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM sessions)"),),
     "leases": (_Rule("lease was granted in an unapplied slot", "t.granted_in >= :applied_end"),),
-    "lease_keys": (
+}
+_LINKS: Final = (
+    _Rule(
+        "gap in row ids",
+        "t.id > 1 AND t.revision > :compacted_revision AND NOT EXISTS (SELECT 1 FROM revisions WHERE id = t.id - 1)",
+    ),
+    _Rule(  # version 1 is exempt: its predecessor is a tombstone, which may have been collected
+        "previous row of the key is missing",
+        "t.version != 1 AND t.revision > :compacted_revision"
+        " AND NOT EXISTS (SELECT 1 FROM revisions p WHERE p.id = t.previous AND p.key = t.key)",
+    ),
+)
+_TABLES: Final = tuple(
+    _TableScan(table.name, table.key, _RULES.get(table.name, ()), table.check) for table in CHECKSUMMED_TABLES
+)
+_HISTORY: Final = _TableScan("revisions", ("id",), _LINKS, check_rows)
+# These rules need the whole of `revisions` in one transaction, so they run once, for the single row of `progress`.
+_ROW_COUNT: Final = _Rule(
+    "rows are missing from revisions",
+    "t.rows_end - 1 != (SELECT count(*) FROM revisions)"
+    " + (SELECT total(value) FROM meta WHERE name = 'rows_collected')",
+)
+_LEASES_EXIST: Final = _Rule(
+    "key is attached to a missing lease",
+    "EXISTS (SELECT 1 FROM revisions r WHERE r.lease != 0 AND r.lease NOT IN (SELECT id FROM leases)"
+    " AND r.id NOT IN (SELECT previous FROM revisions))",
+)
+
+
+# Format 8 stored plain values, each key's newest row in `head`, and the keys of leases in `lease_keys`.
+
+
+def _check_old_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
+    columns = "id, revision, key, value, create_revision, version, lease, checksum - previous - milestone - ordinal"
+    for *row, checksum in connection.execute(f"SELECT {columns} {clause}", parameters):
+        if list(map(type, row)) != [int, int, bytes, bytes, int, int, int] or row_checksum(*row) != checksum:
+            raise StateCorrupt(f"checksum mismatch in row {row[0]}")
+
+
+_OLD_LEASE_KEYS: Final = _TableScan(
+    "lease_keys",
+    ("lease", "key"),
+    (
         _Rule("key is attached to a missing lease", "t.lease NOT IN (SELECT id FROM leases)"),
         _Rule(
             "attached key is deleted or has another lease",
@@ -79,8 +123,9 @@ _RULES: Final = {
             " WHERE h.key = t.key AND r.version > 0 AND r.lease = t.lease)",
         ),
     ),
-}
-_HISTORY: Final = _TableScan(
+    ChecksummedTable("lease_keys", {"lease": int, "key": bytes}).check,
+)
+_OLD_HISTORY: Final = _TableScan(
     "revisions",
     ("id",),
     (
@@ -88,25 +133,16 @@ _HISTORY: Final = _TableScan(
             "head is missing or stale",
             "NOT EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row >= t.id)",
         ),
-        _Rule(
-            "gap in row ids",
-            "t.id > 1 AND t.revision > :compacted_revision"
-            " AND NOT EXISTS (SELECT 1 FROM revisions WHERE id = t.id - 1)",
-        ),
-        _Rule(  # version 1 is exempt: its predecessor is a tombstone, which may have been collected
-            "previous row of the key is missing",
-            "t.version != 1 AND t.revision > :compacted_revision"
-            " AND NOT EXISTS (SELECT 1 FROM revisions p WHERE p.id = t.previous AND p.key = t.key)",
-        ),
+        *_LINKS,
         _Rule(
             "leased key is missing from lease_keys",
             "t.lease != 0 AND EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row = t.id)"
             " AND NOT EXISTS (SELECT 1 FROM lease_keys l WHERE l.lease = t.lease AND l.key = t.key)",
         ),
     ),
-    check_rows,
+    _check_old_rows,
 )
-_HEADS: Final = _TableScan(
+_OLD_HEADS: Final = _TableScan(
     "head",
     ("key",),
     (
@@ -117,18 +153,28 @@ _HEADS: Final = _TableScan(
         ),
     ),
 )
-_SCANS: Final = (
-    *(_TableScan(table.name, table.key, _RULES.get(table.name, ()), table.check) for table in CHECKSUMMED_TABLES),
-    _HISTORY,
-    _HEADS,
-)
+
+
+def _plan(connection: sqlite3.Connection, *, with_history: bool) -> list[_TableScan]:
+    tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_master")}
+    if "head" in tables:
+        return [*(scan for scan in _TABLES if scan.table in tables), _OLD_LEASE_KEYS, _OLD_HISTORY, _OLD_HEADS]
+    if not with_history:
+        return [*_TABLES, _TableScan("progress", ("id",), (_LEASES_EXIST,))]
+    return [*_TABLES, _HISTORY, _TableScan("progress", ("id",), (_ROW_COUNT, _LEASES_EXIST))]
 
 
 class Verification:
-    """One pass over all tables."""
+    """One pass over all tables.
 
-    def __init__(self) -> None:
-        self._scans = list(_SCANS)
+    Args:
+        with_history: False skips the rows of `revisions`. That is safe for a database that a `Store` has just opened:
+            loading the key index has found every row, and values are verified whenever they are read.
+    """
+
+    def __init__(self, *, with_history: bool = True) -> None:
+        self._with_history = with_history
+        self._scans: list[_TableScan] = []
         self._after: tuple[Any, ...] | None = None
 
     def step(self, connection: sqlite3.Connection, *, rows_max: int) -> bool:
@@ -140,6 +186,7 @@ class Verification:
         try:
             connection.execute("BEGIN")
             try:
+                self._scans = self._scans or _plan(connection, with_history=self._with_history)
                 self._after = self._scans[0].step(connection, self._after, rows_max)
             finally:
                 connection.execute("ROLLBACK")

@@ -81,7 +81,9 @@ def read_disk(directory: Path, node_id: int) -> NodeDisk:
     with closing(open_state(directory / "state.db")) as connection:
         store = Store(connection)
         applied_end, state_hash = store.applied_end, store.state_hash
-        rows = connection.execute("SELECT revision, key, value FROM revisions WHERE version > 0 ORDER BY id").fetchall()
+        rows = connection.execute(
+            "SELECT revision, CAST(key AS BLOB), CAST(value AS BLOB) FROM history WHERE version > 0"
+        ).fetchall()
     with closing(SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))) as log:
         decided: list[Value] = []
         while len(decided) < applied_end:

@@ -6,7 +6,7 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.lease_expiry import LeaseTimers
 from kvstore.replica.leases import LeaseManager, LeaseRequests
 from kvstore.state.apply import Executor
-from kvstore.state.leases import LeaseTable as StoredLeases
+from kvstore.state.index import KeyIndex
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (
@@ -63,7 +63,10 @@ MUTANTS: Final = (
     Mutant(
         "keeps the keys of a revoked lease", Edit(Executor._revoke, "in revisions.heads_of_lease(lease_id):", "in ():")
     ),
-    Mutant("leaves an overwritten key attached to its old lease", Edit(StoredLeases.move_key, "if old:", "if False:")),
+    Mutant(
+        "leaves an overwritten key attached to its old lease",
+        Edit(KeyIndex._change_lease, "if old != _ZERO:", "if False:"),
+    ),
     # Locks
     Mutant(
         "acquires a lock without checking for earlier waiters",

@@ -42,7 +42,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reads the writes of a suspended command",
-        Edit(Store.range_in_steps, "at=self.revision", "at=None"),
+        Edit(Store._scan, "at=self.revision", "at=None"),
         test="tests/state/test_work.py::test_readers_never_see_a_half_applied_command[delete]",
     ),
     Mutant(
@@ -258,7 +258,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "charges for tombstones that await garbage collection",
-        Edit(Budget._select, "self._history[1]", "0"),
+        Edit(Budget._charge_index, "version or revision >= compacted", "True"),
         test="tests/state/test_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
     ),
     Mutant(
@@ -270,12 +270,12 @@ MUTANTS: Final = (
         Edit(Revisions.end_write, "self.revision = self.visible_revision", "self.revision += 1"),
     ),
     Mutant(
-        "continues the version of a deleted key",
-        Edit(Revisions.put, "if head is not None and head.version:", "if head is not None:"),
+        "gives an overwritten key a new create revision",
+        Edit(Revisions._append, "create_revision or revision", "revision"),
     ),
     Mutant(
         "fails every comparison with a missing key",
-        Edit(txn._evaluate, "found or (compare.target != Compare.VALUE and bool(holds(0, expected)))", "found"),
+        Edit(txn._holds, "target != _VALUE and bool(holds(0, expected))", "False"),
     ),
     # Peer connections
     Mutant(

@@ -139,7 +139,7 @@ def assert_quarantines(config: ServerConfig, read: Callable[[Server, grpc.aio.Ch
 
 @pytest.mark.parametrize("kind", READS)
 def test_read_that_finds_corruption_fails_and_quarantines(config: ServerConfig, kind: str) -> None:
-    corrupt(config, table="lease_keys" if kind == "lease" else None)
+    corrupt(config, table="leases" if kind == "lease" else None)
     assert_quarantines(config, lambda _, channel: assert_unavailable(call(channel, *READS[kind]), "corrupt"))
 
 

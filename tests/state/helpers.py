@@ -7,10 +7,12 @@ from kvproto.etcd.rpc_pb2 import (
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
+    KeyValue,
     LeaseGrantRequest,
     LeaseRevokeRequest,
     PutRequest,
     RangeRequest,
+    RangeResponse,
     RequestOp,
     TxnRequest,
 )
@@ -98,6 +100,12 @@ def verify(store: Store, rows_max: int = 3) -> None:
     verification = Verification()
     while not verification.step(store._connection, rows_max=rows_max):
         pass
+    store.check_index()
+
+
+def decode(record: bytes) -> KeyValue | None:
+    """Parse a stored pair, which is encoded as a field of a response. Empty bytes give None."""
+    return next(iter(RangeResponse.FromString(record).kvs), None)
 
 
 def put(key: bytes, value: bytes = b"", **options) -> PutRequest:

@@ -18,9 +18,21 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.state import Store, revisions, txn_is_readonly
+from kvstore.state import Store, index, revisions, rows, txn_is_readonly
 from kvstore.state.errors import RequestRejected
-from tests.state.helpers import apply_batches, batch, collect_garbage, dump, entry, grant, new_store, normalize, op
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    collect_garbage,
+    decode,
+    dump,
+    entry,
+    grant,
+    new_store,
+    normalize,
+    op,
+    verify,
+)
 from tests.state.model import Model
 
 KEYS = (b"a", b"a\0", b"ab", b"b", b"\0", b"\xff", b"\xff\xff")
@@ -142,9 +154,12 @@ def test_results_match_model(steps, commit_flags):
 @given(steps=steps, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21), gc_rows=st.integers(1, 5))
 def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_flags, gc_rows):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(revisions, "_PENDING_MAX", 2)
+        patch.setattr(rows, "_PENDING_BYTES_MAX", 3000)
         patch.setattr(revisions, "_PAGE_ROWS", 1)
-        patch.setattr(revisions, "_CACHE_BYTES_MAX", 0)
+        patch.setattr(rows, "_RECORD_CACHE_BYTES", 0)
+        patch.setattr(rows, "_HEAD_CACHE_BYTES", 0)
+        patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)
+        patch.setattr(index, "_PAGE_KEY_BYTES", 2)
         patch.setattr(revisions, "MILESTONE_EVERY", 2)
         store, model, slots = drive(
             steps, commit_flags, after_commit=lambda store: store.collect_garbage(rows_max=gc_rows)
@@ -183,16 +198,19 @@ def check_history(store, model):
     for revision in range(1, model.revision + 1):
         everything = RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
         assert read_result(store, everything) == model.read(everything)
+        everything.limit = 1  # the rest is only counted
+        assert read_result(store, everything) == model.read(everything)
     for revision in range(max(model.compacted, 1), model.revision + 2):
         changes = store.changes(from_revision=revision, rows_max=1000, bytes_max=1 << 20)
-        assert [(c.revision, c.key, c.value if c.version else None, c.lease) for c in changes] == [
+        pairs = [decode(change.record) for change in changes]
+        assert [(kv.mod_revision, kv.key, kv.value if kv.version else None, kv.lease) for kv in pairs] == [
             change for change in model.changes if change.revision >= revision
         ]
         one = store.changes(from_revision=revision, rows_max=1, bytes_max=1 << 20)
         assert one == changes[:1]
     for change in store.changes(from_revision=model.compacted + 1, rows_max=1000, bytes_max=1 << 20):
         before = model.read(RangeRequest(key=change.key, revision=change.revision - 1)).kvs
-        assert store.key_value(change.previous) == (before[0] if before else None)
+        assert decode(store.previous_record(change)) == (before[0] if before else None)
     assert store.leases() == sorted(model.leases.items())
     for lease in (*model.leases, 99):
         assert store.lease_keys(lease) == model.lease_keys(lease)
@@ -200,9 +218,9 @@ def check_history(store, model):
 
 def check_surviving_rows(store, model):
     """Check that the tables hold exactly the rows that are still readable."""
-    rows = store._connection.execute(
-        "SELECT revision, key, iif(version, value, NULL), lease FROM revisions ORDER BY id"
-    )
-    assert rows.fetchall() == model.surviving_changes()
-    heads = store._connection.execute("SELECT key FROM head ORDER BY key").fetchall()
-    assert heads == sorted({(change.key,) for change in model.surviving_changes()})
+    query = "SELECT revision, CAST(key AS BLOB), iif(version, CAST(value AS BLOB), NULL), lease FROM history"
+    assert store._connection.execute(query).fetchall() == model.surviving_changes()
+    query = "SELECT CAST(key AS BLOB), CAST(value AS BLOB), mod_revision FROM current_keys"
+    live = model.read(RangeRequest(key=b"\0", range_end=b"\0")).kvs
+    assert store._connection.execute(query).fetchall() == [(kv.key, kv.value, kv.mod_revision) for kv in live]
+    verify(store, 1000)

@@ -7,6 +7,7 @@ from kvproto.etcd.rpc_pb2 import CompactionResponse, KeyValue, ResponseHeader
 
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted, RequestRejected
+from kvstore.state.schema import PAGE_BYTES
 from kvstore.state.work import finish
 from tests.state.helpers import (
     apply_batches,
@@ -14,6 +15,7 @@ from tests.state.helpers import (
     collect_garbage,
     compact,
     crash_and_reopen,
+    decode,
     delete,
     entry,
     get,
@@ -23,6 +25,7 @@ from tests.state.helpers import (
     run,
     run_all,
     txn,
+    verify,
 )
 from tests.state.model import COMPACTED, FUTURE
 
@@ -58,7 +61,7 @@ def test_gc_keeps_only_readable_rows(store):
     run(store, compact(8))
     collect_garbage(store)
     assert rows(store) == [(3, b"a", 2), (8, b"new", 1)]
-    assert store._connection.execute("SELECT key FROM head ORDER BY key").fetchall() == [(b"a",), (b"new",)]
+    verify(store)
     run(store, put(b"gone", b"again"))
     (again,) = store.range(get(b"gone")).kvs
     assert (again.create_revision, again.version) == (9, 1)
@@ -73,7 +76,7 @@ def test_compacted_changes_stay_readable_until_gc(store):
         store.changes(from_revision=3, rows_max=9, bytes_max=9)
     assert error.value.first_revision == 4
     (deletion,) = store.changes(from_revision=4, rows_max=9, bytes_max=9)
-    assert (deletion.key, deletion.version, store.key_value(deletion.previous)) == (b"a", 0, None)
+    assert (deletion.key, deletion.version, decode(store.previous_record(deletion))) == (b"a", 0, None)
 
 
 def test_gc_waits_for_range_in_progress(store):
@@ -167,10 +170,12 @@ def test_vacuum_shrinks_file_in_steps_and_keeps_a_reserve(tmp_path):
     full = store.size_bytes()
     assert store.size_in_use_bytes() < full // 10
     assert store.vacuum(pages_max=10)
-    assert full - 12 * 4096 <= store.size_bytes() <= full - 10 * 4096  # SQLite may also free pointer-map pages
+    assert (
+        full - 12 * PAGE_BYTES <= store.size_bytes() <= full - 10 * PAGE_BYTES
+    )  # SQLite may also free pointer-map pages
     while store.vacuum(pages_max=100):
         pass
-    assert store.size_bytes() - store.size_in_use_bytes() == store.size_in_use_bytes() // 4 // 4096 * 4096
+    assert store.size_bytes() - store.size_in_use_bytes() == store.size_in_use_bytes() // 4 // PAGE_BYTES * PAGE_BYTES
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     assert (tmp_path / "state.db").stat().st_size == store.size_bytes()
     connection.close()
@@ -195,14 +200,15 @@ def revisions(changes):
 
 
 def test_revision_is_split_only_if_it_alone_exceeds_a_limit(store):
-    run(store, put(b"a", b"1234"))
+    run(store, put(b"a", bytes(50)))
     run(store, txn(success=[put(b"b"), put(b"c"), put(b"d")]))
     run(store, put(b"e"))
     read = store.changes
+    size = len(read(from_revision=1, rows_max=1, bytes_max=100)[0].record)
     assert revisions(read(from_revision=1, rows_max=1, bytes_max=100)) == [2]
     assert revisions(read(from_revision=1, rows_max=3, bytes_max=100)) == [2, 3, 3, 3]
-    assert revisions(read(from_revision=1, rows_max=100, bytes_max=5)) == [2]
-    assert revisions(read(from_revision=1, rows_max=100, bytes_max=6)) == [2, 3, 3, 3]
+    assert revisions(read(from_revision=1, rows_max=100, bytes_max=size)) == [2]
+    assert revisions(read(from_revision=1, rows_max=100, bytes_max=size + 1)) == [2, 3, 3, 3]
     first = read(from_revision=3, rows_max=2, bytes_max=100)
     assert [change.key for change in first] == [b"b", b"c"]
     revision, row = store.position_after(first[-1])
@@ -226,7 +232,7 @@ def test_change_readers_are_independent(store):
 
 def test_change_links_to_previous_value(store):
     run_all(store, put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3"))
-    before = [store.key_value(c.previous) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)]
+    before = [decode(store.previous_record(c)) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)]
     assert before == [
         None,
         KeyValue(key=b"a", value=b"1", create_revision=2, mod_revision=2, version=1),

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
-from kvstore.state import ranges
+from kvstore.state import index, ranges, revisions
 from tests.state.helpers import delete, get, interleave, new_store, put, run
 
 KEYS = [b"%c" % letter for letter in b"abcdefgh"]
@@ -32,7 +32,8 @@ requests = st.builds(
 def small_pages():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ranges, "_PAGE_ROWS", 2)
-        patch.setattr(ranges, "_KEYS_COUNTED_PER_STEP", 3)
+        patch.setattr(revisions, "_PAGE_ROWS", 3)
+        patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)
         patch.setattr(ranges, "_PAGE_BYTES", 4)
         yield
 

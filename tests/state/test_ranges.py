@@ -3,7 +3,7 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
-from kvstore.state import revisions
+from kvstore.state import revisions, rows
 from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
 from tests.state.helpers import apply_batches, batch, compact, delete, entry, get, new_store, put, run, run_all, txn
 
@@ -153,23 +153,20 @@ def test_long_history_is_readable_at_every_revision(monkeypatch, every):
 def test_milestones_shorten_historical_lookup():
     store = new_store()
     apply_batches(store, batch(*(entry(put(b"k", b"%d" % number)) for number in range(2000))))
-    (walked,) = store._connection.execute(
-        "WITH RECURSIVE walk (id) AS (SELECT row FROM head UNION ALL"
-        " SELECT CASE WHEN w.milestone > 5 THEN w.milestone ELSE w.previous END"
-        " FROM walk JOIN revisions w ON w.id = walk.id WHERE walk.id > 5) SELECT count(*) FROM walk"
-    ).fetchone()
-    assert walked < 2000 / 64 + 64 + 2
+    queries = []
+    store._connection.set_trace_callback(queries.append)
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
+    assert len(queries) < 2000 / 64 + 64 + 15  # the last term is for finding the revision
 
 
 def test_value_cache_is_bounded_and_never_stale(monkeypatch):
-    monkeypatch.setattr(revisions, "_VALUES_BYTES_MAX", 5000)
+    monkeypatch.setattr(rows, "_RECORD_CACHE_BYTES", 5000)
     store = new_store()
     keys = [b"k%d" % number for number in range(20)]
     apply_batches(store, batch(*(entry(put(key, key * 200)) for key in keys)))
     for key in keys * 2:
         assert store.get(key)[0] == key * 200
-        assert store._revisions._values_bytes <= 5000
+        assert 0 < sum(map(len, store._rows._records.entries.values())) <= 5000
 
     run_all(store, put(keys[-1], b"new"), delete(keys[-2]))
     assert store.get(keys[-1])[0] == b"new"

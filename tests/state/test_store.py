@@ -10,7 +10,7 @@ from kvproto.command_pb2 import OpenSession, PublishMember
 from kvstore.state import Limits, MemberPublished, Store, open_state
 from kvstore.state.checksums import META
 from kvstore.state.errors import StateFailed, StateFormatError, StateFull
-from kvstore.state.schema import FORMAT_VERSION, read_progress, write_progress
+from kvstore.state.schema import FORMAT_VERSION, PAGE_BYTES, read_progress, write_progress
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, RESTART_INTERVAL_SLOTS
 from tests.state.helpers import (
     apply_batches,
@@ -231,7 +231,7 @@ def test_changed_limits_are_rejected():
 def test_full_disk_is_a_distinct_recoverable_error(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
-    connection.execute(f"PRAGMA max_page_count = {store.size_bytes() // 4096 + 2}")
+    connection.execute(f"PRAGMA max_page_count = {store.size_bytes() // PAGE_BYTES + 2}")
     store.begin()
     store.apply(0, batch(entry(put(b"a", bytes(100_000)))))
     with pytest.raises(StateFull):
@@ -240,9 +240,9 @@ def test_full_disk_is_a_distinct_recoverable_error(tmp_path):
     assert (store.applied_end, store.revision) == (0, 1)
     connection.execute("PRAGMA max_page_count = 100000")
     assert run(store, put(b"a", bytes(100_000))).header.revision == 2
-    connection.execute("DROP TABLE head")
-    with pytest.raises(StateFailed, match="head"):
-        store.range(get(b"x"))
+    connection.execute("DROP TABLE revisions")
+    with pytest.raises(StateFailed, match="revisions"):
+        store.range(get(b"a"))
     connection.close()
 
 

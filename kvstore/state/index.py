@@ -1,0 +1,229 @@
+"""The in-memory key index: every key's newest row, and the keys in order.
+
+As in etcd, the index is never stored. It is derived from the `revisions` table when the database is opened, so a write
+only appends to that table. A key's *head* describes its newest row (see `rows.Head`). Heads are kept packed: an object
+per key would triple the memory and lengthen the pauses of Python's garbage collector.
+
+A deleted key stays in the index until compaction removes its tombstone, but in a list of its own. Counting live keys
+and finding a page of them therefore take O(log n), however many were deleted.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from itertools import accumulate, islice
+from typing import Final
+
+from sortedcontainers import SortedList
+
+from kvstore.state.validation import Interval
+
+KEY_BYTES: Final = 210
+"""Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""
+
+LEASED_KEY_BYTES: Final = 60
+"""A key with a lease takes this much more, and its length once more."""
+
+_SHARDS: Final = 64  # growing a single dict of millions of keys would stall the node for longer than a heartbeat
+_PAGE_KEY_BYTES = 1 << 20
+_JOURNAL_BYTES_MAX = 8 << 20
+_JOURNAL_ENTRY_BYTES = 150
+_JOURNAL_ENTRIES_PER_KEY = 8  # scanning this many costs about as much as looking up one key
+
+# Fields of a packed head.
+_ROW: Final = slice(0, 8)
+_VERSION: Final = slice(24, 32)
+_LEASE: Final = slice(32, 40)
+_ZERO: Final = bytes(8)
+
+
+class KeyIndex:
+    """Maps keys to packed heads, and lists them by key range and by lease.
+
+    Attributes:
+        memory_bytes: Estimated memory of the index.
+        last_delete: Id of the newest tombstone row, or an upper bound of it.
+    """
+
+    def __init__(self) -> None:
+        self.memory_bytes = 0
+        self.last_delete = 0
+        self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # never iterated: `hash` is randomized
+        self._live: SortedList[bytes] = SortedList()
+        self._deleted: SortedList[bytes] = SortedList()
+        self._leased: SortedList[bytes] = SortedList()  # the packed lease id, followed by the key
+        # The keys created (+1) and deleted (-1) from row `_journal_start` on, which turn a count into an older one.
+        self._journal: list[tuple[int, bytes, int]] = []
+        self._journal_start = 0
+        self._journal_bytes = 0
+
+    def load(self, pages: Iterable[tuple[Sequence[bytes], list[bytes]]], *, in_background: bool = False) -> None:
+        """Fill an empty index.
+
+        Args:
+            pages: The keys and packed heads of all rows, oldest first.
+            in_background: Insert keys one by one. That is slower than sorting them, which blocks all other threads.
+        """
+        shards = self._shards
+        keys: list[bytes] = []
+        deleted_or_leased: dict[bytes, bytes] = {}
+        head = _ZERO
+        for page in pages:
+            for key, head in zip(*page, strict=True):
+                shard = shards[hash(key) % _SHARDS]
+                if in_background:
+                    self.set(key, head)
+                    continue
+                if key in shard:
+                    deleted_or_leased.pop(key, None)
+                else:
+                    keys.append(key)
+                shard[key] = head
+                if head[_VERSION] == _ZERO or head[_LEASE] != _ZERO:
+                    deleted_or_leased[key] = head
+        if in_background:
+            return
+        self.last_delete = int.from_bytes(head[_ROW])
+        self._journal_start = self.last_delete + 1
+        leased = [head[_LEASE] + key for key, head in deleted_or_leased.items() if head[_LEASE] != _ZERO]
+        deleted = {key for key, head in deleted_or_leased.items() if head[_VERSION] == _ZERO}
+        self.memory_bytes = sum(map(len, keys)) + len(keys) * KEY_BYTES
+        self.memory_bytes += sum(map(len, leased)) + len(leased) * (LEASED_KEY_BYTES - len(_ZERO))
+        self._leased.update(leased)
+        if deleted:
+            self._deleted.update([key for key in keys if key in deleted])
+            keys = [key for key in keys if key not in deleted]
+        self._live.update(keys)
+
+    def release(self) -> None:
+        """Free the memory piece by piece, so that other threads can run in between. The index is then unusable."""
+        for container in (self._live, self._deleted, self._leased, *self._shards):
+            container.clear()
+
+    # Reading
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the key's packed head, which may be a tombstone, or None if it has no rows."""
+        return self._shards[hash(key) % _SHARDS].get(key)
+
+    def heads(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the packed heads of keys that are in the index."""
+        shards = self._shards
+        return [shards[hash(key) % _SHARDS][key] for key in keys]
+
+    def page(
+        self, keys: Interval, size: int, *, descending: bool = False, with_deleted: bool = False
+    ) -> tuple[list[bytes], Interval | None]:
+        """Return the first `size` keys of an interval, or fewer if they are long, and the rest of it, if any."""
+        page = _first(self._live, keys, size + 1, descending)
+        if with_deleted and (deleted := _first(self._deleted, keys, size + 1, descending)):
+            page = sorted(page + deleted, reverse=descending)
+        size = min(size, _fitting(page))
+        if len(page) <= size:
+            return page, None
+        rest = Interval(keys.start, page[size - 1]) if descending else Interval(page[size], keys.end)
+        return page[:size], rest
+
+    def count(self, keys: Interval) -> int:
+        """Count the live keys in an interval."""
+        return _count(self._live, keys)
+
+    def count_before(self, keys: Interval, rows_end: int) -> tuple[int, int] | None:
+        """Count the keys that were live before row `rows_end` was written.
+
+        Returns:
+            The count and the number of later changes that were examined. None if they are no longer known, or if it is
+            cheaper to examine each key of the interval.
+        """
+        if rows_end < self._journal_start:
+            return None
+        count, first = self.count(keys), bisect_left(self._journal, (rows_end,))
+        later = len(self._journal) - first
+        if later and later > _JOURNAL_ENTRIES_PER_KEY * (count + _count(self._deleted, keys)):
+            return None
+        start, end = keys
+        added = sum([step for _, key, step in self._journal[first:] if start <= key and (end is None or key < end)])
+        return count - added, later
+
+    def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
+        """Return up to `size` keys of a lease, in order from `start`."""
+        prefix = lease_id.to_bytes(len(_ZERO), signed=True)
+        end = None if lease_id == -1 else (int.from_bytes(prefix) + 1).to_bytes(len(_ZERO))
+        page = _first(self._leased, Interval(prefix + start, end), size, False)
+        return [entry[len(prefix) :] for entry in page[: _fitting(page)]]
+
+    def __eq__(self, other: object) -> bool:
+        names = ("memory_bytes", "_shards", "_live", "_deleted", "_leased")
+        return isinstance(other, KeyIndex) and all(getattr(self, name) == getattr(other, name) for name in names)
+
+    __hash__ = None  # type: ignore[assignment]
+
+    # Writing
+
+    def set(self, key: bytes, head: bytes) -> None:
+        """Make a new row the key's head."""
+        shard = self._shards[hash(key) % _SHARDS]
+        old = shard.get(key)
+        is_live = head[_VERSION] != _ZERO
+        if old is None:
+            self.memory_bytes += len(key) + KEY_BYTES
+            if is_live:
+                self._live.add(key)
+                self._add_to_journal(head, key, 1)
+            else:
+                self._deleted.add(key)
+        elif is_live == (old[_VERSION] == _ZERO):
+            source, target = (self._deleted, self._live) if is_live else (self._live, self._deleted)
+            source.remove(key)
+            target.add(key)
+            del shard[key]  # so that the dict and the list share one copy of the key
+            self._add_to_journal(head, key, 1 if is_live else -1)
+        shard[key] = head
+        old_lease = _ZERO if old is None else old[_LEASE]
+        if head[_LEASE] != old_lease:
+            self._change_lease(key, old_lease, head[_LEASE])
+
+    def _change_lease(self, key: bytes, old: bytes, new: bytes) -> None:
+        if old != _ZERO:
+            self._leased.remove(old + key)
+            self.memory_bytes -= len(key) + LEASED_KEY_BYTES
+        if new != _ZERO:
+            self._leased.add(new + key)
+            self.memory_bytes += len(key) + LEASED_KEY_BYTES
+
+    def _add_to_journal(self, head: bytes, key: bytes, step: int) -> None:
+        journal, row = self._journal, int.from_bytes(head[_ROW])
+        journal.append((row, key, step))
+        if step < 0:
+            self.last_delete = row
+        self._journal_bytes += len(key) + _JOURNAL_ENTRY_BYTES
+        while self._journal_bytes > _JOURNAL_BYTES_MAX:
+            oldest = journal[: len(journal) // 8 + 1]
+            del journal[: len(oldest)]
+            self._journal_start = oldest[-1][0] + 1
+            self._journal_bytes -= sum([len(entry[1]) for entry in oldest]) + len(oldest) * _JOURNAL_ENTRY_BYTES
+
+    def forget(self, key: bytes, tombstone: int) -> None:
+        """Remove a key whose row `tombstone` is being garbage-collected, unless the key has a newer row."""
+        shard = self._shards[hash(key) % _SHARDS]
+        if int.from_bytes(shard[key][_ROW]) == tombstone:
+            del shard[key]
+            self._deleted.remove(key)
+            self.memory_bytes -= len(key) + KEY_BYTES
+
+
+def _first(keys: "SortedList[bytes]", span: Interval, size: int, descending: bool) -> list[bytes]:
+    if span.end is not None and span.end <= span.start:
+        return []
+    return list(islice(keys.irange(span.start, span.end, (True, False), descending), size))
+
+
+def _count(keys: "SortedList[bytes]", span: Interval) -> int:
+    end = len(keys) if span.end is None else keys.bisect_left(span.end)
+    return max(end - keys.bisect_left(span.start), 0)
+
+
+def _fitting(page: list[bytes]) -> int:
+    """Return how many of the keys make a page of acceptable size."""
+    if sum(map(len, page)) <= _PAGE_KEY_BYTES:
+        return len(page)
+    return bisect_right(list(accumulate(map(len, page))), _PAGE_KEY_BYTES) + 1

@@ -1,0 +1,58 @@
+"""Conversion of a state database from format 8, whether it is a node's own, a backup or a peer's snapshot.
+
+Format 8 stored plain values in `revisions`, and had the tables `head` and `lease_keys` in place of the in-memory index.
+The old file is verified first, so that corruption never gets a new checksum. The conversion is one SQLite transaction:
+after a crash or on a full disk, the file is still in the old format. The state hash does not change.
+"""
+
+import logging
+import sqlite3
+from contextlib import closing
+
+from kvstore.state.records import encode_record
+from kvstore.state.rows import MILESTONE_EVERY, RowTable, write_collected
+from kvstore.state.schema import FORMAT_VERSION, create_schema, read_progress
+from kvstore.state.verification import Verification
+
+logger = logging.getLogger(__name__)
+
+_ROWS_PER_STEP = 5000
+_OLD_ROWS = (
+    "SELECT id, revision, key, value, create_revision, version, lease, previous, milestone, ordinal"
+    " FROM old_revisions ORDER BY id LIMIT ?"
+)
+
+
+def migrate(connection: sqlite3.Connection) -> None:
+    """Convert a database of format 8 to the current format. No transaction may be open.
+
+    Raises:
+        StateCorrupt: If the database is corrupt. It is left unchanged.
+    """
+    logger.info("converting state.db to a new format", extra={"format": FORMAT_VERSION})
+    verification = Verification()
+    while not verification.step(connection, rows_max=_ROWS_PER_STEP):
+        pass
+    connection.execute("BEGIN IMMEDIATE")
+    with connection:  # commits, or rolls back on an exception
+        for dropped in ("VIEW current_keys", "VIEW history", "TABLE head", "TABLE lease_keys"):
+            connection.execute(f"DROP {dropped}")
+        connection.execute("ALTER TABLE revisions RENAME TO old_revisions")
+        create_schema(connection)
+        table, count = RowTable(connection, end=1), 0
+        while moved := _move_rows(connection, table):
+            count += moved
+        table.flush()
+        write_collected(connection, read_progress(connection).rows_end - 1 - count)
+        connection.execute("DROP TABLE old_revisions")
+        create_schema(connection)  # records the fingerprint of the final schema
+    logger.info("converted state.db", extra={"rows": count})
+
+
+def _move_rows(connection: sqlite3.Connection, table: RowTable) -> int:
+    """Convert the oldest rows and return their number. Deleting them at once lets the new table reuse their pages."""
+    with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
+        for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
+            head = (row, revision, created, version, lease, previous, milestone, ordinal % MILESTONE_EVERY, len(value))
+            table.append(key, head, encode_record(key, value, created, revision, version, lease))
+    return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.end,)).rowcount

@@ -1,0 +1,51 @@
+"""Records: key-value pairs in the form in which they are both stored and sent.
+
+A *record* is etcd's `KeyValue` message, encoded as field 2 of an enclosing message. That is the number of
+`RangeResponse.kvs`, `Event.kv` and `PutResponse.prev_kv`, and protobuf parsers merge concatenated messages, so a
+response is built by joining records. They are encoded by hand to put the value last, where Python and SQL can slice it
+off without parsing. See https://protobuf.dev/programming-guides/encoding/.
+"""
+
+from typing import Final
+
+# Varints are looked up 14 bits at a time, which is several times faster than a loop.
+_LAST: Final = [b"%c" % n if n < 128 else b"%c%c" % (n & 127 | 128, n >> 7) for n in range(1 << 14)]
+_CONTINUED: Final = [b"%c%c" % (n & 127 | 128, n >> 7 | 128) for n in range(1 << 14)]
+
+
+def varint(number: int) -> bytes:
+    """Encode a non-negative integer as a protobuf varint."""
+    if number < 1 << 14:
+        return _LAST[number]
+    if number < 1 << 28:
+        return _CONTINUED[number & 0x3FFF] + _LAST[number >> 14]
+    return _CONTINUED[number & 0x3FFF] + varint(number >> 14)
+
+
+def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
+    key: bytes, value: bytes, create_revision: int, revision: int, version: int, lease: int
+) -> bytes:
+    """Encode a pair, or a tombstone if `version` is 0."""
+    if not version:
+        fields = b"\x0a%b%b\x18%b" % (varint(len(key)), key, varint(revision))
+    else:
+        fields = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b" % (
+            varint(len(key)),
+            key,
+            varint(create_revision),
+            varint(revision),
+            varint(version),
+            b"\x30" + varint(lease % (1 << 64)) if lease else b"",
+            b"\x2a" + varint(len(value)) if value else b"",
+        )
+    return b"".join((b"\x12", varint(len(fields) + len(value)), fields, value))
+
+
+def value_of(record: bytes, value_length: int) -> bytes:
+    """Return the value at the end of a record."""
+    return record[len(record) - value_length :]
+
+
+def as_field_3(record: bytes) -> bytes:
+    """Renumber a record as field 3, which is `Event.prev_kv` and `DeleteRangeResponse.prev_kvs`."""
+    return b"\x1a" + record[1:]

@@ -1,7 +1,8 @@
 """Detection of on-disk corruption: verification after an unclean shutdown, and a periodic background scrub.
 
-A corrupt SQLite page can hide rows without any read failing, so the server verifies the whole state database before
-serving from it. It skips this step if a clean shutdown left a marker with the file's current size and mtime.
+A corrupt SQLite page can hide rows without any read failing. Loading the key index accounts for every row of keys, and
+the server verifies the other tables before serving from them. It skips this step if a clean shutdown left a marker with
+the file's current size and mtime.
 
 The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
 Nothing is repaired here: a corrupt state quarantines the node until it is rebuilt, and a corrupt log stops the node
@@ -58,19 +59,22 @@ def _fingerprint(state: Path) -> bytes:
     return b"%d bytes, changed at %d\n" % (status.st_size, status.st_mtime_ns)
 
 
-async def verify_state(state: Path, *, cpu_share: float = 1.0, rows_per_step: int = _ROWS_PER_STEP) -> None:
+async def verify_state(
+    state: Path, *, cpu_share: float = 1.0, rows_per_step: int = _ROWS_PER_STEP, with_history: bool = True
+) -> None:
     """Check a state database's pages, row checksums and cross-table references, in a worker thread.
 
     Args:
         state: The database file. Its owner may keep writing to it.
         cpu_share: Fraction of one core to spend on the rows.
         rows_per_step: Number of rows to check in one read transaction.
+        with_history: False skips the keys and values, for a database whose key index has just been loaded.
 
     Raises:
         StateCorrupt: If the database is corrupt.
     """
     await _run_check(_check_database, state)
-    verification, is_done = Verification(), False
+    verification, is_done = Verification(with_history=with_history), False
     while not is_done:
         is_done, elapsed_s = await _run_check(_verify_step, state, verification, rows_per_step)
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))

@@ -18,6 +18,7 @@ from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.config import (
     DEFAULT_RETENTION,
     DISK_FREE_MIN_MIB,
+    INDEX_QUOTA_BYTES,
     QUOTA_BYTES,
     WATCH_PROGRESS_INTERVAL,
     ConfigError,
@@ -230,6 +231,11 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     "--quota-backend-bytes",
     default=QUOTA_BYTES,
     help="Database size in bytes above which writes that add data are rejected (NOSPACE alarm). 0 disables the quota.",
+)
+@click.option(
+    "--quota-index-bytes",
+    default=INDEX_QUOTA_BYTES,
+    help="Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
 )
 @request_limit_options
 @click.option(

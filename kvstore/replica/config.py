@@ -25,6 +25,7 @@ class ReplicaConfig:
         log_slots_max: Committed log entries retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
+        index_quota_bytes: The same for the memory of the key index.
         apply_work_max: Work units (about one small row write each) spent on applying per loop iteration.
         backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
     """
@@ -42,5 +43,6 @@ class ReplicaConfig:
     log_bytes_max: int = LOG_BYTES_MAX
     history: HistoryRetention = RETAIN_ALL
     quota_bytes: int | None = None
+    index_quota_bytes: int | None = None
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20

@@ -107,23 +107,26 @@ class AutoCompactor:
 
 
 class QuotaMonitor:
-    """Checks the database size, excluding free pages. Writes between two checks can overshoot `bytes_max`."""
+    """Checks the database's size and the key index's memory. Writes between two checks can overshoot the quotas."""
 
-    def __init__(self, store: Store, node_id: NodeId, *, bytes_max: int | None) -> None:
+    def __init__(
+        self, store: Store, node_id: NodeId, *, bytes_max: int | None, index_bytes_max: int | None = None
+    ) -> None:
         self._store = store
         self._node_id = node_id
         self._bytes_max = bytes_max
+        self._index_bytes_max = index_bytes_max
         self._applied_end = 0
         self._next_check_at = -inf
 
     def check(self, now: float) -> Entry | None:
-        """Return the entry that activates this node's NOSPACE alarm, if the quota is exceeded and it is not active."""
+        """Return the entry that activates this node's NOSPACE alarm, if a quota is exceeded and it is not active."""
         store = self._store
-        if self._bytes_max is None or now < self._next_check_at or store.applied_end == self._applied_end:
+        if now < self._next_check_at or store.applied_end == self._applied_end:
             return None
         self._applied_end = store.applied_end
         self._next_check_at = now + _QUOTA_CHECK_INTERVAL_S
-        if store.size_in_use_bytes() <= self._bytes_max:
+        if store.fits(database_bytes=self._bytes_max, index_bytes=self._index_bytes_max):
             return None
         if AlarmMember(memberID=self._node_id, alarm=NOSPACE) in store.alarms():
             return None
@@ -195,13 +198,14 @@ class MaintenanceScheduler:
         session_ttl_s: float,
         history: HistoryRetention,
         quota_bytes: int | None,
+        index_quota_bytes: int | None = None,
     ) -> None:
         self.retention = retention
         self._store = store
         self._slot_sampler = CounterSampler(age_s=session_ttl_s)
         self._compactor = AutoCompactor(history)
         self._collector = GarbageCollector(store)
-        self._quota = QuotaMonitor(store, node_id, bytes_max=quota_bytes)
+        self._quota = QuotaMonitor(store, node_id, bytes_max=quota_bytes, index_bytes_max=index_quota_bytes)
         self._committer = BatchCommitter(store)
         self._truncation_target = retention.first_slot
 

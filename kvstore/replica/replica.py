@@ -132,6 +132,7 @@ class Replica:
             session_ttl_s=config.session_ttl_s,
             history=config.history,
             quota_bytes=config.quota_bytes,
+            index_quota_bytes=config.index_quota_bytes,
         )
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_entries_max)
         self._corruption_check = CorruptionCheck(config.node_id, store, send=self._send, write=self._write_internal)

@@ -22,6 +22,7 @@ DEFAULT_PEER_PORT = 2380
 LOG_RETENTION_SLOTS_MIN = 100
 DISK_FREE_MIN_MIB = 64
 DEFAULT_RETENTION = {"periodic": "1h", "revision": "1000000"}  # by auto-compaction mode
+INDEX_QUOTA_BYTES: Final = 2 << 30  # about 8 million keys of 50 bytes
 QUOTA_BYTES = 8 << 30
 WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_MIN_S = 0.1
@@ -141,6 +142,7 @@ class ServerConfig:
     log_retention_mib: int = LOG_BYTES_MAX >> 20
     auto_compaction: HistoryRetention = RETAIN_ALL
     quota_bytes: int | None = None  # size limit of the state database
+    index_quota_bytes: int | None = None  # memory limit of the key index
     disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
     watch_progress_s: float = PROGRESS_INTERVAL_S
     listen_metrics: tuple[Address, ...] = ()
@@ -176,6 +178,7 @@ class ServerConfig:
         auto_compaction_mode: str = "periodic",
         auto_compaction_retention: str | None = None,
         quota_backend_bytes: int = QUOTA_BYTES,
+        quota_index_bytes: int = INDEX_QUOTA_BYTES,
         listen_metrics_urls: str | None = None,
         max_request_bytes: int = REQUEST_BYTES_MAX,
         max_txn_ops: int = TXN_OPERATIONS_MAX,
@@ -242,6 +245,7 @@ class ServerConfig:
             log_retention_slots=log_retention_slots,
             log_retention_mib=log_retention_mib,
             quota_bytes=quota_backend_bytes if quota_backend_bytes > 0 else None,
+            index_quota_bytes=quota_index_bytes if quota_index_bytes > 0 else None,
             listen_metrics=_parse_metrics_urls(listen_metrics_urls or ""),
             request_bytes_max=max_request_bytes,
             txn_operations_max=max_txn_ops,

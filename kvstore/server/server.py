@@ -287,7 +287,7 @@ class Server:
         config = self._config
         self._run_until_stop(publish_member(self._member(), node), name="publish")
         self._run_until_stop(_publish_peer_address(config, node, log.acceptor_id), name="peer address")
-        is_within_quota = config.quota_bytes is None or store.size_in_use_bytes() <= config.quota_bytes
+        is_within_quota = store.fits(database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes)
         self._run_until_stop(
             space.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
         )
@@ -390,6 +390,7 @@ class Server:
             log_bytes_max=config.log_retention_mib << 20,
             history=config.auto_compaction,
             quota_bytes=config.quota_bytes,
+            index_quota_bytes=config.index_quota_bytes,
         )
         recover = partial(recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng)
         try:
@@ -411,14 +412,14 @@ class Server:
         return replica
 
     async def _verify(self, log: SqliteAcceptorLog, node: Node) -> None:
-        """Verify the whole state database, and quarantine the node if it is corrupt.
+        """Verify what loading the key index has not, and quarantine the node if it is corrupt.
 
-        A corrupt page can hide rows without any read failing, so nothing less than a full pass is enough. The node
+        A corrupt page can hide rows without any read failing, so the tables must be checked before use. The node
         joins its peers only afterwards: as leader it would expire leases that its clients cannot renew.
         """
         logger.info("verifying state.db after an unclean shutdown")
         try:
-            await verify_state(log.directory.state)
+            await verify_state(log.directory.state, with_history=False)
         except StateCorrupt as error:
             node.quarantine(error)
         else:

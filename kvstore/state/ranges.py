@@ -185,7 +185,7 @@ class RangeScan:
                 records = self._revisions.rows.records(rows[start:end])
             self.parts.append(b"".join(records))
             self._count += end - start
-            yield 1 + (end - start + size // BYTES_PER_UNIT) // 4
+            yield 1 + (end - start) // 8 + size // BYTES_PER_UNIT
             start = end
 
     def _check_size(self, size_bytes: int) -> None:

@@ -457,6 +457,12 @@ class Store:
         """Return the size of the database without free pages."""
         return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma("page_size")
 
+    def fits(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
+        """Return whether the database's used pages and the key index's memory are within quotas. None means none."""
+        if index_bytes is not None and self.index.memory_bytes > index_bytes:
+            return False
+        return database_bytes is None or self.size_in_use_bytes() <= database_bytes
+
     def _pragma(self, name: str) -> int:
         with _translated_errors():
             return int(self._connection.execute(f"PRAGMA {name}").fetchone()[0])

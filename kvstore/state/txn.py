@@ -72,11 +72,11 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
 def txn_may_be_expensive(request: TxnRequest) -> bool:
     """Return whether the transaction has a range of keys, a nested transaction, or more than a few reads."""
     reads = 0
-    for compare in request.compare:
+    for compare in request.compare[:]:
         if compare.range_end:
             return True
         reads += 1
-    for operation in (*request.success, *request.failure):
+    for operation in request.success[:] + request.failure[:]:
         match operation.WhichOneof("request"):
             case "request_put":
                 put = operation.request_put

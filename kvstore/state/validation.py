@@ -156,19 +156,28 @@ def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, l
 
     Sizes are checked first, which bounds the cost of the search for duplicate keys.
     """
+    written: list[bytes | None] = []
     _check_shape(
         request,
+        written,
         operations_max or limits.txn_operations_max,
         limits.txn_depth_max,
         TXN_TOTAL_MAX if limit_total else inf,
     )
-    _check_writes(request.success)
-    _check_writes(request.failure)
+    if len(written) > 1 and (None in written or len(set(written)) < len(written)):
+        _check_writes(request.success)
+        _check_writes(request.failure)
 
 
-def _check_shape(request: TxnRequest, operations_max: int, depth_max: int, remaining: float) -> float:
-    """Check sizes and operations, and return `remaining` minus the number of compares and operations found."""
-    lengths = len(request.compare), len(request.success), len(request.failure)
+def _check_shape(
+    request: TxnRequest, written: list[bytes | None], operations_max: int, depth_max: int, remaining: float
+) -> float:
+    """Check sizes and operations, and return `remaining` minus the number of compares and operations found.
+
+    The key of each put is added to `written`, and None for each delete.
+    """
+    compares, success, failure = request.compare, request.success, request.failure
+    lengths = len(compares), len(success), len(failure)
     operations = max(lengths)
     # etcd has no depth limit, and hence no separate error for it.
     if operations > operations_max or depth_max == 0:
@@ -179,29 +188,27 @@ def _check_shape(request: TxnRequest, operations_max: int, depth_max: int, remai
             f"it has more than the limit of {TXN_TOTAL_MAX} compares and operations, nested ones included",
             "split it into several transactions",
         )
-    for compare in request.compare:
+    for compare in compares[:]:  # iterating over a repeated field ends with a slow IndexError
         if not compare.key:
             raise KeyNotProvided
         if compare.result not in _COMPARE_RESULTS or compare.target not in _COMPARE_TARGETS:
             raise InvalidCompare
-    for branch in (request.success, request.failure):
-        for operation in branch:
-            remaining = _check_operation(operation, operations_max - operations, depth_max - 1, remaining)
-    return remaining
-
-
-def _check_operation(operation: RequestOp, operations_max: int, depth_max: int, remaining: float) -> float:
-    match operation.WhichOneof("request"):
-        case "request_range":
-            check_range(operation.request_range)
-        case "request_put":
-            check_put(operation.request_put)
-        case "request_delete_range":
-            check_delete_range(operation.request_delete_range)
-        case "request_txn":
-            return _check_shape(operation.request_txn, operations_max, depth_max, remaining)
-        case _:
-            raise KeyNotFound  # etcd's error for an empty operation
+    for operation in success[:] + failure[:]:
+        match operation.WhichOneof("request"):
+            case "request_put":
+                put = operation.request_put
+                check_put(put)
+                written.append(put.key)
+            case "request_range":
+                check_range(operation.request_range)
+            case "request_delete_range":
+                check_delete_range(operation.request_delete_range)
+                written.append(None)
+            case "request_txn":
+                nested = operation.request_txn
+                remaining = _check_shape(nested, written, operations_max - operations, depth_max - 1, remaining)
+            case _:
+                raise KeyNotFound  # etcd's error for an empty operation
     return remaining
 
 

@@ -149,14 +149,15 @@ def replica_with_data(megabytes: int) -> FakeReplica:
 
 async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
     scans, memory_samples = weakref.WeakSet(), []
-    step = ranges.RangeScan.step
+    run = ranges.RangeScan.run
 
-    def measured_step(scan):
+    def measured_run(scan, **options):
         scans.add(scan)
-        memory_samples.append(sum(active.memory_bytes for active in scans))
-        return step(scan)
+        for cost in run(scan, **options):
+            memory_samples.append(sum(active.response_bytes for active in scans))
+            yield cost
 
-    monkeypatch.setattr(ranges.RangeScan, "step", measured_step)
+    monkeypatch.setattr(ranges.RangeScan, "run", measured_run)
     monkeypatch.setattr(base, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_UNIT)
     kv = KvService(replica_with_data(10))
 

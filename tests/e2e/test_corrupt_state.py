@@ -60,7 +60,7 @@ def test_flipped_value_is_repaired_from_snapshot(short_log_cluster: LocalCluster
     wait_for_value(cluster, victim, 5)
     cluster.terminate(victim)
     state = cluster.node_dir(victim) / "state.db"
-    flip(state, state.read_bytes().rindex(b"key/25") + len(b"key/25"))
+    flip(state, state.read_bytes().rindex(b"key/25\x10") + len(b"key/25"))
     cluster.restart(victim)
     check_rebuilt(cluster, victim, value=5)
 

@@ -260,4 +260,4 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() 
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `VERSION` and use the new format only once `Configuration.version` has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    assert (VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 8, [19, 22, 11])
+    assert (VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])

@@ -161,7 +161,7 @@ def test_probe_that_finds_corruption_quarantines(config: ServerConfig) -> None:
     assert_quarantines(config, probe)
 
 
-@pytest.mark.parametrize("table", [None, "head"])
+@pytest.mark.parametrize("table", [None, "answers"])
 def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig, table: str | None) -> None:
     async def fetch(server: Server, _: object) -> None:
         with pytest.raises(Quarantined):
@@ -203,7 +203,7 @@ def test_offline_backup_refuses_bad_state(
 def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     has_started, may_finish = asyncio.Event(), asyncio.Event()
 
-    async def verify(_state: Path) -> None:
+    async def verify(_state: Path, **_options: object) -> None:
         has_started.set()
         await may_finish.wait()
 

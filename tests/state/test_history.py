@@ -70,12 +70,12 @@ def test_gc_keeps_only_readable_rows(store):
 def test_compacted_changes_stay_readable_until_gc(store):
     """A compaction may be applied before watchers have seen the writes that precede it."""
     apply_batches(store, *(batch(entry(command)) for command in (put(b"a"), put(b"a"), delete(b"a"), compact(4))))
-    assert [c.revision for c in store.changes(from_revision=2, rows_max=9, bytes_max=9)] == [2, 3, 4]
+    assert [c.revision for c in store.changes(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3, 4]
     collect_garbage(store)
     with pytest.raises(Compacted) as error:
-        store.changes(from_revision=3, rows_max=9, bytes_max=9)
+        store.changes(from_revision=3, rows_max=9, bytes_max=99)
     assert error.value.first_revision == 4
-    (deletion,) = store.changes(from_revision=4, rows_max=9, bytes_max=9)
+    (deletion,) = store.changes(from_revision=4, rows_max=9, bytes_max=99)
     assert (deletion.key, deletion.version, decode(store.previous_record(deletion))) == (b"a", 0, None)
 
 

@@ -71,7 +71,8 @@ def start(store: Store, command):
 
 
 @DELETIONS
-def test_readers_never_see_a_half_applied_command(command):
+def test_readers_never_see_a_half_applied_command(monkeypatch, command):
+    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 1)
     store, reference = filled_store(), filled_store()
     before = visible_state(store)
     run(reference, command)

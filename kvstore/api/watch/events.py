@@ -8,12 +8,10 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvproto.etcd.rpc_pb2 import Event as WireEvent
-from kvproto.etcd.rpc_pb2 import KeyValue, WatchResponse
-
 from kvstore.api.backend import StateBackend
 from kvstore.state import Store
-from kvstore.state.history import Change
+from kvstore.state.records import as_field_3, varint
+from kvstore.state.rows import Change
 from kvstore.state.validation import Interval
 
 
@@ -73,28 +71,15 @@ class Event:
         """Return an encoded `WatchResponse` that contains only this event."""
         if prev_kv and self.change.previous:
             if self._with_previous is None:
-                self._with_previous = self._encode(store.key_value(self.change.previous))
+                self._with_previous = self._encode(store.previous_record(self.change))
             return self._with_previous
         if self._plain is None:
-            self._plain = self._encode(None)
+            self._plain = self._encode(b"")
         return self._plain
 
-    def _encode(self, previous: KeyValue | None) -> bytes:
-        _row, revision, key, value, create_revision, version, lease, _previous = self.change
-        response = WatchResponse()
-        event = response.events.add()  # filled in place, because protobuf copies messages passed to a constructor
-        if not version:
-            event.type = WireEvent.DELETE
-        kv = event.kv
-        kv.key = key
-        kv.create_revision = create_revision
-        kv.mod_revision = revision
-        kv.version = version
-        kv.value = value
-        kv.lease = lease
-        if previous is not None:
-            event.prev_kv.CopyFrom(previous)
-        return response.SerializeToString()
+    def _encode(self, previous: bytes) -> bytes:
+        event = (b"" if self.change.version else b"\x08\x01") + self.change.record + (previous and as_field_3(previous))
+        return b"\x5a" + varint(len(event)) + event
 
 
 @dataclass(slots=True)

@@ -31,8 +31,8 @@ from kvstore.api.watch.events import Event, HistoryCache, PartialRevision, Selec
 from kvstore.api.watch.intervals import IntervalTree
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
-from kvstore.state.history import Change
 from kvstore.state.revisions import Pin
+from kvstore.state.rows import Change
 from kvstore.state.validation import interval
 from kvstore.state.work import BYTES_PER_UNIT
 
@@ -580,7 +580,7 @@ class Hub:
             self._skip_to(compacted.first_revision)
             return
         self._inbox += changes
-        self._inbox_bytes += sum(len(change.key) + len(change.value) + _EVENT_OVERHEAD_BYTES for change in changes)
+        self._inbox_bytes += sum(len(change.key) + len(change.record) + _EVENT_OVERHEAD_BYTES for change in changes)
         self._read_end, self._read_row = self.store.position_after(changes[-1])
 
     def _send_requested_progress(self) -> None:

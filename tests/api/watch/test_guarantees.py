@@ -33,13 +33,7 @@ class EventLog:
         if self._next > self._store.revision:
             return
         for change in self._store.changes(from_revision=self._next, rows_max=1_000_000, bytes_max=1 << 30):
-            kv = KeyValue(
-                key=change.key,
-                value=change.value,
-                create_revision=change.create_revision,
-                mod_revision=change.revision,
-                version=change.version,
-            )
+            kv = Event.FromString(change.record).kv
             kind = Event.PUT if change.version else Event.DELETE
             self.events.append(Event(type=kind, kv=kv, prev_kv=self._kvs.pop(change.key, None)))
             if change.version:

@@ -204,7 +204,7 @@ async def test_corruption_ends_all_streams():
     node.put(b"a", b"1")
     for call in calls:
         assert (await call.receive()).events
-    node.replica.store._connection.execute("UPDATE revisions SET value = 'other'")
+    node.replica.store._connection.execute("UPDATE revisions SET record = 'other'")
     calls[0].create(b"forces a history read", start_revision=2)
 
     for call in calls:

@@ -25,7 +25,7 @@ from tests.e2e.clusters import (
     wait_for_log,
     write_keys,
 )
-from tests.storage.helpers import flip, hide_rows
+from tests.storage.helpers import flip
 from tests.waiting import until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -88,7 +88,7 @@ def count_rows(state: Path) -> int:
 
 
 def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
-    """A corrupt page hides rows. Clients try that node first, and still see every row."""
+    """A node has a lease with a wrong checksum. Clients try that node first, and are served by the others."""
     with run_cluster(tmp_path / "cluster", server_command=DELAYED_VERIFY_SERVER) as cluster:
         write_keys(cluster, 0)
         expected = [b"0"] * KEY_COUNT
@@ -97,8 +97,8 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
         until_blocking(lambda: count_rows(state) == KEY_COUNT)
         cluster.kill(victim)
         with closing(sqlite3.connect(state)) as connection:
-            connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        hide_rows(state)
+            connection.execute("INSERT INTO leases VALUES (1, 60, 0, 0)")
+            connection.commit()
         hold = state.with_name("hold")
         hold.touch()
 

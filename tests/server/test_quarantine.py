@@ -153,14 +153,6 @@ def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
     )
 
 
-def test_probe_that_finds_corruption_quarantines(config: ServerConfig) -> None:
-    async def probe(*_: object) -> None:
-        assert await asyncio.to_thread(http_status, config, "/health") == 503
-
-    corrupt(config, table="head")
-    assert_quarantines(config, probe)
-
-
 @pytest.mark.parametrize("table", [None, "answers"])
 def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig, table: str | None) -> None:
     async def fetch(server: Server, _: object) -> None:

@@ -21,7 +21,7 @@ import psutil
 from kvstore.admin.restore import AdminError
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
 from kvstore.state.schema import check_format, read_progress
-from kvstore.state.verification import Verification
+from kvstore.state.verification import Verification, count_steps
 from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import StorageError
 from kvstore.storage.high_water import read_mark
@@ -114,7 +114,7 @@ def check_state(
             integrity = CheckResult(name="SQLite integrity", ok=message == "ok", detail=message)
             if not integrity.ok:
                 return [integrity]
-            verification, steps = Verification(), _count_steps(connection)
+            verification, steps = Verification(), count_steps(connection, rows_max=_ROWS_PER_STEP)
             for step in itertools.count(1):
                 is_done = verification.step(connection, rows_max=_ROWS_PER_STEP)
                 progress(step, max(step, steps))  # the node may write meanwhile
@@ -129,13 +129,6 @@ def check_state(
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
     summary = f"applied index {end.applied_end}, revision {end.revision}, hash {end.state_hash[:16]}: all rows verified"
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
-
-
-def _count_steps(connection: sqlite3.Connection) -> int:
-    """Predict the number of verification steps. A step never spans two tables."""
-    tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
-    counts = [connection.execute(f"SELECT count(*) FROM {name}").fetchone()[0] for (name,) in tables]  # noqa: S608
-    return sum(count // _ROWS_PER_STEP + 1 for count in counts)
 
 
 def _verify_copy(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:

@@ -189,8 +189,8 @@ def execute_delete_range(
                 response.MergeFromString(as_field_3(_previous_record(revisions, key, head, budget)))
                 yield 1 + head.value_length // BYTES_PER_UNIT
             revisions.delete(key)
+            yield 1 + len(key) // BYTES_PER_UNIT
         deleted += len(keys)
-        yield len(keys) + sum(map(len, keys)) // BYTES_PER_UNIT
     response.deleted = deleted
     response.header.revision = revisions.visible_revision
 

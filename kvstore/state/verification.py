@@ -164,6 +164,12 @@ def _plan(connection: sqlite3.Connection, *, with_history: bool) -> list[_TableS
     return [*_TABLES, _HISTORY, _TableScan("progress", ("id",), (_ROW_COUNT, _LEASES_EXIST))]
 
 
+def count_steps(connection: sqlite3.Connection, *, rows_max: int) -> int:
+    """Predict the number of steps of a full `Verification`. A step never spans two tables."""
+    queries = [f"SELECT count(*) FROM {scan.table}" for scan in _plan(connection, with_history=True)]  # noqa: S608
+    return sum(connection.execute(query).fetchone()[0] // rows_max + 1 for query in queries)
+
+
 class Verification:
     """One pass over all tables.
 

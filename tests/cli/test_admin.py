@@ -98,7 +98,7 @@ def test_dump_log_decodes_commands(directory: Path) -> None:
 def test_sql_is_read_only(directory: Path) -> None:
     result = admin("sql", directory, "select key, value from current_keys", "-o", "json")
     assert json.loads(result.output) == [{"key": "ada", "value": "Lovelace"}, {"key": "grace", "value": "Hopper"}]
-    result = admin("sql", directory, "delete from head")
+    result = admin("sql", directory, "delete from revisions")
     assert result.exit_code == 1
     assert "readonly" in result.output
 

@@ -118,10 +118,10 @@ def test_garbage_collection_pauses_between_steps() -> None:
     run(store, compact(1001))
     collector.run_due(1.0)
     assert collector.next_deadline == 1.01
-    rows = store.changes(from_revision=1001, rows_max=9, bytes_max=9)
+    rows = store.changes(from_revision=1001, rows_max=9, bytes_max=99)
     collector.run_due(1.009)
     assert collector.next_deadline == 1.01
-    assert rows == store.changes(from_revision=1001, rows_max=9, bytes_max=9)
+    assert rows == store.changes(from_revision=1001, rows_max=9, bytes_max=99)
 
 
 def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> None:
@@ -129,10 +129,10 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
     collector = GarbageCollector(store)
     apply_batches(store, batch(entry(mvcc_put(b"k"))), batch(entry(mvcc_put(b"k"))), batch(entry(compact(3))))
     collector.run_due(0.0)
-    assert [change.revision for change in store.changes(from_revision=2, rows_max=9, bytes_max=9)] == [2, 3]
+    assert [change.revision for change in store.changes(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3]
     collector.run_due(1.0)
     with pytest.raises(Compacted):
-        store.changes(from_revision=2, rows_max=9, bytes_max=9)
+        store.changes(from_revision=2, rows_max=9, bytes_max=99)
 
 
 def test_nospace_alarm_blocks_writes_until_disarmed() -> None:

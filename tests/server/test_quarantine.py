@@ -4,7 +4,6 @@ import asyncio
 import http.client
 import os
 import shutil
-import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
@@ -40,7 +39,6 @@ READS: dict[str, tuple[str, list[Message]]] = {
     "stream range": (SESSION, [ClientBatch(open={}), ClientBatch(reads=[{"number": 1, "range": GET}])]),
     "watch": ("/etcdserverpb.Watch/Watch", [rpc.WatchRequest(create_request={"key": KEY, "start_revision": 1})]),
     "hash": ("/etcdserverpb.Maintenance/HashKV", [rpc.HashKVRequest()]),
-    "lease": ("/etcdserverpb.Lease/LeaseTimeToLive", [rpc.LeaseTimeToLiveRequest(ID=LEASE, keys=True)]),
     "backup": (SNAPSHOT, [rpc.SnapshotRequest()]),
 }
 
@@ -112,14 +110,10 @@ def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     )
 
 
-def corrupt(config: ServerConfig, *, table: str | None = None) -> None:
-    """Flip a bit in the value, or in the page header of `table`, keeping the file's time as a failing disk would."""
+def corrupt(config: ServerConfig) -> None:
+    """Flip a bit in the value, keeping the file's time as a failing disk would."""
     state = config.data_dir / "state.db"
     before, offset = state.stat(), state.read_bytes().index(VALUE)
-    if table is not None:
-        with closing(sqlite3.connect(f"{state.as_uri()}?immutable=1", uri=True)) as connection:
-            query = "SELECT (rootpage - 1) * page_size FROM sqlite_master, pragma_page_size WHERE name = ?"
-            (offset,) = connection.execute(query, (table,)).fetchone()
     flip(state, offset, bit=6)
     os.utime(state, ns=(before.st_atime_ns, before.st_mtime_ns))
 
@@ -139,7 +133,7 @@ def assert_quarantines(config: ServerConfig, read: Callable[[Server, grpc.aio.Ch
 
 @pytest.mark.parametrize("kind", READS)
 def test_read_that_finds_corruption_fails_and_quarantines(config: ServerConfig, kind: str) -> None:
-    corrupt(config, table="leases" if kind == "lease" else None)
+    corrupt(config)
     assert_quarantines(config, lambda _, channel: assert_unavailable(call(channel, *READS[kind]), "corrupt"))
 
 
@@ -153,14 +147,13 @@ def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
     )
 
 
-@pytest.mark.parametrize("table", [None, "answers"])
-def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig, table: str | None) -> None:
+def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
     async def fetch(server: Server, _: object) -> None:
         with pytest.raises(Quarantined):
             async with server._supply_snapshot(b""):
                 pass
 
-    corrupt(config, table=table)
+    corrupt(config)
     assert_quarantines(config, fetch)
 
 

@@ -18,7 +18,6 @@ from kvstore.net.ports import free_base_port, is_free
 from kvstore.server import server as server_module
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.server import Server, serve
-from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import hide_rows
 
 
@@ -116,7 +115,7 @@ def test_log_write_failure_exits_with_status_1(tmp_path: Path) -> None:
     assert "the disk is gone" in last["reason"]
 
 
-def test_hidden_rows_cause_quarantine_and_rebuild(config: ServerConfig) -> None:
+def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) -> None:
     state = config.data_dir / "state.db"
 
     async def write() -> None:
@@ -127,21 +126,16 @@ def test_hidden_rows_cause_quarantine_and_rebuild(config: ServerConfig) -> None:
                 await client.put(f"key/{number}", "value")
         await server.stop()
 
-    async def start(*, expect_serving: bool) -> None:
+    async def start() -> None:
         server = Server(config)
         try:
             await server.start()
-            async with AsyncClient(str(config.listen_client), timeout=30 if expect_serving else 0.5) as client:
-                if expect_serving:
-                    assert len(list(await client.get_prefix("key/"))) == 100
-                else:
-                    with pytest.raises(KvError):
-                        await client.get_prefix("key/")
-                    assert isinstance(await server.failure, StateCorrupt)
+            async with AsyncClient(str(config.listen_client), timeout=30) as client:
+                assert len(list(await client.get_prefix("key/"))) == 100
         finally:
             await server.stop()
 
     asyncio.run(write())
     hide_rows(state)
-    asyncio.run(start(expect_serving=False))
-    asyncio.run(start(expect_serving=True))
+    asyncio.run(start())
+    assert state.with_name("state.db.damaged").exists()

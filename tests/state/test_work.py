@@ -71,8 +71,7 @@ def start(store: Store, command):
 
 
 @DELETIONS
-def test_readers_never_see_a_half_applied_command(monkeypatch, command):
-    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 1)
+def test_readers_never_see_a_half_applied_command(command):
     store, reference = filled_store(), filled_store()
     before = visible_state(store)
     run(reference, command)

@@ -2,6 +2,7 @@
 
 import sys
 import tempfile
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,8 +11,9 @@ from kvclient import KvError
 from rich.console import Console
 from rich.markdown import Markdown
 
-from benchmarks import BenchmarkError, Json, report
-from benchmarks.harness import FULL, QUICK, Benchmark, Harness, Settings, Suite
+from benchmarks import BenchmarkError, report
+from benchmarks.harness import Harness, SharedClusters, Suite
+from benchmarks.settings import FULL, QUICK
 from benchmarks.suites import SUITES
 from kvstore.devcluster.state import ClusterError
 
@@ -42,39 +44,40 @@ def _add_suite_command(suite: Suite) -> None:
         type=click.Path(file_okay=False, exists=True, path_type=Path),
         help="Parent of the nodes' data directories.  [default: the system's temporary directory]",
     )
-    def run_suite(only: tuple[str, ...], quick: bool, rounds: int | None, scratch: Path | None) -> None:
+    @click.option(
+        "--etcd", metavar="PATH", default=FULL.etcd, show_default=True, help="The etcd program to compare with."
+    )
+    def run_suite(only: tuple[str, ...], quick: bool, rounds: int | None, scratch: Path | None, etcd: str) -> None:
         console = Console(width=None if sys.stdout.isatty() else 180, markup=False)
         settings = QUICK if quick else FULL
-        settings = replace(settings, rounds=rounds or settings.rounds)
-        results, failed = {}, False
-        for name in only or suite.benchmarks:
-            benchmark = suite.benchmarks[name]
-            if missing := benchmark.find_missing():
-                console.print(f"skipping {name}: install {', '.join(missing)}", style="yellow")
-                continue
-            console.print(f"running {name}")
-            try:
-                results[name] = _run(benchmark, settings, scratch, console)
-            except (BenchmarkError, ClusterError, KvError) as error:
-                console.print(f"{name} failed: {error}", style="red")
-                failed = True
-                continue
-            if not quick:
-                report.save_result(name, results[name])
+        settings = replace(settings, rounds=rounds or settings.rounds, etcd=etcd)
+        names, results = [name for name in suite.benchmarks if name in only or not only], {}
+        with tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory, SharedClusters() as shared:
+            for name in names:
+                benchmark, start = suite.benchmarks[name], time.monotonic()
+                if missing := benchmark.find_missing(settings):
+                    console.print(f"skipping {name}: install {', '.join(missing)}", style="yellow")
+                    continue
+                try:
+                    with (
+                        console.status(name) as status,
+                        Harness(settings, Path(directory), shared, show_progress=status.update) as harness,
+                    ):
+                        data = benchmark.measure(harness)
+                except (BenchmarkError, ClusterError, KvError) as error:
+                    console.print(f"{name} failed: {error}", style="red")
+                    shared.close()  # The next benchmark starts new clusters.
+                    continue
+                results[name] = {**report.describe_run(settings, benchmark.requires), "data": data}
+                if not quick:
+                    report.save_result(name, results[name])
+                values = "; ".join(row.value for row in benchmark.summarize(data))
+                console.print(f"{name} ({time.monotonic() - start:.0f} s): {values}")
         if results:
             console.print(Markdown(report.format_table(suite, results)))
             if not quick:
                 report.update_docs()
-        sys.exit(failed or not results)
-
-
-def _run(benchmark: Benchmark, settings: Settings, scratch: Path | None, console: Console) -> Json:
-    with (
-        tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory,
-        console.status("starting") as status,
-        Harness(settings, Path(directory), show_progress=status.update) as harness,
-    ):
-        return {**report.describe_run(settings, benchmark.requires), "data": benchmark.measure(harness)}
+        sys.exit(len(results) < len(names))
 
 
 for _suite in SUITES:

@@ -1,11 +1,12 @@
-"""Local clusters of kvstore, etcd, ZooKeeper and PySyncObj processes behind one interface."""
+"""Local clusters of kvstore and etcd processes behind one interface."""
 
 import shutil
-import socket
+import ssl
 import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -22,7 +23,6 @@ from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 
 _START_TIMEOUT_S: Final = 120.0
 _STOP_TIMEOUT_S: Final = 15.0
-_ZOOKEEPER_JAR: Final = Path("/usr/share/java/zookeeper.jar")
 
 T = TypeVar("T")
 
@@ -38,20 +38,26 @@ def wait_until(poll: Callable[[], T | None], description: str, *, timeout_s: flo
 
 
 class Cluster(ABC):
-    """Server processes on loopback. Queries use the etcd API unless a subclass overrides them.
+    """Server processes on loopback.
 
     Per-node measurements are keyed by the node id as a string, as they are in the JSON results.
 
     Attributes:
         name: The store's name in the results.
         client: The store's asyncio client, a key of `benchmarks.load.clients.ASYNC_CLIENTS`.
+        key_counts: The number of keys that workloads have prepared, by prefix.
+        tls_context: What clients need to connect, if the cluster uses TLS.
+        token: What clients send to authenticate, if anything.
     """
 
     name: str
     client: str
+    tls_context: ssl.SSLContext | None = None
+    token = ""
 
     def __init__(self, directory: Path, *, nodes: int = 3) -> None:
         self.node_ids = tuple(range(1, nodes + 1))
+        self.key_counts: Counter[bytes] = Counter()
         self._directory = directory
         self._base_port = free_base_port(nodes=nodes)
 
@@ -103,7 +109,7 @@ class Cluster(ABC):
     def is_serving(self, node_id: int, *, timeout_s: float = 1.0) -> bool:
         """Return whether a linearizable read through a node succeeds."""
         with Client(self.endpoint(node_id), timeout=timeout_s, pipelined=False) as client, suppress(KvError):
-            client.get_prefix("key-", limit=1)
+            client.get("key-000000000")
             return True
         return False
 
@@ -129,6 +135,10 @@ class Cluster(ABC):
         """Return each node's user plus system CPU time."""
         times = {str(i): psutil.Process(self.pid(i)).cpu_times() for i in self.node_ids}
         return {node: cpu.user + cpu.system for node, cpu in times.items()}
+
+    def total_cpu_seconds(self) -> float:
+        """Return the CPU time of all nodes together."""
+        return sum(self.cpu_seconds().values())
 
     def rss_bytes(self) -> dict[str, int]:
         """Return each node's resident set size."""
@@ -206,36 +216,40 @@ class KvStore(Cluster):
         self._cluster.wait_joined(node_id, timeout_s=_START_TIMEOUT_S)
 
 
-class _ThirdPartyCluster(Cluster):
-    """A cluster of another store, with one subprocess per node."""
+class _SubprocessCluster(Cluster):
+    """A cluster with one subprocess per node. With `round_trip_ms`, a proxy delays the traffic between nodes."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, round_trip_ms: int = 0) -> None:
         super().__init__(directory)
+        self._round_trip_ms = round_trip_ms
+        self._proxy: subprocess.Popen[bytes] | None = None
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
 
     @abstractmethod
-    def _prepare_node(self, node_id: int) -> list[str]:
-        """Write any configuration files that a node needs, and return its command line."""
+    def _command(self, node_id: int) -> list[str]:
+        """Return a node's command line."""
 
     def start(self) -> None:
+        if self._round_trip_ms:
+            routes = (f"{self._port(i) + 2}:{self._port(i) + 1}" for i in self.node_ids)
+            command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
+            self._proxy = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.DEVNULL)
         for node_id in self.node_ids:
-            self.node_dir(node_id).mkdir()
             self.restart(node_id)
 
     def stop(self) -> None:
-        for node_id, process in self._processes.items():
-            process.terminate()
-            try:
-                process.wait(_STOP_TIMEOUT_S)
-            except subprocess.TimeoutExpired:
-                self.kill(node_id)
+        for process in filter(None, (*self._processes.values(), self._proxy)):
+            process.kill()
+            process.wait()
 
     def kill(self, node_id: int) -> None:
         self._processes[node_id].kill()
         self._processes[node_id].wait()
 
     def restart(self, node_id: int) -> None:
-        command = self._prepare_node(node_id)
+        if node_id in self._processes:
+            self.kill(node_id)
+        command = self._command(node_id)
         with self._log_path(node_id).open("ab") as log:
             self._processes[node_id] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT, start_new_session=True
@@ -252,18 +266,22 @@ class _ThirdPartyCluster(Cluster):
     def node_dir(self, node_id: int) -> Path:
         return self._directory.absolute() / str(node_id)
 
+    def _peer_address(self, node_id: int) -> str:
+        return f"{HOST}:{self._port(node_id) + (2 if self._round_trip_ms else 1)}"
+
     def _log_path(self, node_id: int) -> Path:
         return self._directory / f"{node_id}.log"
 
 
-class Etcd(_ThirdPartyCluster):
-    """The `etcd` on PATH. Settings are the defaults, except for a quota that fits the uncompacted history."""
+class Etcd(_SubprocessCluster):
+    """etcd with default settings, except for a quota that fits the uncompacted history."""
 
     name = "etcd"
     client = "aetcd"
 
-    def __init__(self, directory: Path, *, flags: tuple[str, ...] = ()) -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, *, program: str, flags: tuple[str, ...] = (), round_trip_ms: int = 0) -> None:
+        super().__init__(directory, round_trip_ms=round_trip_ms)
+        self._program = program
         self._flags = flags
         self._cluster_state = "new"
 
@@ -306,85 +324,34 @@ class Etcd(_ThirdPartyCluster):
         self.add(node_id)
 
     def _peer_url(self, node_id: int) -> str:
-        return f"http://{HOST}:{self._port(node_id) + 1}"
+        return f"http://{self._peer_address(node_id)}"
 
-    def _prepare_node(self, node_id: int) -> list[str]:
+    def _command(self, node_id: int) -> list[str]:
         client_url = f"http://{self.endpoint(node_id)}"
         peer_urls = {i: self._peer_url(i) for i in self.node_ids}
         return [
-            "etcd",
+            self._program,
             *("--name", f"n{node_id}"),
             *("--data-dir", str(self.node_dir(node_id))),
             *("--listen-client-urls", client_url, "--advertise-client-urls", client_url),
-            *("--listen-peer-urls", peer_urls[node_id], "--initial-advertise-peer-urls", peer_urls[node_id]),
+            *("--listen-peer-urls", f"http://{HOST}:{self._port(node_id) + 1}"),
+            *("--initial-advertise-peer-urls", peer_urls[node_id]),
             *("--initial-cluster", ",".join(f"n{i}={url}" for i, url in peer_urls.items())),
             *("--quota-backend-bytes", str(8 << 30)),
             *("--initial-cluster-state", self._cluster_state, *self._flags),
         ]
 
 
-class ZooKeeper(_ThirdPartyCluster):
-    """Debian's ZooKeeper package, with the settings of its three-server example."""
+class DelayedKvStore(_SubprocessCluster):
+    """kvstore with peer addresses that lead through the proxy, which `LocalCluster` cannot configure."""
 
-    name = "zookeeper"
-    client = "kazoo"
+    name = "kvstore"
+    client = "kvclient"
 
-    @staticmethod
-    def find_version() -> str | None:
-        """Return the installed version, or None."""
-        jars = _ZOOKEEPER_JAR.parent.glob("zookeeper-[0-9]*.jar")
-        return next((jar.stem.removeprefix("zookeeper-") for jar in jars), None)
-
-    def is_serving(self, node_id: int, *, timeout_s: float = 1.0) -> bool:
-        return b"Mode: " in self._read_status(node_id, timeout_s)
-
-    def _poll_leader(self) -> int | None:
-        return next((i for i in self.node_ids if b"Mode: leader" in self._read_status(i, timeout_s=1.0)), None)
-
-    def _read_status(self, node_id: int, timeout_s: float) -> bytes:
-        with suppress(OSError), socket.create_connection((HOST, self._port(node_id)), timeout_s) as connection:
-            connection.sendall(b"srvr")
-            with connection.makefile("rb") as response:
-                return response.read()
-        return b""
-
-    def _prepare_node(self, node_id: int) -> list[str]:
-        config = {
-            "tickTime": 2000,
-            "initLimit": 10,
-            "syncLimit": 5,
-            "dataDir": self.node_dir(node_id),
-            "clientPort": self._port(node_id),
-            "clientPortAddress": HOST,
-            "admin.enableServer": "false",
-            "4lw.commands.whitelist": "srvr",
-            **{f"server.{i}": f"{HOST}:{self._port(i) + 1}:{self._port(i) + 2}" for i in self.node_ids},
-        }
-        config_path = self.node_dir(node_id).with_suffix(".cfg")
-        config_path.write_text("".join(f"{name}={value}\n" for name, value in config.items()))
-        (self.node_dir(node_id) / "myid").write_text(f"{node_id}\n")
-        main_class = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-        return ["java", "-Djava.awt.headless=true", "-cp", str(_ZOOKEEPER_JAR), main_class, str(config_path)]
-
-
-class PySyncObj(_ThirdPartyCluster):
-    """Nodes 2 and 3 of a PySyncObj cluster. The library has no remote clients, so the load generator is node 1."""
-
-    name = "pysyncobj"
-    client = "pysyncobj"
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
-        self.node_ids = (2, 3)
-
-    def endpoints_leader_first(self) -> list[str]:
-        """Return the load generator's own address first. The leader cannot be queried."""
-        return [self.endpoint(i) for i in (1, *self.node_ids)]
-
-    def is_serving(self, node_id: int, *, timeout_s: float = 1.0) -> bool:  # noqa: ARG002
-        return b"ready" in self._log_path(node_id).read_bytes()
-
-    def _prepare_node(self, node_id: int) -> list[str]:
-        peers = [self.endpoint(i) for i in (1, 2, 3) if i != node_id]
-        script = "from benchmarks.load.clients import serve_pysyncobj; serve_pysyncobj()"
-        return [sys.executable, "-c", script, self.endpoint(node_id), *peers]
+    def _command(self, node_id: int) -> list[str]:
+        return [
+            *(sys.executable, "-m", "kvstore.cli.server"),
+            *("--id", str(node_id), "--data-dir", str(self.node_dir(node_id))),
+            *("--listen-client", self.endpoint(node_id), "--listen-peer", f"{HOST}:{self._port(node_id) + 1}"),
+            *("--peers", ",".join(f"{i}={self._peer_address(i)}" for i in self.node_ids)),
+        ]

@@ -1,4 +1,4 @@
-"""Building blocks of a benchmark: its settings, the harness that runs its processes, and its result rows."""
+"""Building blocks of a benchmark: the harness that runs its processes, and its result rows."""
 
 import importlib.metadata
 import math
@@ -6,18 +6,20 @@ import re
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from benchmarks import Json
-from benchmarks.clusters import Cluster, KvStore, ZooKeeper
+from benchmarks.clusters import Cluster, Etcd, KvStore
+from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
 from benchmarks.load.loops import Workload
+from benchmarks.settings import Settings
 
 MB: Final = 1e6
 
@@ -25,60 +27,12 @@ Rounds = dict[str, list[Json]]
 """One result per round for each of the variants being compared."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
-    """Durations and sizes of a run.
+class SharedClusters(ExitStack):
+    """The clusters that outlive a benchmark, so that the next one in the suite can reuse their data."""
 
-    Attributes:
-        rounds: Repetitions of each workload.
-        seconds: Measured time per round.
-        warmup_s: Unmeasured time at the start of each round.
-        kills_per_round: Leader kills in each round of the failover benchmark.
-        probe_s: Minimum time to keep sending puts after a kill.
-        settle_s: Pause between restarting a node and the next kill.
-        idle_s: Sampling period for idle CPU usage.
-        keys: Size of the default key space.
-        large_keys: Size of the large key space.
-        value_bytes: Size of each value.
-        in_flight: Concurrency levels for asyncio clients, in ascending order.
-        threads: Threads that share one blocking client.
-        overload_in_flight: Concurrency levels tried in search of the saturation point.
-        overload_factor: Multiple of the saturation point used as overload.
-    """
-
-    rounds: int = 5
-    seconds: float = 2.5
-    warmup_s: float = 0.5
-    kills_per_round: int = 4
-    probe_s: float = 2.5
-    settle_s: float = 1.0
-    idle_s: float = 20.0
-    keys: int = 1_000
-    large_keys: int = 1_000_000
-    value_bytes: int = 256
-    in_flight: tuple[int, ...] = (1, 64, 256)
-    threads: int = 32
-    overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
-    overload_factor: int = 10
-
-    def make_workload(
-        self, operation: Literal["put", "get"], *, in_flight: int | None = None, keys: int | None = None
-    ) -> Workload:
-        """Return one round's workload, by default at the highest concurrency over the default key space."""
-        return Workload(
-            operation=operation,
-            in_flight=in_flight or max(self.in_flight),
-            seconds=self.seconds,
-            warmup_s=self.warmup_s,
-            keys=keys or self.keys,
-            value_bytes=self.value_bytes,
-        )
-
-
-FULL: Final = Settings()
-QUICK: Final = Settings(
-    rounds=2, seconds=1.5, kills_per_round=1, idle_s=4.0, large_keys=20_000, overload_in_flight=(64, 256, 1024)
-)
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_type: dict[type[Cluster], Cluster] = {}
 
 
 class Harness(ExitStack):
@@ -87,19 +41,40 @@ class Harness(ExitStack):
     Args:
         settings: Durations and sizes.
         scratch: Directory for data and logs, on the disk to be measured.
+        shared: Clusters to reuse. The caller stops them.
         show_progress: Called with a description of each step.
     """
 
-    def __init__(self, settings: Settings, scratch: Path, *, show_progress: Callable[[str], None]) -> None:
+    def __init__(
+        self, settings: Settings, scratch: Path, shared: SharedClusters, *, show_progress: Callable[[str], None]
+    ) -> None:
         super().__init__()
         self.settings = settings
         self.scratch = scratch
+        self._shared = shared
         self.show_progress = show_progress
 
     def start_cluster(self, cluster_type: type[Cluster] = KvStore, **options: Any) -> Cluster:
         """Start an empty cluster and wait until it serves requests. `options` go to its constructor."""
-        cluster = cluster_type(Path(tempfile.mkdtemp(dir=self.scratch)), **options)
-        self.callback(cluster.stop)
+        return self._start(self, cluster_type, options)
+
+    def shared_cluster(self, cluster_type: type[Cluster]) -> Cluster:
+        """Return a cluster that is shared with the other benchmarks of the suite, starting it on first use."""
+        clusters = self._shared.by_type
+        if cluster_type not in clusters:
+            clusters[cluster_type] = self._start(self._shared, cluster_type, {})
+            self._shared.callback(clusters.pop, cluster_type)
+        return clusters[cluster_type]
+
+    def shared_stores(self) -> dict[str, Cluster]:
+        """Return the shared kvstore and etcd clusters by name."""
+        return {store.name: self.shared_cluster(store) for store in (KvStore, Etcd)}
+
+    def _start(self, owner: ExitStack, cluster_type: type[Cluster], options: Json) -> Cluster:
+        if cluster_type is Etcd:
+            options["program"] = self.settings.etcd
+        cluster = cluster_type(Path(owner.enter_context(tempfile.TemporaryDirectory(dir=self.scratch))), **options)
+        owner.callback(cluster.stop)
         cluster.start()
         cluster.wait_serving()
         return cluster
@@ -111,11 +86,11 @@ class Harness(ExitStack):
         self.callback(generator.close)
         return generator
 
-    def fill(self, generator: LoadGenerator, keys: int, *, value_bytes: int | None = None) -> float:
-        """Write each of `keys` keys once, and return the rate in keys per second."""
+    def fill(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None) -> None:
+        """Write each of `keys` keys once."""
         self.show_progress(f"writing {keys:,} keys")
-        value_bytes = value_bytes or self.settings.value_bytes
-        return float(generator.call("fill", keys=keys, value_bytes=value_bytes, timeout_s=3600))
+        data = replace(workloads.plain_keys(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes)
+        workloads.run(lambda driver: driver.write(data), cluster, self.settings)
 
     def alternate(self, variants: Mapping[str, Callable[[], Json]], *, rounds: int | None = None) -> Rounds:
         """Run each variant once per round. The order rotates, so that no variant always runs first."""
@@ -128,6 +103,14 @@ class Harness(ExitStack):
             names.append(names.pop(0))
         return results
 
+    def compare_clusters(
+        self, clusters: Mapping[str, Cluster], workload: Callable[[workloads.Driver], Awaitable[Json]]
+    ) -> Rounds:
+        """Run one of `benchmarks.load.workloads` on each cluster in alternating rounds."""
+        return self.alternate(
+            {name: partial(workloads.run, workload, c, self.settings) for name, c in clusters.items()}
+        )
+
     def compare(
         self, generators: Mapping[str, LoadGenerator], workload: Workload, *, rounds: int | None = None
     ) -> Rounds:
@@ -138,12 +121,19 @@ class Harness(ExitStack):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A row of a result table, with an optional performance target."""
+    """A row of a result table, with an optional performance target.
+
+    Attributes:
+        cpu: The CPU time that all nodes together spent per operation.
+        advantage: In a comparison, the factor by which the result is better than the baseline.
+    """
 
     label: str
     value: str
     target: str = ""
     meets_target: bool = True
+    cpu: str = ""
+    advantage: float = math.nan
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,9 +150,9 @@ class Benchmark:
     summarize: Callable[[Json], Iterable[Row]]
     requires: tuple[str, ...] = ()
 
-    def find_missing(self) -> list[str]:
+    def find_missing(self, settings: Settings) -> list[str]:
         """Return the requirements that are not installed."""
-        return [name for name in self.requires if find_version(name) is None]
+        return [name for name in self.requires if find_version(name, settings) is None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,14 +164,14 @@ class Suite:
     benchmarks: Mapping[str, Benchmark]
 
 
-def find_version(name: str) -> str | None:
-    """Return the version of a program or Python package, or None if it is not installed."""
-    if name == "zookeeper":
-        return ZooKeeper.find_version()
-    if name in {"etcd", "h2load", "java"}:
-        if shutil.which(name) is None:
+def find_version(name: str, settings: Settings) -> str | None:
+    """Return the version of etcd or of a Python package, or None if it is not installed."""
+    if name == "etcd":
+        if shutil.which(settings.etcd) is None:
             return None
-        version = re.search(r"\d+(\.\d+)+", subprocess.check_output([name, "--version"], text=True, timeout=60))
+        version = re.search(
+            r"\d+(\.\d+)+", subprocess.check_output([settings.etcd, "--version"], text=True, timeout=60)
+        )
         return version[0] if version else "unknown"
     try:
         return importlib.metadata.version(name)
@@ -204,30 +194,38 @@ def compare_samples(
         label: Description of the measurement.
         samples: One value per round.
         baseline: The values to compare with, from the same rounds.
-        unit: Suffix for the values.
+        unit: Suffix for the values. Lower is better, except for "/s".
         at_least: Target for the ratio, if higher is better.
         at_most: Target for the ratio, if lower is better.
     """
     medians = median(samples), median(baseline)
     ratio = medians[0] / medians[1] if medians[1] else math.nan
-    text = (
-        " vs ".join(f"{value:,.{2 if value < 10 else 1 if value < 100 else 0}f}{unit}" for value in medians)
-        + f": {ratio:.2f}×"
-    )
+    text = f"{_format_pair(medians, unit)}: {ratio:.2f}×"
     ratios = [sample / base for sample, base in zip(samples, baseline, strict=True) if base]
     if len(ratios) > 1:
         text += f" ({min(ratios):.2f}–{max(ratios):.2f})"
+    row = Row(label, text, advantage=ratio if unit == "/s" else 1 / ratio)
     if at_least is not None:
-        return Row(label, text, f"≥ {at_least:g}×", ratio >= at_least)
+        return replace(row, target=f"≥ {at_least:g}×", meets_target=ratio >= at_least)
     if at_most is not None:
-        return Row(label, text, f"≤ {at_most:g}×", ratio <= at_most)
-    return Row(label, text)
+        return replace(row, target=f"≤ {at_most:g}×", meets_target=ratio <= at_most)
+    return row
 
 
-def compare_rates(label: str, rounds: list[Json], baseline: list[Json], *, at_least: float | None) -> Row:
-    """Return a row that compares the throughput of two variants."""
-    rates, base_rates = ([result["per_second"] for result in results] for results in (rounds, baseline))
-    return compare_samples(label, rates, base_rates, "/s", at_least=at_least)
+def _format_pair(values: Iterable[float], unit: str) -> str:
+    return " vs ".join(f"{value:,.{2 if value < 10 else 1 if value < 100 else 0}f}{unit}" for value in values)
+
+
+def compare_rounds(
+    label: str, rounds: list[Json], baseline: list[Json], field: str = "per_second", **target: float | None
+) -> Row:
+    """Return a row that compares a rate or a time in milliseconds. `target` goes to `compare_samples`."""
+    samples, base_samples = ([result[field] for result in results] for results in (rounds, baseline))
+    row = compare_samples(label, samples, base_samples, "/s" if field == "per_second" else " ms", **target)
+    if "server_cpu_us" not in rounds[0]:
+        return row
+    cpu_us = (median(result["server_cpu_us"] for result in results) for results in (rounds, baseline))
+    return replace(row, cpu=_format_pair(cpu_us, "") + " µs")
 
 
 def compare_put_p99(activity: str, data: Json) -> Row:

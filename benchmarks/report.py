@@ -13,28 +13,31 @@ import sqlite3
 import subprocess
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
-from statistics import median
 from typing import Any, Final
 
 import psutil
 
 from benchmarks import ROOT, BenchmarkError, Json
-from benchmarks.harness import Settings, Suite, find_version
-from benchmarks.suites import SUITES
+from benchmarks.harness import Row, Suite, find_version
+from benchmarks.settings import Settings
+from benchmarks.suites import SUITES, compare, keys
 
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 PAGE: Final = ROOT / "docs" / "performance.md"
-_COLORS: Final = {"kvstore": "#1b6ca8", "etcd": "#e08e0b"}
-_BAR_WIDTH: Final = 0.4
+_BETTER_COLOR: Final = "#1b6ca8"
+_WORSE_COLOR: Final = "#d9730d"
 
 
 def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
     """Return the metadata that is saved with a benchmark's data."""
     processor = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     try:
-        command = ["git", "describe", "--always", "--dirty=+", "--abbrev=12"]
-        commit = subprocess.check_output(command, cwd=ROOT, text=True, timeout=30).strip()
+        git = partial(subprocess.check_output, cwd=ROOT, text=True, timeout=30)
+        commit = git(["git", "rev-parse", "--short=12", "HEAD"]).strip()
+        if git(["git", "status", "--porcelain", "*.py"]):  # Results and pages change during a run.
+            commit += "+"
     except (OSError, subprocess.SubprocessError):
         commit = "unknown"
     return {
@@ -49,9 +52,9 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
         "versions": {
             "python": platform.python_version(),
             "sqlite": sqlite3.sqlite_version,
-            **{name: find_version(name) for name in ("grpcio", "protobuf", "uvloop", *requirements)},
+            **{name: find_version(name, settings) for name in ("grpcio", "protobuf", "uvloop", *requirements)},
         },
-        "settings": asdict(settings),
+        "settings": {name: value for name, value in asdict(settings).items() if name != "etcd"},
     }
 
 
@@ -66,11 +69,10 @@ def load_results() -> dict[str, Json]:
 
 
 def update_docs() -> None:
-    """Regenerate the page's tables and, if matplotlib is installed, its charts."""
+    """Regenerate the page's tables and charts."""
     results = load_results()
     PAGE.write_text(render_page(PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
-    if find_version("matplotlib"):
-        draw_charts(results, PAGE.parent / "charts")
+    draw_charts(results, PAGE.parent / "charts")
 
 
 def render_page(page: str, results: Mapping[str, Json]) -> str:
@@ -85,58 +87,68 @@ def render_page(page: str, results: Mapping[str, Json]) -> str:
 
 def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
     """Return a Markdown table of those benchmarks in `suite` that have results."""
-    lines = ["| Measurement | Result | Target |", "| --- | --- | --- |"]
+    table, runs = [["Name", "Measurement", "Result", "Target", "CPU per operation"], ["---"] * 5], set()
     for name, benchmark in suite.benchmarks.items():
         if result := results.get(name):
-            baseline = f", etcd {result['versions']['etcd']}" if "etcd" in benchmark.requires else ""
-            lines.append(f"| **{name}** ({result['measured_at'][:10]}{baseline}) | | |")
-            lines += (
-                f"| {row.label} | {row.value} | {row.target}{'' if row.meets_target else ', **missed**'} |"
-                for row in benchmark.summarize(result["data"])
-            )
-    return "\n".join(lines)
+            baseline = f" against etcd {result['versions']['etcd']}" if "etcd" in benchmark.requires else ""
+            runs.add(f"on {result['measured_at'][:10]} at `{result['commit']}`{baseline}")
+            for index, row in enumerate(benchmark.summarize(result["data"])):
+                target = row.target + ("" if row.meets_target else ", **missed**")
+                table.append(["" if index else name, row.label, row.value, target, row.cpu])
+    if not runs:
+        return "Not measured."
+    columns = [column for column in zip(*table, strict=True) if any(column[2:])]
+    lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
+    return "\n".join([*lines, "", f"Measured {'; '.join(sorted(runs))}."])
 
 
 def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
-    """Write the throughput and failover charts as SVG. The same results produce the same bytes."""
-    import matplotlib as mpl  # noqa: PLC0415 - optional dependency
+    """Write the charts as SVG. The same results produce the same bytes."""
+    import matplotlib as mpl  # noqa: PLC0415 - slow to import
     from matplotlib.figure import Figure  # noqa: PLC0415
 
     style: Any = {"svg.hashsalt": "kvstore", "font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
     with mpl.rc_context(style):
-        for name, draw, width in (("throughput", _draw_throughput, 9.2), ("failover", _draw_failover, 5.2)):
-            figure = Figure(figsize=(width, 3.2), layout="constrained")
-            labels = {"kvstore": "kvstore", "etcd": f"etcd {results[name]['versions']['etcd']}"}
-            draw(figure, results[name]["data"], labels)
+        for name, draw, size in (("workloads", _draw_workloads, (8.5, 7)), ("keys", _draw_keys, (6, 3))):
+            figure = Figure(figsize=size, layout="constrained")
+            draw(figure.subplots(), results)
             path = directory / f"{name}.svg"
             figure.savefig(path, metadata={"Date": None})
             path.write_bytes(re.sub(rb" +\n", b"\n", path.read_bytes()))
 
 
-def _draw_throughput(figure: Any, data: Json, labels: Mapping[str, str]) -> None:
-    titles = {"put": "Puts per second", "get": "Linearizable gets per second"}
-    for axes, (operation, title) in zip(figure.subplots(1, 2), titles.items(), strict=True):
-        levels = data[operation]
-        for store, offset in (("kvstore", -_BAR_WIDTH / 2), ("etcd", _BAR_WIDTH / 2)):
-            rates = [[result["per_second"] for result in rounds[store]] for rounds in levels.values()]
-            bars = axes.bar(
-                [index + offset for index in range(len(levels))],
-                [median(samples) for samples in rates],
-                _BAR_WIDTH,
-                yerr=[[abs(bound(samples) - median(samples)) for samples in rates] for bound in (min, max)],
-                label=labels[store],
-                color=_COLORS[store],
-            )
-            axes.bar_label(bars, fmt="{:,.0f}", fontsize=7, padding=2)
-        axes.set(title=f"{title} (log scale)", yscale="log", ymargin=0.15)
-        axes.set_xticks(range(len(levels)), [f"{level} in flight" for level in levels])
-        axes.legend(frameon=False)
+def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
+    rows: list[Row] = []
+    versions = set()
+    for suite in (compare.SUITE, keys.SUITE, compare.FAILOVER_SUITE):
+        for name, benchmark in suite.benchmarks.items():
+            if name in results and "etcd" in benchmark.requires:
+                rows += (row for row in benchmark.summarize(results[name]["data"]) if row.advantage > 0)
+                versions.add(results[name]["versions"]["etcd"])
+    rows.sort(key=lambda row: row.advantage)
+    factors = [row.advantage for row in rows]
+    colors = [_BETTER_COLOR if factor >= 1 else _WORSE_COLOR for factor in factors]
+    bars = axes.barh([row.label for row in rows], [factor - 1 for factor in factors], left=1, color=colors)
+    axes.bar_label(bars, [f"{factor:.2f}×" for factor in factors], padding=3)
+    axes.axvline(1, color="black", linewidth=0.8)
+    axes.set_xscale("log", base=2)
+    axes.xaxis.set_major_formatter("{x:g}×")
+    axes.set(xlim=(min([0.8, *factors]) / 1.8, max([1.2, *factors]) * 1.8), ymargin=0.01)
+    axes.set_title(f"kvstore relative to etcd {', '.join(sorted(versions))}: right of the line is better")
+    axes.set_xlabel("Rates: kvstore ÷ etcd. Times and sizes: etcd ÷ kvstore.")
+    axes.tick_params(axis="y", length=0)
+    axes.spines["left"].set_visible(False)
 
 
-def _draw_failover(figure: Any, data: Json, labels: Mapping[str, str]) -> None:
-    axes = figure.subplots()
-    for store, kills in data.items():
-        axes.ecdf([kill["outage_ms"] for kill in kills], label=labels[store], color=_COLORS[store])
-    axes.set(title="Write outage after SIGKILL of the leader", xlabel="Outage (ms)", ylabel="Cumulative share of kills")
-    axes.set_xlim(left=0)
-    axes.legend(frameon=False)
+def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:
+    points = {}
+    for name, benchmark in keys.SUITE.benchmarks.items():
+        if name in results and name.startswith("keys-"):
+            data = results[name]["data"]
+            (row,) = benchmark.summarize(data)
+            points |= {data["small_keys"]: 1.0, data["keys"]: row.advantage}
+    axes.plot(list(points), list(points.values()), marker="o", color=_BETTER_COLOR)
+    axes.set(title="Put throughput as the key space grows", xlabel="Keys", xscale="log")
+    axes.set_ylim(0, 1.1 * max(points.values(), default=1))
+    axes.set_xticks(list(points), [f"{count:,}" for count in points])
+    axes.yaxis.set_major_formatter("{x:.0%}")

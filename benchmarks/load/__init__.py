@@ -1,1 +1,1 @@
-"""Load generation, through Python client libraries (`generator`) or with unary RPCs from C (`h2load`)."""
+"""Load generation: with one minimal gRPC client for both stores (`workloads`), or with their Python libraries."""

@@ -7,21 +7,21 @@ import asyncio
 import gc
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from benchmarks import Json
-from benchmarks.load.clients import ASYNC_CLIENTS, BLOCKING_CLIENTS, AsyncAdapter
-from benchmarks.load.loops import ClosedLoop, Workload, fill, probe
+from benchmarks.load.clients import ASYNC_CLIENTS, BLOCKING_CLIENTS
+from benchmarks.load.loops import ClosedLoop, Workload
 
 
 class AsyncWorker:
     """Runs request loops over asyncio clients, which are connected on demand and reused."""
 
-    def __init__(self, adapter: type[AsyncAdapter], endpoints: Sequence[str]) -> None:
-        self._adapter = adapter
+    def __init__(self, connect: Callable[[Sequence[str]], Any], endpoints: Sequence[str]) -> None:
+        self._connect = connect
         self._endpoints = endpoints
-        self._clients: list[AsyncAdapter] = []
+        self._clients: list[Any] = [connect(endpoints)]
 
     async def run(self, **workload: Any) -> Json:
         """Run a workload to its end and return the result."""
@@ -30,7 +30,8 @@ class AsyncWorker:
 
     async def start(self, **workload: Any) -> None:
         """Start a workload in the background."""
-        clients = await self.connect(workload["clients"])
+        self._clients += [self._connect(self._endpoints) for _ in range(len(self._clients), workload["clients"])]
+        clients = self._clients[: workload["clients"]]
         self._load = ClosedLoop(Workload(**workload))
         self._load_task = asyncio.create_task(self._load.run_tasks(clients))
 
@@ -38,29 +39,6 @@ class AsyncWorker:
         """Stop the background workload and return its result."""
         self._load.stop()
         return await self._load_task
-
-    async def fill(self, keys: int, value_bytes: int) -> float:
-        """Write every key, and return the rate in keys per second."""
-        return await fill(await self.connect(2), keys=keys, value_bytes=value_bytes)
-
-    async def start_probe(self, value_bytes: int) -> None:
-        """Start open-loop puts. A library without failover gets one client per node."""
-        clients = await self.connect(1 if self._adapter.fails_over else len(self._endpoints))
-        self._probe_stop = asyncio.Event()
-        self._probe_task = asyncio.create_task(probe(clients, self._probe_stop, value_bytes=value_bytes))
-
-    async def stop_probe(self) -> list[float]:
-        """Stop the open-loop puts and return their acknowledgement times."""
-        self._probe_stop.set()
-        return await self._probe_task
-
-    async def connect(self, count: int) -> list[AsyncAdapter]:
-        """Return `count` connected clients, or as many as the library allows."""
-        for index in range(len(self._clients), min(count, self._adapter.max_clients)):
-            client = self._adapter()
-            await client.connect(self._endpoints, index)
-            self._clients.append(client)
-        return self._clients[:count]
 
     async def close(self) -> None:
         """Close all clients."""
@@ -84,15 +62,10 @@ class BlockingWorker:
 
 async def _serve(client: str, endpoints: Sequence[str]) -> None:
     worker: Any
-    if client == "watchers":
-        from benchmarks.load.watchers import WatchWorker  # noqa: PLC0415 - its protobuf modules conflict with aetcd's
-
-        worker = WatchWorker(endpoints[0])
-    elif client in BLOCKING_CLIENTS:
+    if client in BLOCKING_CLIENTS:
         worker = BlockingWorker(BLOCKING_CLIENTS[client](endpoints))
     else:
         worker = AsyncWorker(ASYNC_CLIENTS[client], endpoints)
-        await worker.connect(1)
     gc.freeze()  # Keep the imported libraries out of garbage collections during measurements.
     try:
         print(json.dumps("ready"), flush=True)

@@ -21,7 +21,7 @@ class LoadGenerator:
     """A handle to a worker in `benchmarks.load.__main__`. Calls raise `BenchmarkError` if it exits or times out.
 
     Args:
-        client: A client name from `benchmarks.load.clients`, or "watchers".
+        client: A client name from `benchmarks.load.clients`.
         endpoints: The cluster's client addresses.
         log_path: File for the subprocess's standard error.
     """
@@ -38,7 +38,7 @@ class LoadGenerator:
         assert self._process.stdout is not None
         self._requests, self._responses = self._process.stdin, self._process.stdout
         try:
-            self.receive()
+            self._receive()
         except BaseException:
             self.close()
             raise
@@ -50,17 +50,13 @@ class LoadGenerator:
 
     def call(self, method: str, *, timeout_s: float = _RESPONSE_TIMEOUT_S, **arguments: object) -> Any:
         """Call a method of the worker and return its result."""
-        self.send(method, **arguments)
-        return self.receive(timeout_s)
-
-    def send(self, method: str, **arguments: object) -> None:
-        """Start a call without waiting. Use `receive` to collect the result before the next call."""
         try:
             print(json.dumps([method, arguments]), file=self._requests, flush=True)
         except BrokenPipeError:
             raise self._make_error("exited") from None
+        return self._receive(timeout_s)
 
-    def receive(self, timeout_s: float = _RESPONSE_TIMEOUT_S) -> Any:
+    def _receive(self, timeout_s: float = _RESPONSE_TIMEOUT_S) -> Any:
         """Wait for the result of the pending call."""
         if not select.select([self._responses], [], [], timeout_s)[0]:
             raise self._make_error(f"did not respond within {timeout_s:g} s")

@@ -2,6 +2,15 @@
 
 from typing import Final
 
-from benchmarks.suites import api, compare, membership, scaling, storage
+from benchmarks.suites import api, compare, keys, membership, scaling, storage
 
-SUITES: Final = (compare.SUITE, scaling.SUITE, api.SUITE, storage.SUITE, membership.SUITE)
+SUITES: Final = (
+    compare.SUITE,
+    keys.SUITE,
+    compare.NETWORK_SUITE,
+    compare.FAILOVER_SUITE,
+    scaling.SUITE,
+    api.SUITE,
+    storage.SUITE,
+    membership.SUITE,
+)

@@ -1,10 +1,8 @@
-"""Benchmarks of watches, leases and MVCC compaction."""
+"""Benchmarks of leases and MVCC compaction."""
 
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import closing
-from statistics import median
 from typing import Any, Final
 
 import grpc.aio
@@ -13,78 +11,12 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from benchmarks import BenchmarkError, Json
 from benchmarks.clusters import Cluster
-from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_put_p99, compare_samples
+from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_put_p99
 from benchmarks.load.loops import summarize_latencies
 
-_WATCH_STREAMS: Final = 100
-_FIRST_UNWATCHED_KEY: Final = 1 << 24
 _GRANTS_IN_FLIGHT: Final = 512
 _LEASES_WITH_KEYS: Final = 1000
 _REVISIONS_PER_KEY: Final = 10
-
-
-def _measure_watches(harness: Harness) -> Json:
-    """Measure event latency, memory and CPU time with all watches on the leader."""
-    settings, cluster = harness.settings, harness.start_cluster()
-    leader, watches = str(cluster.find_leader()), 10 * settings.keys
-    per_stream = watches // _WATCH_STREAMS
-    puts: Json = {"count": int(200 * settings.seconds), "per_second": 200, "value_bytes": settings.value_bytes}
-    unwatched_puts = puts | {"keys": 100, "first_key": _FIRST_UNWATCHED_KEY}
-    writer, background_writer = (harness.start_generator(cluster, "watchers") for _ in range(2))
-    writer.call("put", **unwatched_puts | {"count": 200})  # Warm up.
-    initial_rss = cluster.rss_bytes()[leader]
-    data: Json = {"watches": watches, "prefix_watches": _WATCH_STREAMS}
-
-    with closing(harness.start_generator(cluster, "watchers")) as watcher:
-        watcher.call("watch", streams=_WATCH_STREAMS, per_stream=per_stream, mode="distinct_keys")
-        writer.call("put", **puts, keys=watches)
-        events = watcher.call("collect_events", count=puts["count"])
-        data["distinct_keys"] = {"events": events, "rss_growth_bytes": cluster.rss_bytes()[leader] - initial_rss}
-
-    with closing(harness.start_generator(cluster, "watchers")) as watcher:
-        watcher.call("watch", streams=_WATCH_STREAMS, per_stream=per_stream, mode="same_key")
-        rounds = []
-        for _ in range(settings.rounds):
-            baseline = background_writer.call("put", **unwatched_puts)
-            background_writer.send("put", **unwatched_puts)
-            writer.call("put", **puts | {"count": 1}, keys=1)
-            events = watcher.call("collect_events", count=watches)
-            rounds.append({"events": events, "baseline_puts": baseline, "puts": background_writer.receive()})
-        data["same_key"] = {"rounds": rounds, "rss_growth_bytes": cluster.rss_bytes()[leader] - initial_rss}
-
-    with closing(harness.start_generator(cluster, "watchers")) as watcher:
-        watcher.call("watch", streams=_WATCH_STREAMS, per_stream=1, mode="prefix")
-        count, cpu_start = int(1000 * settings.seconds), cluster.cpu_seconds()[leader]
-        result = writer.call("put", count=count, per_second=1000, keys=settings.keys, value_bytes=settings.value_bytes)
-        events = watcher.call("collect_events", count=count * _WATCH_STREAMS)
-        cpu_us = (cluster.cpu_seconds()[leader] - cpu_start) / events["events"] * 1e6
-        data["prefix"] = {"puts": result, "events": events, "cpu_us": cpu_us}
-
-    if str(cluster.find_leader()) != leader:
-        raise BenchmarkError(f"node {leader} lost leadership under the watch load")
-    return data
-
-
-def _summarize_watches(data: Json) -> Iterator[Row]:
-    watches, events = f"{data['watches']:,} watches", data["distinct_keys"]["events"]
-    latency = f"p50 {events['p50_ms']:.1f} ms, p99 {events['p99_ms']:.1f} ms"
-    yield Row(f"Event latency, {watches} on distinct keys", latency, "p99 ≤ 100 ms", events["p99_ms"] <= 100)
-
-    rounds = data["same_key"]["rounds"]
-    fan_out_ms = median(result["events"]["max_ms"] for result in rounds)
-    yield Row(f"Fan-out of one event to {watches}", f"{fan_out_ms:,.0f} ms", "≤ 4 s", fan_out_ms <= 4000)
-    during, before = ([result[phase]["p99_ms"] for result in rounds] for phase in ("puts", "baseline_puts"))
-    yield compare_samples("Put p99 during vs before the fan-out", during, before, " ms", at_most=2)
-
-    growth_mb = max(data[mode]["rss_growth_bytes"] for mode in ("distinct_keys", "same_key")) / MB
-    yield Row(f"Memory for {watches}", f"{growth_mb:.0f} MB", "< 300 MB", growth_mb < 300)
-
-    prefix = data["prefix"]
-    lag_ms = prefix["events"]["final_lag_ms"]
-    label = (
-        f"Lag of the slowest of {data['prefix_watches']} prefix watches at {prefix['puts']['per_second']:,.0f} puts/s"
-    )
-    yield Row(label, f"{lag_ms:.0f} ms, {prefix['cpu_us']:.1f} µs of CPU per event", "≤ 1 s", lag_ms <= 1000)
 
 
 class _LeaseClient:
@@ -175,7 +107,7 @@ def _measure_compaction(harness: Harness) -> Json:
     cluster, keys = harness.start_cluster(), harness.settings.large_keys // _REVISIONS_PER_KEY
     generator = harness.start_generator(cluster)
     for _ in range(_REVISIONS_PER_KEY):
-        harness.fill(generator, keys)
+        harness.fill(cluster, keys)
     workload = harness.settings.make_workload("put", in_flight=4, keys=keys)
     client = harness.enter_context(Client(cluster.endpoints_leader_first()))
     before = generator.run(workload)
@@ -199,9 +131,8 @@ def _summarize_compaction(data: Json) -> Iterator[Row]:
 
 SUITE: Final = Suite(
     "api",
-    "Measure watches, leases and compaction.",
+    "Measure leases and compaction.",
     {
-        "watches": Benchmark(_measure_watches, _summarize_watches),
         "leases": Benchmark(_measure_leases, _summarize_leases),
         "compaction": Benchmark(_measure_compaction, _summarize_compaction),
     },

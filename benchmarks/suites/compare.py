@@ -1,228 +1,125 @@
-"""Benchmarks that run the same workload against kvstore and other stores.
+"""Benchmarks that run the same workload against kvstore and etcd, in alternating rounds."""
 
-Except in `footprint`, all clusters stay up throughout, so that their rounds alternate within seconds.
-"""
-
-import time
-from collections.abc import Iterator, Sequence
+import signal
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from itertools import pairwise
-from statistics import median
-from typing import Final
+from typing import Final, Literal
 
-from benchmarks import BenchmarkError, Json
-from benchmarks.clusters import Cluster, Etcd, KvStore, PySyncObj, ZooKeeper, wait_until
-from benchmarks.harness import MB, Benchmark, Harness, Rounds, Row, Settings, Suite, compare_rates, compare_samples
+from benchmarks import Json
+from benchmarks.clusters import Cluster, DelayedKvStore, Etcd, KvStore
+from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
+from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
-from benchmarks.load.h2load import UnaryWorkload, run_unary
-from benchmarks.load.loops import percentile
 
-_STORES: Final = ("kvstore", "etcd")
-_OPERATION_LABELS: Final = {"put": "Puts", "get": "Linearizable gets"}
-_THROUGHPUT_TARGETS: Final = {("put", "64"): 2.5, ("put", "256"): 3.0, ("get", "256"): 3.0}
-_UNARY_WORKLOADS: Final = {
-    "put": UnaryWorkload("put"),
-    "get": UnaryWorkload("get"),
-    "sequential_put": UnaryWorkload("put", connections=1, streams=1),
-    "json_put": UnaryWorkload("json-put", connections=16, streams=1),
+_NETWORK_WORKLOADS: Final = {
+    "Latency of a lone put": (partial(workloads.puts, in_flight=1), "p50_ms"),
+    "Latency of a lone get": (partial(workloads.gets, in_flight=1), "p50_ms"),
+    "Puts, 256 in flight": (partial(workloads.puts), "per_second"),
 }
-_PROBE_STEP_S: Final = 0.5
-_FAILOVER_TIMEOUT_S: Final = 30.0
 
 
-def _measure_throughput(harness: Harness, cluster_types: Sequence[type[Cluster]] = (KvStore, Etcd)) -> Json:
-    """Measure puts and gets through each store's asyncio client at each concurrency level."""
-    settings = harness.settings
-    writers = {store.name: harness.start_generator(harness.start_cluster(store)) for store in cluster_types}
-    for generator in writers.values():
-        generator.run(settings.make_workload("put"))  # Warm up.
-        harness.fill(generator, settings.keys)
-    # A PySyncObj read is a local dictionary lookup, which is not comparable.
-    readers = {name: generator for name, generator in writers.items() if name != PySyncObj.name}
-    levels = settings.in_flight
-    return {
-        "put": {str(n): harness.compare(writers, settings.make_workload("put", in_flight=n)) for n in levels},
-        "get": {str(n): harness.compare(readers, settings.make_workload("get", in_flight=n)) for n in levels},
-    }
+def compare_workload(
+    label: str, workload: Callable[[workloads.Driver], Awaitable[Json]], at_least: float | None = None
+) -> Benchmark:
+    """Return a benchmark of both stores' throughput, with `at_least` as the target for the ratio."""
+    return Benchmark(
+        lambda harness: harness.compare_clusters(harness.shared_stores(), workload),
+        lambda data: [compare_rounds(label, data["kvstore"], data["etcd"], at_least=at_least)],
+        ("etcd",),
+    )
 
 
-def _summarize_throughput(data: Json) -> Iterator[Row]:
-    for operation, label in _OPERATION_LABELS.items():
-        for level, rounds in data[operation].items():
-            if level == "1":
-                yield _latency_row(f"{label}, 1 in flight, p50", rounds, "p50_ms", 1.2 if operation == "put" else None)
-            else:
-                yield _rate_row(f"{label}, {level} in flight", rounds, _THROUGHPUT_TARGETS.get((operation, level)))
+def _compare_libraries(
+    label: str, operation: Literal["put", "get"], in_flight: int, *, blocking: bool = False, **target: float
+) -> Benchmark:
+    """Return a benchmark of each store with its own Python library: latency for one request in flight, else rate."""
+
+    def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
+        cpu_s = cluster.total_cpu_seconds()
+        result = generator.run(harness.settings.make_workload(operation, in_flight=in_flight))
+        workloads.run(workloads.Driver.wait_applied, cluster, harness.settings)
+        return result | {"server_cpu_us": (cluster.total_cpu_seconds() - cpu_s) / max(1, result["completed"]) * 1e6}
+
+    def measure(harness: Harness) -> Json:
+        variants = {}
+        for name, cluster in harness.shared_stores().items():
+            harness.fill(cluster, harness.settings.keys)
+            client = {KvStore.name: "kvclient-blocking", Etcd.name: "etcd3"}[name] if blocking else None
+            variants[name] = partial(run, harness, cluster, harness.start_generator(cluster, client))
+        return harness.alternate(variants)
+
+    field = "p50_ms" if in_flight == 1 else "per_second"
+    requires = ("etcd", "aetcd", "etcd3")
+    return Benchmark(
+        measure, lambda data: [compare_rounds(label, data["kvstore"], data["etcd"], field, **target)], requires
+    )
 
 
-def _summarize_all_stores(data: Json) -> Iterator[Row]:
-    for operation, levels in data.items():
-        for level, rounds in levels.items():
-            rates = (f"{store} {median(result['per_second'] for result in rounds[store]):,.0f}" for store in rounds)
-            yield Row(f"{operation.capitalize()}s per second, {level} in flight", "; ".join(rates))
+def _compare_failover(label: str, fault: signal.Signals, at_most: float | None = None) -> Benchmark:
+    def measure(harness: Harness) -> Json:
+        return harness.compare_clusters(harness.shared_stores(), partial(workloads.failover, fault=fault))
+
+    def summarize(data: Json) -> Iterator[Row]:
+        yield compare_rounds(label, data["kvstore"], data["etcd"], "outage_ms", at_most=at_most)
+        kvstore, etcd = (max(result["outage_ms"] for result in data[store]) for store in ("kvstore", "etcd"))
+        yield Row(f"Longest of {len(data['etcd'])} outages", f"{kvstore:,.0f} ms vs {etcd:,.0f} ms")
+
+    return Benchmark(measure, summarize, ("etcd",))
 
 
-def _measure_unary(harness: Harness) -> Json:
-    """Measure one RPC per operation, as etcd clients send them, without the cost of a Python client."""
-    clusters = harness.start_cluster(), harness.start_cluster(Etcd)
-    return {
-        name: harness.alternate({c.name: partial(run_unary, workload, c, harness.settings) for c in clusters})
-        for name, workload in _UNARY_WORKLOADS.items()
-    }
+def _compare_with_delay(round_trip_ms: int) -> Benchmark:
+    def measure(harness: Harness) -> Json:
+        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (DelayedKvStore, Etcd)}
+        return {label: harness.compare_clusters(stores, load) for label, (load, _) in _NETWORK_WORKLOADS.items()}
 
+    def summarize(data: Json) -> Iterator[Row]:
+        for label, (_, field) in _NETWORK_WORKLOADS.items():
+            rounds = data[label]
+            yield compare_rounds(f"{label}, {round_trip_ms} ms between nodes", rounds["kvstore"], rounds["etcd"], field)
 
-def _summarize_unary(data: Json) -> Iterator[Row]:
-    yield _latency_row("gRPC puts, 1 in flight, mean", data["sequential_put"], "mean_ms", 1.1)
-    yield _rate_row("gRPC puts, 256 in flight", data["put"], 1.5)
-    yield _rate_row("gRPC linearizable gets, 256 in flight", data["get"], 2)
-    yield _rate_row("JSON puts over HTTP/1.1, 16 in flight", data["json_put"], 0.3)
-
-
-def _measure_clients(harness: Harness) -> Json:
-    """Measure puts through the blocking kvclient, and through unmodified etcd client libraries."""
-    settings = harness.settings
-    kvstore, etcd = harness.start_cluster(), harness.start_cluster(Etcd)
-    data: Json = {}
-    for client, etcd_client, in_flight in (
-        ("kvclient-blocking", "etcd3", settings.threads),
-        ("etcd3", "etcd3", settings.threads),
-        ("aetcd", "aetcd", settings.in_flight[-2]),
-    ):
-        generators = {
-            "kvstore": harness.start_generator(kvstore, client),
-            "etcd": harness.start_generator(etcd, etcd_client),
-        }
-        rounds = harness.compare(generators, settings.make_workload("put", in_flight=in_flight))
-        data[client] = {"in_flight": in_flight, **rounds}
-    return data
-
-
-def _summarize_clients(data: Json) -> Iterator[Row]:
-    for client, label, target in (
-        ("kvclient-blocking", "Puts, blocking kvclient vs python-etcd3, {} threads", 5),
-        ("etcd3", "Puts, python-etcd3 on both, {} threads", 1),
-        ("aetcd", "Puts, aetcd on both, {} in flight", 1),
-    ):
-        yield _rate_row(label.format(data[client]["in_flight"]), data[client], target)
-
-
-def _measure_failover(harness: Harness) -> Json:
-    """Measure how long writes stop when the leader is killed, including the client's time to find the new one."""
-    settings = harness.settings
-    clusters = harness.start_cluster(), harness.start_cluster(Etcd)
-    variants = {c.name: partial(_kill_leader, c, harness.start_generator(c), settings) for c in clusters}
-    return harness.alternate(variants, rounds=settings.rounds * settings.kills_per_round)
-
-
-def _kill_leader(cluster: Cluster, generator: LoadGenerator, settings: Settings) -> Json:
-    leader = cluster.find_leader()
-    generator.call("start_probe", value_bytes=settings.value_bytes)
-    time.sleep(_PROBE_STEP_S)
-    killed_at = time.monotonic()
-    cluster.kill(leader)
-    time.sleep(settings.probe_s)
-    ack_times = generator.call("stop_probe")
-    # An acknowledgement just after the kill may be the old leader's, so keep probing until a later one arrives.
-    while max(ack_times, default=0) < killed_at + _PROBE_STEP_S:
-        if time.monotonic() > killed_at + _FAILOVER_TIMEOUT_S:
-            raise BenchmarkError(f"{cluster.name} did not resume writes within {_FAILOVER_TIMEOUT_S:g} s")
-        generator.call("start_probe", value_bytes=settings.value_bytes)
-        time.sleep(_PROBE_STEP_S)
-        ack_times += generator.call("stop_probe")
-    cluster.restart(leader)
-    cluster.wait_serving()
-    time.sleep(settings.settle_s)
-    return {"outage_ms": find_outage(ack_times, killed_at) * 1000}
-
-
-def find_outage(ack_times: Sequence[float], killed_at: float) -> float:
-    """Return the longest interval between consecutive acknowledgements that ends after the kill."""
-    if not ack_times[0] <= killed_at < ack_times[-1]:
-        raise BenchmarkError("puts must be acknowledged both before and after the leader is killed")
-    return max(end - start for start, end in pairwise(ack_times) if end > killed_at)
-
-
-def _summarize_failover(data: Json) -> Iterator[Row]:
-    kvstore, etcd = (sorted(kill["outage_ms"] for kill in data[store]) for store in _STORES)
-    for statistic, rank in (("p50", 50), ("maximum", 100)):
-        label = f"Write outage, {statistic} of {len(kvstore)} leader kills"
-        yield compare_samples(label, [percentile(kvstore, rank)], [percentile(etcd, rank)], " ms", at_most=0.4)
-
-
-def _measure_footprint(harness: Harness) -> Json:
-    """Measure memory, disk space and crash recovery time with a large key space, one store at a time."""
-    settings, data = harness.settings, {}
-    for cluster_type in (Etcd, KvStore):
-        cluster = harness.start_cluster(cluster_type)
-        generator = harness.start_generator(cluster)
-        fill_rate = harness.fill(generator, settings.large_keys)
-        generator.close()
-        time.sleep(3 * settings.settle_s)
-        harness.show_progress(f"restarting {cluster.name}")
-        data[cluster.name] = {
-            "keys": settings.large_keys,
-            "fill_per_second": fill_rate,
-            "rss_bytes": cluster.rss_bytes(),
-            "disk_bytes": cluster.disk_bytes(),
-            "follower_restart_s": [_time_restart(cluster, [cluster.find_follower()]) for _ in range(settings.rounds)],
-            "cluster_restart_s": [_time_restart(cluster, cluster.node_ids) for _ in range(settings.rounds)],
-            "rss_bytes_after_restart": cluster.rss_bytes(),
-        }
-        cluster.stop()
-    return data
-
-
-def _time_restart(cluster: Cluster, node_ids: Sequence[int]) -> float:
-    """Kill and restart nodes. Return the seconds until the first one listed serves a linearizable read."""
-
-    def poll() -> bool:
-        for node_id in cluster.node_ids:
-            cluster.check_alive(node_id)
-        return cluster.is_serving(node_ids[0], timeout_s=0.25)  # This timeout limits the result's resolution.
-
-    for node_id in node_ids:
-        cluster.kill(node_id)
-    start = time.monotonic()
-    for node_id in node_ids:
-        cluster.restart(node_id)
-    wait_until(poll, f"{cluster.name} node {node_ids[0]} to serve a read", timeout_s=240)
-    elapsed_s = time.monotonic() - start
-    cluster.wait_serving()
-    return elapsed_s
-
-
-def _summarize_footprint(data: Json) -> Iterator[Row]:
-    size = f"{data['kvstore']['keys']:,} keys"
-    for label, field, target in (("Memory", "rss_bytes", 0.4), ("Disk space", "disk_bytes", None)):
-        kvstore, etcd = ([max(data[store][field].values()) / MB] for store in _STORES)
-        yield compare_samples(f"{label} of the largest node, {size}", kvstore, etcd, " MB", at_most=target)
-    for label, field in (("Follower", "follower_restart_s"), ("Cluster", "cluster_restart_s")):
-        kvstore, etcd = ([median(data[store][field])] for store in _STORES)
-        yield compare_samples(f"{label} restart to first read, {size}", kvstore, etcd, " s", at_most=0.5)
-
-
-def _rate_row(label: str, rounds: Rounds, target: float | None) -> Row:
-    return compare_rates(label, rounds["kvstore"], rounds["etcd"], at_least=target)
-
-
-def _latency_row(label: str, rounds: Rounds, field: str, target: float | None) -> Row:
-    kvstore, etcd = ([result[field] for result in rounds[store]] for store in _STORES)
-    return compare_samples(label, kvstore, etcd, " ms", at_most=target)
+    return Benchmark(measure, summarize, ("etcd",))
 
 
 SUITE: Final = Suite(
     "compare",
-    "Compare with etcd, ZooKeeper and PySyncObj.",
+    "Compare throughput and latency with etcd.",
+    # These share their clusters, so those that leave much data behind come last. `get` checks values
+    # that the Python libraries overwrite.
     {
-        "throughput": Benchmark(_measure_throughput, _summarize_throughput, ("etcd", "aetcd")),
-        "unary": Benchmark(_measure_unary, _summarize_unary, ("etcd", "h2load")),
-        "failover": Benchmark(_measure_failover, _summarize_failover, ("etcd", "aetcd")),
-        "clients": Benchmark(_measure_clients, _summarize_clients, ("etcd", "aetcd", "etcd3")),
-        "footprint": Benchmark(_measure_footprint, _summarize_footprint, ("etcd", "aetcd")),
-        "all-stores": Benchmark(
-            partial(_measure_throughput, cluster_types=(KvStore, Etcd, ZooKeeper, PySyncObj)),
-            _summarize_all_stores,
-            ("etcd", "aetcd", "zookeeper", "java", "kazoo", "pysyncobj"),
+        "put": compare_workload("Puts, 256 in flight", workloads.puts, 1.5),
+        "get": compare_workload("Gets, 256 in flight", workloads.gets, 1.5),
+        "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", 256, at_least=3.5),
+        "python-threads": _compare_libraries("Puts from Python, 32 threads", "put", 32, blocking=True, at_least=5),
+        "lone-put": _compare_libraries("Latency of a lone put from Python", "put", 1, at_most=1.5),
+        "lone-get": _compare_libraries("Latency of a lone get from Python", "get", 1, at_most=1.5),
+        "txn": compare_workload("Compare-and-put transactions", workloads.transactions, 1),
+        "leased-put": compare_workload("Puts with a lease", workloads.leased_puts, 1),
+        "page": compare_workload("Pages of 500 keys", workloads.pages, 1),
+        "old-page": compare_workload("Pages at an older revision", partial(workloads.pages, older=True), 1),
+        "list": compare_workload("Lists of 10,000 keys", workloads.full_lists, 1),
+        "count": compare_workload("Counts of 10,000 keys", workloads.counts, 2),
+        "mixed": compare_workload("Mixed reads, writes and watches", workloads.mixed),
+        "fan-out": compare_workload("Watch fan-out, events", workloads.watch_fan_out, 0.8),
+        "replay": compare_workload("Watch replay, events", workloads.watch_replay, 0.8),
+        "replay-prev-kv": compare_workload(
+            "Watch replay with prev_kv, events", partial(workloads.watch_replay, prev_kv=True)
         ),
+        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, 0.7),
+        "range-delete": compare_workload("Range delete, keys", workloads.range_delete, 1),
+        "lease-grant": compare_workload("Lease grants", workloads.lease_grants, 1),
+        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, 0.7),
+    },
+)
+NETWORK_SUITE: Final = Suite(
+    "network",
+    "Compare with etcd over a slower network.",
+    {"delay-2ms": _compare_with_delay(2), "delay-20ms": _compare_with_delay(20)},
+)
+FAILOVER_SUITE: Final = Suite(
+    "failover",
+    "Compare the write outage after a leader failure with etcd.",
+    {
+        "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL, 0.4),
+        "frozen-leader": _compare_failover("Write outage, leader frozen", signal.SIGSTOP),
     },
 )

@@ -11,12 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvclient import Client, Put
+from kvclient import Client
 
 from benchmarks import Json
 from benchmarks.clusters import Etcd, KvStore
-from benchmarks.harness import MB, Benchmark, Harness, Row, Settings, Suite, compare_samples
-from benchmarks.load.clients import KEY_FORMAT
+from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_samples
+from benchmarks.settings import Settings
 from kvstore.snapshot.create import CACHE_TTL_S
 
 _ROUNDS_MAX: Final = 3
@@ -25,7 +25,6 @@ _PUT_TIMEOUT_S: Final = 5.0
 _ETCD_SETTLE_S: Final = 5.5  # etcd refuses a change until its members have been connected for 5 s
 # Makes etcd send a snapshot, as a long-running cluster would, instead of replaying its whole log.
 _ETCD_SHORT_LOG: Final = ("--snapshot-count", "1000")
-_TXN_KEYS: Final = 100
 _JOINER_MB_MAX: Final = 400
 _CHANGES: Final = {"add": "adding a voter", "follower": "removing a follower", "leader": "removing the leader"}
 
@@ -96,21 +95,10 @@ def _summarize_changes(data: Json) -> Iterator[Row]:
 
 def _measure_replacement(harness: Harness) -> Json:
     settings, clusters = harness.settings, _start_clusters(harness, etcd_flags=_ETCD_SHORT_LOG)
-    kvstore, etcd = clusters
-    harness.fill(harness.start_generator(kvstore), settings.large_keys)
-    _fill_with_transactions(etcd, settings)
+    for cluster in clusters:
+        harness.fill(cluster, settings.large_keys)
     variants = {cluster.name: partial(_replace_follower, cluster, settings) for cluster in clusters}
     return {"keys": settings.large_keys, **harness.alternate(variants, rounds=min(settings.rounds, _ROUNDS_MAX))}
-
-
-def _fill_with_transactions(cluster: Etcd, settings: Settings) -> None:
-    value, keys = b"v" * settings.value_bytes, range(settings.large_keys)
-
-    def write_batch(first: int) -> None:
-        client.txn().then(*(Put(KEY_FORMAT % key, value) for key in keys[first : first + _TXN_KEYS])).commit()
-
-    with Client(cluster.endpoints_leader_first(), timeout=60, pipelined=False) as client, ThreadPoolExecutor() as pool:
-        list(pool.map(write_batch, keys[::_TXN_KEYS]))
 
 
 def _replace_follower(cluster: KvStore | Etcd, settings: Settings) -> Json:

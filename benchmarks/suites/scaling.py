@@ -1,4 +1,4 @@
-"""Benchmarks of kvstore's resource usage, and of its throughput with more nodes, keys and clients."""
+"""Benchmarks of kvstore's resource usage, and of its throughput with more nodes and clients."""
 
 import re
 import time
@@ -6,14 +6,13 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from http.client import HTTPConnection
-from statistics import median
 from typing import Final
 
 from benchmarks import BenchmarkError, Json
 from benchmarks.clusters import Cluster
-from benchmarks.harness import MB, Benchmark, Harness, Row, Settings, Suite, compare_rates, compare_samples
+from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
+from benchmarks.settings import Settings
 
 _OVERLOAD_IN_FLIGHT_PER_CLIENT: Final = 32
 _COMMITS_METRIC: Final = "kvstore_log_commits_total"
@@ -25,22 +24,7 @@ def _measure_nodes(harness: Harness) -> Json:
 
 
 def _summarize_nodes(data: Json) -> Iterator[Row]:
-    yield compare_rates("Puts, 5 vs 3 nodes", data["5"], data["3"], at_least=0.55)
-
-
-def _measure_keys(harness: Harness) -> Json:
-    variants = {}
-    for keys in (harness.settings.keys, harness.settings.large_keys):
-        generator = harness.start_generator(harness.start_cluster())
-        harness.fill(generator, keys)
-        variants[str(keys)] = partial(generator.run, harness.settings.make_workload("put", keys=keys))
-    time.sleep(3 * harness.settings.settle_s)
-    return harness.alternate(variants)
-
-
-def _summarize_keys(data: Json) -> Iterator[Row]:
-    small, large = sorted(data, key=int)
-    yield compare_rates(f"Puts, {int(large):,} vs {int(small):,} keys", data[large], data[small], at_least=0.8)
+    yield compare_rounds("Puts, 5 vs 3 nodes", data["5"], data["3"], at_least=0.55)
 
 
 def _measure_overload(harness: Harness) -> Json:
@@ -75,32 +59,9 @@ def find_saturation(ramp: Sequence[Json]) -> int:
 
 def _summarize_overload(data: Json) -> Iterator[Row]:
     levels = f"{data['factor'] * data['in_flight']:,} vs {data['in_flight']:,} in flight"
-    yield compare_rates(f"Successful puts, {levels}", data["overloaded"], data["saturated"], at_least=0.7)
+    yield compare_rounds(f"Successful puts, {levels}", data["overloaded"], data["saturated"], at_least=0.7)
     peak, baseline = (max(data[f"peak_rss_bytes_{phase}"].values()) / MB for phase in ("overloaded", "saturated"))
     yield compare_samples(f"Peak memory, {levels}", [peak], [baseline], " MB", at_most=2)
-
-
-def _measure_cpu(harness: Harness) -> Json:
-    cluster, workload = harness.start_cluster(), harness.settings.make_workload("put")
-    generator = harness.start_generator(cluster)
-    leader, rounds = cluster.find_leader(), []
-    for _ in range(harness.settings.rounds):
-        before = cluster.cpu_seconds()
-        result = generator.run(workload)
-        puts = max(1, result["completed"])
-        cpu_us = {node: (after - before[node]) / puts * 1e6 for node, after in cluster.cpu_seconds().items()}
-        rounds.append({"leader": leader, "cpu_us": cpu_us, "client_cpu_us": result["client_cpu_us"]})
-    return {"in_flight": workload.in_flight, "rounds": rounds}
-
-
-def _summarize_cpu(data: Json) -> Iterator[Row]:
-    rounds = data["rounds"]
-    leader = str(rounds[0]["leader"])
-    leader_us = median(result["cpu_us"][leader] for result in rounds)
-    follower_us = median(us for result in rounds for node, us in result["cpu_us"].items() if node != leader)
-    client_us = median(result["client_cpu_us"] for result in rounds)
-    value = f"leader {leader_us:.0f} µs, follower {follower_us:.0f} µs, client {client_us:.0f} µs"
-    yield Row(f"CPU time per put, {data['in_flight']} in flight", value)
 
 
 def _measure_commits(harness: Harness) -> Json:
@@ -149,12 +110,10 @@ def _summarize_idle(data: Json) -> Iterator[Row]:
 
 SUITE: Final = Suite(
     "scaling",
-    "Measure CPU cost and scaling with nodes, keys and load.",
+    "Measure CPU cost and scaling with nodes and load.",
     {
         "nodes": Benchmark(_measure_nodes, _summarize_nodes),
-        "keys": Benchmark(_measure_keys, _summarize_keys),
         "overload": Benchmark(_measure_overload, _summarize_overload),
-        "cpu": Benchmark(_measure_cpu, _summarize_cpu),
         "commits": Benchmark(_measure_commits, _summarize_commits),
         "idle": Benchmark(_measure_idle, _summarize_idle),
     },

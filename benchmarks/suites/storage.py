@@ -11,8 +11,9 @@ from kvclient import Client, KvError
 
 from benchmarks import Json
 from benchmarks.clusters import Cluster, wait_until
-from benchmarks.harness import MB, Benchmark, Harness, Row, Settings, Suite, compare_put_p99, compare_rates
+from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_put_p99, compare_rounds
 from benchmarks.load.generator import LoadGenerator
+from benchmarks.settings import Settings
 from benchmarks.suites.scaling import sample_idle_cpu
 
 _TIMEOUT_S: Final = 600.0
@@ -24,10 +25,9 @@ _CATCH_UP_VALUE_BYTES: Final = 1_000
 def _measure_file_sizes(harness: Harness) -> Json:
     """Overwrite a small key space many times, compact it, and measure the files."""
     settings, cluster = harness.settings, harness.start_cluster()
-    generator = harness.start_generator(cluster)
     passes = settings.large_keys // settings.keys
     for _ in range(passes):
-        harness.fill(generator, settings.keys)
+        harness.fill(cluster, settings.keys)
     harness.show_progress("compacting and vacuuming")
     # A physical compaction waits only for the node that receives the request.
     for endpoint in cluster.endpoints_leader_first():
@@ -76,7 +76,7 @@ def _measure_snapshot(harness: Harness) -> Json:
     """Save a snapshot from the leader while a client writes."""
     settings, cluster = harness.settings, harness.start_cluster()
     generator = harness.start_generator(cluster)
-    harness.fill(generator, settings.large_keys)
+    harness.fill(cluster, settings.large_keys)
     data = {"keys": settings.large_keys}
     with Client(cluster.endpoint(cluster.find_leader())) as client, _record_put_p99(generator, settings, data):
         data["snapshot_bytes"] = client.maintenance.snapshot(harness.scratch / "snapshot.db")
@@ -93,7 +93,7 @@ def _measure_catch_up(harness: Harness) -> Json:
     generator = harness.start_generator(cluster)
     leader, follower = cluster.find_leader(), cluster.find_follower()
     cluster.kill(follower)
-    harness.fill(generator, settings.large_keys, value_bytes=_CATCH_UP_VALUE_BYTES)
+    harness.fill(cluster, settings.large_keys, value_bytes=_CATCH_UP_VALUE_BYTES)
 
     def has_reached(revision: int) -> bool:
         cluster.check_alive(follower)
@@ -121,9 +121,7 @@ def _measure_scrub(harness: Harness) -> Json:
     settings, cluster = harness.settings, harness.start_cluster()
     keys = settings.large_keys // 10  # Enough for the scrub to outlast the sampling period.
     idle_percent = sample_idle_cpu(cluster, settings)
-    generator = harness.start_generator(cluster)
-    harness.fill(generator, keys)
-    generator.close()
+    harness.fill(cluster, keys)
     for node_id in cluster.node_ids:
         cluster.restart(node_id)  # Every start triggers a scrub.
         cluster.wait_serving()
@@ -147,7 +145,7 @@ def _measure_high_water(harness: Harness) -> Json:
 
 def _summarize_high_water(data: Json) -> Iterator[Row]:
     label = "Puts with vs without log rollback detection"
-    yield compare_rates(label, data["with"], data["without"], at_least=0.9)
+    yield compare_rounds(label, data["with"], data["without"], at_least=0.9)
 
 
 SUITE: Final = Suite(

@@ -9,22 +9,21 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks import BenchmarkError
-from benchmarks.load.clients import AsyncAdapter
 from benchmarks.load.generator import LoadGenerator
-from benchmarks.load.loops import ClosedLoop, Workload, fill, percentile, probe
+from benchmarks.load.loops import ClosedLoop, Workload, percentile
 
 WORKLOAD = Workload(operation="put", in_flight=4, seconds=0.2, warmup_s=0.1, keys=10, value_bytes=3)
 
 
-class FakeClient(AsyncAdapter):
+class FakeClient:
     """Fails its first `failures` puts and records the others."""
 
     def __init__(self, failures: int = 0) -> None:
         self.failures = failures
-        self.keys: list[int] = []
+        self.keys: list[bytes] = []
         self.in_flight = self.max_in_flight = 0
 
-    async def put(self, key: int, value: bytes) -> None:
+    async def put(self, key: bytes, value: bytes) -> None:
         self.in_flight += 1
         self.max_in_flight = max(self.max_in_flight, self.in_flight)
         await asyncio.sleep(0)
@@ -47,7 +46,7 @@ async def test_closed_loop_limits_concurrency_and_excludes_warmup() -> None:
     assert result["completed"] == sum(len(client.keys) for client in clients)
     assert 0 < result["per_second"] * WORKLOAD.seconds < result["completed"]
     assert 0 <= result["p50_ms"] <= result["p99_ms"] <= result["max_ms"]
-    assert set(clients[0].keys) <= set(range(WORKLOAD.keys))
+    assert set(clients[0].keys) <= {b"key-%09d" % index for index in range(WORKLOAD.keys)}
 
 
 async def test_errors_do_not_count_as_completed() -> None:
@@ -62,32 +61,6 @@ def test_threads_share_a_blocking_client() -> None:
     keys: list[bytes] = []
     result = ClosedLoop(replace(WORKLOAD, operation="get")).run_threads(SimpleNamespace(get=keys.append))
     assert result["completed"] == len(keys) > 0
-
-
-@pytest.mark.parametrize("keys", [1, 100, 250])
-async def test_fill_writes_each_key_once(keys: int) -> None:
-    clients = [FakeClient(), FakeClient()]
-    await fill(clients, keys=keys, value_bytes=1)
-    assert sorted(clients[0].keys + clients[1].keys) == list(range(keys))
-
-
-async def test_fill_retries_are_bounded() -> None:
-    assert await fill([FakeClient(failures=3)], keys=1, value_bytes=1, backoff_s=0) > 0
-    with pytest.raises(ConnectionError):
-        await fill([FakeClient(failures=1000)], keys=1, value_bytes=1, backoff_s=0)
-
-
-async def test_probe_continues_while_requests_hang() -> None:
-    stop, healthy = asyncio.Event(), FakeClient()
-
-    class HungClient(AsyncAdapter):
-        async def put(self, key: int, value: bytes) -> None:
-            if len(healthy.keys) >= 2:
-                stop.set()
-            await asyncio.Future()
-
-    ack_times = await probe([HungClient(), healthy], stop, value_bytes=1)
-    assert len(ack_times) == len(healthy.keys) >= 2
 
 
 def test_generator_crash_reports_its_log(tmp_path: Path) -> None:

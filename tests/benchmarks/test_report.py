@@ -19,6 +19,10 @@ def test_targets_apply_to_the_ratio_of_medians() -> None:
     assert [compare_samples(*arguments, at_most=target).meets_target for target in (3, 2.9)] == [True, False]
 
 
+def test_higher_rates_and_lower_times_are_better() -> None:
+    assert [compare_samples("", [20], [10], unit).advantage for unit in ("/s", " ms", " MB")] == [2, 0.5, 0.5]
+
+
 def test_page_matches_the_saved_results() -> None:
     page = report.PAGE.read_text(encoding="utf-8")
     empty_page = report.render_page(page, {})
@@ -35,7 +39,9 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
     monkeypatch.setattr(report, "PAGE", Path(shutil.copy(report.PAGE, tmp_path)))
     monkeypatch.setattr(report, "draw_charts", lambda *_: None)
-    fake = Benchmark(lambda harness: {"n": harness.settings.rounds}, lambda data: [Row("Fake", data["n"], "9", False)])
+    fake = Benchmark(
+        lambda harness: {"n": harness.settings.rounds}, lambda data: [Row("Fake", str(data["n"]), "9", False)]
+    )
     monkeypatch.setitem(scaling.SUITE.benchmarks, "idle", fake)
 
     assert CliRunner().invoke(main, "scaling --only=idle --quick").exit_code == 0
@@ -45,9 +51,9 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_missing_programs_are_reported() -> None:
-    result = CliRunner().invoke(main, "compare --only=unary --quick", env={"PATH": ""})
+    result = CliRunner().invoke(main, "compare --only=put --quick --etcd=/missing/etcd")
     assert result.exit_code == 1
-    assert "install etcd, h2load" in result.output
+    assert "install etcd" in result.output
 
 
 @pytest.mark.slow
@@ -57,5 +63,5 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
         return {path.name: path.read_bytes() for path in tmp_path.iterdir()}
 
     charts = draw()
-    assert set(charts) == {"throughput.svg", "failover.svg"}
+    assert set(charts) == {"workloads.svg", "keys.svg"}
     assert draw() == charts

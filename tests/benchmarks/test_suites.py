@@ -4,30 +4,32 @@ import json
 from pathlib import Path
 
 import pytest
+from kvclient import Client
+from kvproto.etcd.rpc_pb2 import PutRequest
 
 from benchmarks import BenchmarkError
-from benchmarks.harness import Harness, Settings
+from benchmarks.clusters import KvStore
+from benchmarks.harness import Harness, SharedClusters
+from benchmarks.load import workloads
+from benchmarks.settings import Settings
 from benchmarks.suites import SUITES
-from benchmarks.suites.compare import find_outage
 from benchmarks.suites.scaling import find_saturation
 
 TINY = Settings(
     rounds=1,
     seconds=0.2,
     warmup_s=0.1,
-    kills_per_round=1,
-    probe_s=1.0,
     settle_s=0.0,
     idle_s=0.2,
-    keys=20,
-    large_keys=300,
-    in_flight=(1, 8),
-    threads=4,
+    keys=100,
+    listed_keys=600,
+    bulk_keys=150,
+    large_keys=1_000,
     overload_in_flight=(32, 64),
     overload_factor=2,
 )
 BENCHMARKS = [
-    pytest.param(benchmark, id=name, marks=() if name in {"keys", "commits", "cpu"} else pytest.mark.long)
+    pytest.param(benchmark, id=name, marks=() if name == "commits" else pytest.mark.long)
     for suite in SUITES
     for name, benchmark in suite.benchmarks.items()
 ]
@@ -37,23 +39,30 @@ BENCHMARKS = [
 @pytest.mark.e2e
 @pytest.mark.parametrize("benchmark", BENCHMARKS)
 def test_benchmark_produces_rows(benchmark, tmp_path: Path) -> None:
-    if missing := benchmark.find_missing():
+    if missing := benchmark.find_missing(TINY):
         pytest.skip(f"not installed: {', '.join(missing)}")
-    with Harness(TINY, tmp_path, show_progress=print) as harness:
+    with SharedClusters() as shared, Harness(TINY, tmp_path, shared, show_progress=print) as harness:
         data = benchmark.measure(harness)
     rows = list(benchmark.summarize(json.loads(json.dumps(data))))
     assert rows
     assert not [row for row in rows if "nan" in row.value]
 
 
-def test_outage_ignores_gaps_before_the_kill() -> None:
-    assert find_outage([0.0, 5.0, 5.1, 5.9, 6.0, 6.3], killed_at=5.2) == pytest.approx(0.8)
-
-
-@pytest.mark.parametrize("ack_time", [5.0, 5.9])
-def test_outage_needs_acknowledgements_around_the_kill(ack_time: float) -> None:
-    with pytest.raises(BenchmarkError, match="before and after"):
-        find_outage([ack_time], killed_at=5.2)
+@pytest.mark.slow
+@pytest.mark.e2e
+def test_workloads_accept_right_and_reject_wrong_responses(tmp_path: Path) -> None:
+    with SharedClusters() as shared, Harness(TINY, tmp_path, shared, show_progress=print) as harness:
+        cluster = harness.start_cluster(KvStore, nodes=1)
+        for workload in (workloads.gets, workloads.mixed, workloads.watch_replay, workloads.large_puts):
+            assert workloads.run(workload, cluster, TINY)["per_second"] > 0
+        with Client(cluster.endpoint(1)) as client:
+            client.delete_prefix("key-")
+            client.delete("objects/000000599")
+        for workload in (workloads.gets, workloads.pages, workloads.counts):
+            with pytest.raises(BenchmarkError, match="wrong response"):
+                workloads.run(workload, cluster, TINY)
+        with pytest.raises(BenchmarkError, match="key is not provided"):
+            workloads.run(lambda driver: driver.channels[0].call("KV/Put", PutRequest()), cluster, TINY)
 
 
 def test_saturation_is_the_lowest_concurrency_near_the_peak() -> None:

@@ -1,0 +1,486 @@
+"""Workloads on etcd's gRPC API, identical for kvstore and etcd.
+
+A workload is a coroutine that prepares its data, measures one round and returns the result. Every response is decoded
+and checked; an error or a wrong answer fails the benchmark. Values start with their key, so that reads can be checked.
+"""
+
+import asyncio
+import itertools
+import os
+import random
+import signal
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final, TypeVar
+
+import uvloop
+from kvproto.etcd import rpc_pb2 as rpc
+
+from benchmarks import BenchmarkError, Json
+from benchmarks.clusters import Cluster
+from benchmarks.load.channel import Channel
+from benchmarks.load.loops import summarize_latencies
+from benchmarks.settings import Settings
+
+_CONNECTIONS: Final = 4
+_ROUND_TIMEOUT_S: Final = 900
+_OBJECT_BYTES: Final = 2_000
+"""The value size that stands for a Kubernetes object."""
+_PAGE_KEYS: Final = 500
+_TXN_PUTS: Final = 100
+_WATCH_STREAMS: Final = 20
+_LEASE_TTL_S: Final = 3_600
+_SCATTER_PRIME: Final = 2_654_435_761
+_PROBE_INTERVAL_S: Final = 0.01
+_FAILOVER_TIMEOUT_S: Final = 30
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Dataset:
+    """The keys numbered from 0 to `count` - 1 under a prefix."""
+
+    prefix: bytes
+    count: int
+    value_bytes: int
+
+    def key(self, index: int | None = None) -> bytes:
+        """Return the key with this number, by default a random one."""
+        return b"%b%09d" % (self.prefix, int(random.random() * self.count) if index is None else index)
+
+    def value(self, key: bytes) -> bytes:
+        """Return the value of `key`."""
+        return key + self._padding
+
+    @cached_property
+    def _padding(self) -> bytes:
+        return random.Random(0).randbytes(self.value_bytes - len(self.key(0)))
+
+
+def run(workload: Callable[["Driver"], Awaitable[T]], cluster: Cluster, settings: Settings) -> T:
+    """Run one round of a workload against a cluster's leader, and return its result.
+
+    Raises:
+        BenchmarkError: If a request fails, a response is wrong or the round times out.
+    """
+
+    async def connect_and_run() -> T:
+        with Driver(cluster, settings) as driver:
+            driver.channels += [await driver.connect(leader) for _ in range(_CONNECTIONS)]
+            return await asyncio.wait_for(workload(driver), _ROUND_TIMEOUT_S)
+
+    leader = cluster.find_leader()
+    try:
+        return uvloop.run(connect_and_run())
+    except (BenchmarkError, OSError) as error:
+        raise BenchmarkError(f"{cluster.name}: {str(error) or 'timed out'}") from error
+
+
+class Driver(ExitStack):
+    """The connections and measuring loops of one round. `channels` are connections to the leader."""
+
+    def __init__(self, cluster: Cluster, settings: Settings) -> None:
+        super().__init__()
+        self.cluster = cluster
+        self.settings = settings
+        self.channels: list[Channel] = []
+
+    async def connect(self, node_id: int) -> Channel:
+        """Open a connection that lasts until the end of the round."""
+        host, port = self.cluster.endpoint(node_id).split(":")
+        _, channel = await asyncio.get_running_loop().create_connection(
+            lambda: Channel(self.cluster.token), host, int(port), ssl=self.cluster.tls_context
+        )
+        self.callback(channel.close)
+        return channel
+
+    async def write(self, data: Dataset, indexes: range | None = None) -> int:
+        """Write some or all keys of a dataset in scattered order, 100 per transaction. Return their number."""
+        indexes = range(data.count) if indexes is None else indexes
+        keys = (data.key(indexes[i * _SCATTER_PRIME % len(indexes)]) for i in range(len(indexes)))
+
+        async def write_batches(channel: Channel) -> None:
+            while batch := list(itertools.islice(keys, _TXN_PUTS)):
+                request = rpc.TxnRequest()
+                for key in batch:
+                    put = request.success.add().request_put
+                    put.key, put.value = key, data.value(key)
+                response = rpc.TxnResponse.FromString(await channel.call("KV/Txn", request))
+                _check(response.succeeded and len(response.responses) == len(batch), "a batch of puts")
+
+        await asyncio.gather(*map(write_batches, self.channels * 2))
+        return len(indexes)
+
+    async def prepare(self, data: Dataset) -> Dataset:
+        """Write those keys of a dataset that no earlier round has written, and return the dataset."""
+        if (existing := self.cluster.key_counts[data.prefix]) < data.count:
+            await self.write(data, range(existing, data.count))
+            self.cluster.key_counts[data.prefix] = data.count
+            await self.wait_applied()
+        return data
+
+    async def wait_applied(self) -> int:
+        """Wait until every node has applied all writes, and return the revision."""
+        for node_id in self.cluster.node_ids:
+            response = await _range(await self.connect(node_id), rpc.RangeRequest(key=b"missing"))
+        return response.header.revision
+
+    async def measure(self, work: Awaitable[int]) -> Json:
+        """Return the rate and the CPU time per operation of `work`, which returns its number of operations."""
+        await self.wait_applied()
+        server_s, client_s, start = self.cluster.total_cpu_seconds(), time.process_time(), time.perf_counter()
+        count = await work
+        elapsed_s, client_s = time.perf_counter() - start, time.process_time() - client_s
+        await self.wait_applied()  # Work that followers have put off belongs to this round, not to the other store's.
+        return {
+            "per_second": count / elapsed_s,
+            "server_cpu_us": (self.cluster.total_cpu_seconds() - server_s) / count * 1e6,
+            "client_cpu_us": client_s / count * 1e6,
+        }
+
+    async def repeat(self, step: Callable[[Channel], Awaitable[object]], *, in_flight: int, weight: int = 1) -> Json:
+        """Measure `in_flight` workers that each repeat `step`, which counts as `weight` operations."""
+        latencies_s: list[float] = []
+
+        async def work(channel: Channel, deadline: float) -> None:
+            while True:
+                start = time.perf_counter()
+                await step(channel)
+                latencies_s.append((now := time.perf_counter()) - start)
+                if now >= deadline:
+                    return
+
+        async def run_for(seconds: float) -> int:
+            latencies_s.clear()
+            deadline = time.perf_counter() + seconds
+            await asyncio.gather(*(work(self.channels[i % _CONNECTIONS], deadline) for i in range(in_flight)))
+            return len(latencies_s) * weight
+
+        await run_for(self.settings.warmup_s)
+        return await self.measure(run_for(self.settings.seconds)) | summarize_latencies(latencies_s)
+
+
+def _check(is_correct: object, request: str) -> None:
+    if not is_correct:
+        raise BenchmarkError(f"wrong response to {request}")
+
+
+def plain_keys(settings: Settings, count: int | None = None) -> Dataset:
+    """Return the keys that plain puts and gets use, by default `settings.keys` of them."""
+    return Dataset(b"key-", count or settings.keys, settings.value_bytes)
+
+
+# Writes
+
+
+async def _put(channel: Channel, data: Dataset, lease: int = 0) -> None:
+    key = data.key()
+    response = await channel.call("KV/Put", rpc.PutRequest(key=key, value=data.value(key), lease=lease))
+    _check(rpc.PutResponse.FromString(response).header.revision > 1, "a put")
+
+
+async def _grant(channel: Channel) -> int:
+    encoded = await channel.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=_LEASE_TTL_S))
+    response = rpc.LeaseGrantResponse.FromString(encoded)
+    _check(response.ID and response.TTL == _LEASE_TTL_S, "a lease grant")
+    return response.ID
+
+
+async def _prepare_updates(driver: Driver, data: Dataset) -> Callable[[Channel], Awaitable[None]]:
+    """Return a function that updates a key as Kubernetes does. Concurrent calls use different keys."""
+    request = rpc.RangeRequest(key=data.key(0), range_end=data.key(data.count), keys_only=True)
+    kvs = list((await _range(driver.channels[0], request)).kvs)
+    idle = deque((kv.key, kv.mod_revision) for kv in random.sample(kvs, len(kvs)))
+
+    async def update(channel: Channel) -> None:
+        key, revision = idle.popleft()
+        txn = rpc.TxnRequest()
+        txn.compare.add(key=key, target=rpc.Compare.MOD, mod_revision=revision)
+        txn.success.add(request_put=rpc.PutRequest(key=key, value=data.value(key)))
+        txn.failure.add().request_range.key = key
+        response = rpc.TxnResponse.FromString(await channel.call("KV/Txn", txn))
+        _check(response.succeeded and response.header.revision > revision, "a compare-and-put")
+        idle.append((key, response.header.revision))
+
+    return update
+
+
+async def puts(driver: Driver, *, in_flight: int = 256, keys: int | None = None) -> Json:
+    """Overwrite random keys."""
+    data = await driver.prepare(plain_keys(driver.settings, keys))
+    return await driver.repeat(lambda channel: _put(channel, data), in_flight=in_flight)
+
+
+async def large_puts(driver: Driver) -> Json:
+    """Write values of 100 kB."""
+    data = Dataset(b"large/", driver.settings.keys, 100_000)
+    return await driver.repeat(lambda channel: _put(channel, data), in_flight=8)
+
+
+async def transactions(driver: Driver) -> Json:
+    """Compare a key's revision, then put it or else get it."""
+    data = await driver.prepare(Dataset(b"txn/", driver.settings.keys, _OBJECT_BYTES))
+    return await driver.repeat(await _prepare_updates(driver, data), in_flight=64)
+
+
+async def leased_puts(driver: Driver) -> Json:
+    """Put random keys, each with one of 16 leases."""
+    data = replace(plain_keys(driver.settings), prefix=b"leased/")
+    leases = await asyncio.gather(*(_grant(driver.channels[0]) for _ in range(16)))
+    return await driver.repeat(lambda channel: _put(channel, data, random.choice(leases)), in_flight=64)
+
+
+async def lease_grants(driver: Driver) -> Json:
+    """Grant leases that outlast the run."""
+    return await driver.repeat(_grant, in_flight=64)
+
+
+async def _unused_keys(driver: Driver) -> Dataset:
+    return Dataset(b"bulk/%d/" % await driver.wait_applied(), driver.settings.bulk_keys, driver.settings.value_bytes)
+
+
+async def bulk_load(driver: Driver) -> Json:
+    """Create keys under a new prefix."""
+    return await driver.measure(driver.write(await _unused_keys(driver)))
+
+
+async def range_delete(driver: Driver) -> Json:
+    """Delete a prefix with one request."""
+    data = await driver.prepare(await _unused_keys(driver))
+
+    async def delete() -> int:
+        request = rpc.DeleteRangeRequest(key=data.key(0), range_end=data.key(data.count))
+        response = rpc.DeleteRangeResponse.FromString(await driver.channels[0].call("KV/DeleteRange", request))
+        _check(response.deleted == data.count, "a range delete")
+        return data.count
+
+    return await driver.measure(delete())
+
+
+# Reads
+
+
+async def _range(channel: Channel, request: rpc.RangeRequest) -> rpc.RangeResponse:
+    return rpc.RangeResponse.FromString(await channel.call("KV/Range", request))
+
+
+async def _get(channel: Channel, data: Dataset) -> None:
+    key = data.key()
+    kvs = (await _range(channel, rpc.RangeRequest(key=key))).kvs
+    _check(kvs and kvs[0].value == data.value(key), "a get")
+
+
+async def _list(channel: Channel, data: Dataset, indexes: range, *, limit: int = 0, revision: int = 0) -> None:
+    """Read a range, and check its size, its first and last entry and a random one."""
+    start, end = data.key(indexes.start), data.key(indexes.stop)
+    response = await _range(channel, rpc.RangeRequest(key=start, range_end=end, limit=limit, revision=revision))
+    expected = indexes[: limit or None]
+    _check((response.count, len(response.kvs)) == (len(indexes), len(expected)), "a range")
+    for position in (0, random.randrange(len(expected)), -1):
+        kv = response.kvs[position]
+        _check(kv.value == data.value(data.key(expected[position])), "a range")
+        _check(kv.mod_revision <= (revision or response.header.revision), "a range at a revision")
+
+
+async def _page(channel: Channel, data: Dataset, revision: int = 0) -> None:
+    first = random.randint(0, data.count - _PAGE_KEYS)
+    await _list(channel, data, range(first, data.count), limit=_PAGE_KEYS, revision=revision)
+
+
+async def _prepare_objects(driver: Driver) -> Dataset:
+    return await driver.prepare(Dataset(b"objects/", driver.settings.listed_keys, _OBJECT_BYTES))
+
+
+async def gets(driver: Driver, *, in_flight: int = 256) -> Json:
+    """Read random keys linearizably."""
+    data = await driver.prepare(plain_keys(driver.settings))
+    return await driver.repeat(lambda channel: _get(channel, data), in_flight=in_flight)
+
+
+async def pages(driver: Driver, *, older: bool = False) -> Json:
+    """Read pages that start at random keys; with `older`, at a revision since which a fifth of the keys changed."""
+    data, revision = await _prepare_objects(driver), 0
+    if older:
+        revision = await driver.wait_applied()
+        await driver.write(data, range(0, data.count, 5))
+    return await driver.repeat(lambda channel: _page(channel, data, revision), in_flight=4)
+
+
+async def uncached_pages(driver: Driver) -> Json:
+    """Read pages from anywhere in the large key space. Ranges are bounded, since etcd counts their keys one by one."""
+    data = await driver.prepare(plain_keys(driver.settings, driver.settings.large_keys))
+
+    async def read(channel: Channel) -> None:
+        length = random.randint(_PAGE_KEYS, driver.settings.listed_keys)
+        first = random.randint(0, data.count - length)
+        await _list(channel, data, range(first, first + length), limit=_PAGE_KEYS)
+
+    return await driver.repeat(read, in_flight=4)
+
+
+async def full_lists(driver: Driver) -> Json:
+    """Read a whole prefix in one response."""
+    data = await _prepare_objects(driver)
+    return await driver.repeat(lambda channel: _list(channel, data, range(data.count)), in_flight=1)
+
+
+async def counts(driver: Driver) -> Json:
+    """Count a prefix, starting at one of its first 100 keys."""
+    data = await _prepare_objects(driver)
+
+    async def count(channel: Channel) -> None:
+        first = random.randrange(100)
+        request = rpc.RangeRequest(key=data.key(first), range_end=data.key(data.count), count_only=True)
+        _check((await _range(channel, request)).count == data.count - first, "a count")
+
+    return await driver.repeat(count, in_flight=4)
+
+
+# Watches
+
+
+class _WatchStream:
+    """A stream with `watches` equal watches of a dataset. Checks their order and the last event of each response."""
+
+    def __init__(
+        self, channel: Channel, data: Dataset, *, watches: int = 1, start_revision: int = 0, prev_kv: bool = False
+    ) -> None:
+        self._data, self._watches, self._prev_kv = data, watches, prev_kv
+        self._last_revisions: dict[int, int] = {}
+        self._events = 0
+        self._changed = asyncio.Event()
+        end = data.key(data.count) if data.count > 1 else b""
+        create = rpc.WatchCreateRequest(key=data.key(0), range_end=end, start_revision=start_revision, prev_kv=prev_kv)
+        requests = [rpc.WatchRequest(create_request=create)] * watches
+        self._call = channel.call("Watch/Watch", *requests, on_message=self._on_response)
+        self._call.add_done_callback(lambda _: self._changed.set())
+
+    async def wait(self, events: int) -> int:
+        """Wait until all watches exist and have received `events` events each. Return the total."""
+        while len(self._last_revisions) < self._watches or self._events < events * self._watches:
+            if self._call.done():
+                self._call.result()
+            self._changed.clear()
+            await self._changed.wait()
+        _check(self._events == events * self._watches, "a watch: too many events")
+        return self._events
+
+    def _on_response(self, encoded: bytes) -> None:
+        response = rpc.WatchResponse.FromString(encoded)
+        if events := response.events:
+            last, watch_id = events[-1], response.watch_id
+            kv = last.kv
+            _check(kv.mod_revision > self._last_revisions[watch_id] and kv.value == self._data.value(kv.key), "a watch")
+            if self._prev_kv:
+                _check(last.prev_kv.version == kv.version - 1, "a watch with prev_kv")
+            self._last_revisions[watch_id] = kv.mod_revision
+            self._events += len(events)
+        else:
+            _check(response.created and not response.canceled, f"a watch: {response.cancel_reason}")
+            self._last_revisions[response.watch_id] = 0
+        self._changed.set()
+
+
+async def watch_fan_out(driver: Driver) -> Json:
+    """Put a key that has many watches. Each put waits for the previous one's events, so they cannot be combined."""
+    data, watches = replace(await _unused_keys(driver), count=1), driver.settings.keys // _WATCH_STREAMS
+    streams = [_WatchStream(driver.channels[i % _CONNECTIONS], data, watches=watches) for i in range(_WATCH_STREAMS)]
+    await asyncio.gather(*(stream.wait(0) for stream in streams))
+    put_counts = itertools.count(1)
+
+    async def put_and_wait(channel: Channel) -> None:
+        await _put(channel, data)
+        count = next(put_counts)
+        for stream in streams:
+            await stream.wait(count)
+
+    return await driver.repeat(put_and_wait, in_flight=1, weight=watches * _WATCH_STREAMS)
+
+
+async def watch_replay(driver: Driver, *, prev_kv: bool = False) -> Json:
+    """Watch from an old revision: the creation of many keys or, with `prev_kv`, one update of every 2 kB object."""
+    if prev_kv:
+        data = await _prepare_objects(driver)
+        start = await driver.wait_applied() + 1
+        await driver.write(data)
+    else:
+        data = await driver.prepare(Dataset(b"replay/", 4 * driver.settings.bulk_keys, driver.settings.value_bytes))
+        first = (await _range(driver.channels[0], rpc.RangeRequest(key=data.key(0)))).kvs[0]
+        start = max(1, first.create_revision - 100)  # Concurrent batches may have overtaken the first.
+
+    async def replay() -> int:
+        return await _WatchStream(driver.channels[0], data, start_revision=start, prev_kv=prev_kv).wait(data.count)
+
+    return await driver.measure(replay())
+
+
+async def mixed(driver: Driver) -> Json:
+    """Send 50% gets, 35% compare-and-puts, 14% leased puts and 1% pages, while four `prev_kv` watches follow."""
+    data, leased = await _prepare_objects(driver), replace(plain_keys(driver.settings), prefix=b"leased/")
+    update, lease, updates = await _prepare_updates(driver, data), await _grant(driver.channels[0]), 0
+    streams = [_WatchStream(channel, data, prev_kv=True) for channel in driver.channels]
+    await asyncio.gather(*(stream.wait(0) for stream in streams))
+    percentiles = itertools.cycle(random.sample(range(100), 100))
+
+    async def send(channel: Channel) -> None:
+        nonlocal updates
+        if (percentile := next(percentiles)) < 50:
+            await _get(channel, data)
+        elif percentile < 85:
+            updates += 1
+            await update(channel)
+        elif percentile < 99:
+            await _put(channel, leased, lease)
+        else:
+            await _page(channel, data)
+
+    result = await driver.repeat(send, in_flight=64)
+    load_end = time.perf_counter()
+    await asyncio.gather(*(stream.wait(updates) for stream in streams))
+    # A store must not gain by letting its watches fall behind.
+    result["per_second"] /= 1 + (time.perf_counter() - load_end) / driver.settings.seconds
+    return result
+
+
+# Failover
+
+
+async def failover(driver: Driver, *, fault: signal.Signals = signal.SIGKILL) -> Json:
+    """Send the leader a signal, and measure the time until a new put through another node succeeds."""
+    cluster, data = driver.cluster, plain_keys(driver.settings)
+    leader = cluster.find_leader()
+    channels = [await driver.connect(node_id) for node_id in cluster.node_ids if node_id != leader]
+    for channel in channels:
+        await _put(channel, data)
+    os.kill(cluster.pid(leader), fault)
+    start = time.perf_counter()
+    try:
+        outage_s = await asyncio.wait_for(_wait_writable(channels, data), _FAILOVER_TIMEOUT_S) - start
+    finally:
+        if fault == signal.SIGSTOP:
+            cluster.kill(leader)
+    cluster.restart(leader)
+    cluster.wait_serving()
+    await asyncio.sleep(driver.settings.settle_s)
+    return {"outage_ms": outage_s * 1000}
+
+
+async def _wait_writable(channels: Sequence[Channel], data: Dataset) -> float:
+    """Start a put every 10 ms, since earlier ones may hang, and return the time of the first success."""
+    successes: list[float] = []
+    attempts: list[asyncio.Task[None]] = []
+
+    async def attempt(channel: Channel) -> None:
+        with suppress(BenchmarkError):
+            await _put(channel, data)
+            successes.append(time.perf_counter())
+
+    while not successes:
+        await asyncio.sleep(_PROBE_INTERVAL_S)  # The first pause lets the signal take effect.
+        attempts.append(asyncio.create_task(attempt(channels[len(attempts) % len(channels)])))
+    return successes[0]

@@ -1,0 +1,66 @@
+"""Durations and sizes of a benchmark run."""
+
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from benchmarks.load.loops import Workload
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """Durations and sizes of a run.
+
+    Attributes:
+        etcd: The etcd program to compare with.
+        rounds: Repetitions of each workload.
+        seconds: Measured time per round.
+        warmup_s: Unmeasured time at the start of each round.
+        settle_s: Pause between restarting a node and the next kill.
+        idle_s: Sampling period for idle CPU usage.
+        keys: Size of the default key space.
+        listed_keys: Size of the prefix that ranges read.
+        bulk_keys: Keys per bulk load or range delete. A watch replays four times as many events.
+        large_keys: Size of the large key space.
+        value_bytes: Size of each value.
+        overload_in_flight: Concurrency levels tried in search of the saturation point.
+        overload_factor: Multiple of the saturation point used as overload.
+    """
+
+    etcd: str = "etcd"
+    rounds: int = 5
+    seconds: float = 1.0
+    warmup_s: float = 0.2
+    settle_s: float = 1.0
+    idle_s: float = 20.0
+    keys: int = 1_000
+    listed_keys: int = 10_000
+    bulk_keys: int = 50_000
+    large_keys: int = 1_000_000
+    value_bytes: int = 256
+    overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
+    overload_factor: int = 10
+
+    def make_workload(
+        self, operation: Literal["put", "get"], *, in_flight: int = 256, keys: int | None = None
+    ) -> Workload:
+        """Return one round's workload for a client library, by default over the default key space."""
+        return Workload(
+            operation=operation,
+            in_flight=in_flight,
+            seconds=self.seconds,
+            warmup_s=self.warmup_s,
+            keys=keys or self.keys,
+            value_bytes=self.value_bytes,
+        )
+
+
+FULL: Final = Settings()
+QUICK: Final = Settings(
+    rounds=1,
+    seconds=0.7,
+    listed_keys=2_000,
+    bulk_keys=5_000,
+    idle_s=4.0,
+    large_keys=20_000,
+    overload_in_flight=(64, 256, 1024),
+)

@@ -1,0 +1,84 @@
+"""Benchmarks of large key spaces: reads, memory and restart time against etcd, and puts as the key space grows."""
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from benchmarks import Json
+from benchmarks.clusters import Cluster, KvStore, wait_until
+from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
+from benchmarks.load import workloads
+from benchmarks.suites.compare import compare_workload
+
+
+def _measure_footprint(harness: Harness) -> Json:
+    settings, stores = harness.settings, harness.shared_stores()
+    data = workloads.plain_keys(settings, settings.large_keys)
+    for cluster in stores.values():
+        workloads.run(lambda driver: driver.prepare(data), cluster, settings)
+    time.sleep(settings.settle_s)
+    return {
+        "keys": data.count,
+        "rss_bytes": {name: max(cluster.rss_bytes().values()) for name, cluster in stores.items()},
+        "disk_bytes": {name: max(cluster.disk_bytes().values()) for name, cluster in stores.items()},
+        **harness.alternate({name: partial(_restart_follower, cluster) for name, cluster in stores.items()}),
+    }
+
+
+def _restart_follower(cluster: Cluster) -> Json:
+    """Kill a follower, and measure the time from its restart until it serves a linearizable read."""
+
+    def poll() -> bool:
+        cluster.check_alive(node_id)
+        return cluster.is_serving(node_id, timeout_s=0.1)  # This timeout limits the result's resolution.
+
+    node_id = cluster.find_follower()
+    cluster.kill(node_id)
+    start = time.monotonic()
+    cluster.restart(node_id)
+    wait_until(poll, f"{cluster.name} node {node_id} to serve a read")
+    return {"restart_ms": (time.monotonic() - start) * 1000}
+
+
+def _summarize_footprint(data: Json) -> Iterator[Row]:
+    size = f"{data['keys']:,} keys"
+    for label, field, target in (("Memory", "rss_bytes", 0.4), ("Disk space", "disk_bytes", None)):
+        kvstore, etcd = ([data[field][store] / MB] for store in ("kvstore", "etcd"))
+        yield compare_samples(f"{label}, {size}", kvstore, etcd, " MB", at_most=target)
+    yield compare_rounds(f"Restart time, {size}", data["kvstore"], data["etcd"], "restart_ms", at_most=1)
+
+
+def _compare_sizes(factor: float, at_least: float | None = None) -> Benchmark:
+    """Return a benchmark of kvstore's puts over `factor` times the large key space, against the default key space."""
+
+    def measure(harness: Harness) -> Json:
+        settings = harness.settings
+        keys = round(factor * settings.large_keys)
+        large = harness.shared_cluster(KvStore) if factor >= 1 else harness.start_cluster()
+        variants = {
+            "large": partial(workloads.run, partial(workloads.puts, keys=keys), large, settings),
+            "small": partial(workloads.run, workloads.puts, harness.start_cluster(), settings),
+        }
+        rounds = harness.alternate(variants)
+        return {"keys": keys, "small_keys": settings.keys, "rss_bytes": max(large.rss_bytes().values()), **rounds}
+
+    def summarize(data: Json) -> Iterator[Row]:
+        label = f"Puts, {data['keys']:,} keys ({data['rss_bytes'] / MB:,.0f} MB of memory) vs {data['small_keys']:,}"
+        yield compare_rounds(label, data["large"], data["small"], at_least=at_least)
+
+    return Benchmark(measure, summarize)
+
+
+SUITE: Final = Suite(
+    "keys",
+    "Measure key spaces of up to 5,000,000 keys.",
+    {
+        "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, 0.5),
+        "footprint": Benchmark(_measure_footprint, _summarize_footprint, ("etcd",)),
+        "keys-10k": _compare_sizes(0.01),
+        "keys-100k": _compare_sizes(0.1),
+        "keys-1m": _compare_sizes(1, 0.7),
+        "keys-5m": _compare_sizes(5),
+    },
+)

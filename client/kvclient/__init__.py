@@ -17,6 +17,7 @@ from kvclient.async_client import AsyncClient, AsyncTransaction
 from kvclient.concurrency import AsyncElection, AsyncLeadership, AsyncLock, Election, Leadership, Lock
 from kvclient.errors import (
     AlreadyExists,
+    AuthenticationFailed,
     ClientClosed,
     ClusterChanged,
     ClusterChangedLeaseLost,
@@ -38,6 +39,7 @@ from kvclient.errors import (
     ResourceExhausted,
     ServerFailed,
     SessionExpired,
+    TlsError,
     Unauthenticated,
     Unavailable,
     UnknownOutcome,
@@ -71,6 +73,7 @@ __all__ = [
     "AsyncLock",
     "AsyncTransaction",
     "AsyncWatch",
+    "AuthenticationFailed",
     "Client",
     "ClientClosed",
     "ClusterChanged",
@@ -112,6 +115,7 @@ __all__ = [
     "ResourceExhausted",
     "ServerFailed",
     "SessionExpired",
+    "TlsError",
     "Transaction",
     "TxnResult",
     "Unauthenticated",

@@ -1,130 +1,34 @@
-"""Runs the calls of blocking clients on a background event loop.
+"""Runs the calls of a blocking client on an event loop in a background thread.
 
-All blocking clients in a process share one loop, because grpc.aio wakes every loop for each event on any of them.
-Neither that loop's thread nor gRPC survives a fork, so clients raise RuntimeError in a forked child instead of hanging.
+The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
+thread or a gevent greenlet.
 """
 
 import asyncio
-import atexit
 import os
-import signal
-import socket
+import selectors
+import sys
 import threading
-import time
-from _thread import allocate_lock
-from asyncio import AbstractEventLoop
 from collections import deque
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 
-import uvloop
-
+from kvclient import _process
 from kvclient._connection import ConnectionManager
+from kvclient._process import check_fork, unpatched, uses_gevent
+from kvclient._retry import BACKOFF_MAX_S
 from kvclient._session.pending import PendingCall
 from kvclient._session.pipeline import StreamUnsupported
-from kvclient.errors import ClientClosed, Code, KvError
+from kvclient.errors import ClientClosed, Code, KvError, UnknownOutcome
 
 T = TypeVar("T")
 
-_SIGNAL_POLL_S: Final = 1.0  # a signal that arrives just as the main thread blocks is handled only when it wakes
+_SIGNAL_POLL_S: Final = 0.5  # a signal that arrives just as the main thread blocks is handled only when it wakes
 
-_lock = threading.Lock()
-_current: "LoopThread | None" = None
-_running: "dict[LoopThread, None]" = {}
-_was_used = False
-_is_child = False
-
-
-class LoopThread:
-    """The reference-counted thread that runs the shared event loop."""
-
-    def __init__(self) -> None:
-        self.loop = _new_loop()
-        self.loop.set_exception_handler(_handle_exception)
-        self._users = 0
-        self._stop_requested = asyncio.Event()
-        self._cleanup_task: asyncio.Task[None] | None = None  # the loop holds only weak references to tasks
-        self._thread = threading.Thread(target=self._run, name="kvclient", daemon=True)
-        _running[self] = None
-        self._thread.start()
-
-    @classmethod
-    def acquire(cls) -> "LoopThread":
-        """Add a reference to the shared thread, starting it if necessary."""
-        global _current, _was_used  # noqa: PLW0603  # process-wide singleton
-        check_not_forked()
-        with _lock:
-            _was_used = True
-            if _current is None:
-                _current = cls()
-            _current._users += 1
-            return _current
-
-    def release(self) -> None:
-        """Drop a reference, and stop the thread if it was the last one."""
-        if self._remove_user():
-            self.stop()
-
-    def close_and_release(self, close: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Schedule `close`, then drop a reference. Does not block, so a finalizer may call it on any thread."""
-
-        async def clean_up() -> None:
-            await close()
-            if self._remove_user():
-                self._stop_requested.set()
-
-        def start_cleanup() -> None:
-            self._cleanup_task = self.loop.create_task(clean_up())
-
-        with suppress(RuntimeError):  # the loop is already closed
-            self.loop.call_soon_threadsafe(start_cleanup)
-
-    def _remove_user(self) -> bool:
-        """Decrement the reference count and return whether it reached zero."""
-        global _current  # noqa: PLW0603
-        with _lock:
-            self._users -= 1
-            if not self._users and _current is self:
-                _current = None
-            return not self._users
-
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine` on the loop and block until it finishes."""
-        future = asyncio.run_coroutine_threadsafe(coroutine, self.loop)
-        try:
-            while not future.done():
-                with suppress(TimeoutError):  # if the coroutine raised it, the call below re-raises it
-                    return future.result(_SIGNAL_POLL_S)
-            return future.result()
-        except (KeyboardInterrupt, CancelledError):
-            future.cancel()
-            raise
-
-    def stop(self) -> None:
-        """Stop the loop and join the thread."""
-        with suppress(RuntimeError):  # the loop is already closed
-            self.loop.call_soon_threadsafe(self._stop_requested.set)
-        self._thread.join()
-
-    def _run(self) -> None:
-        # Python runs signal handlers on the main thread, which would not wake if this thread or gRPC's got the signal.
-        if os.name == "posix":
-            signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
-        asyncio.set_event_loop(self.loop)
-        try:
-            self.loop.run_until_complete(self._run_until_stopped())
-        finally:
-            self.loop.close()
-            del _running[self]
-
-    async def _run_until_stopped(self) -> None:
-        await self._stop_requested.wait()
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+_new_lock = unpatched("_thread", "allocate_lock")
+_new_reentrant_lock = unpatched("_thread", "RLock")
+_sleep = unpatched("time", "sleep")
 
 
 class Runner(Protocol):
@@ -134,111 +38,105 @@ class Runner(Protocol):
         """Block until `coroutine` finishes and return its result, or raise `ClientClosed`."""
 
 
-def is_forked() -> bool:
-    """Return whether this process was forked from one that had created a `Client`."""
-    return _is_child
-
-
-def check_not_forked() -> None:
-    """Raise RuntimeError if this process was forked from one that had created a `Client`."""
-    if _is_child:
-        raise RuntimeError("this process was forked after a kvclient.Client was created; fork first, or use 'spawn'")
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    """Create a uvloop event loop, which takes a sixth off a call's CPU time."""
-    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
-    add_reader = loop.add_reader
-
-    def add_shared_reader(fd: Any, *callback: Any) -> None:
-        # Only grpc.aio passes a socket object: the wakeup socket that it shares between all loops.
-        if type(fd) is socket.socket:
-            fd.__class__ = _SharedSocket
-        add_reader(fd, *callback)
-
-    loop.add_reader = add_shared_reader  # type: ignore[method-assign, assignment]
-    return loop
-
-
-class _SharedSocket(socket.socket):
-    """The grpc.aio wakeup socket, patched so that loops that lose the race to read it log no BlockingIOError."""
-
-    __slots__ = ()
-
-    def recv(self, size: int, flags: int = 0) -> bytes:
-        try:
-            return super().recv(size, flags)
-        except BlockingIOError:
-            return b""
-
-
-def _handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Ignore the harmless errors that grpc.aio reports for events of loops that have been closed."""
-    if "PollerCompletionQueue" not in str(context.get("message")):
-        loop.default_exception_handler(context)
-
-
-def _after_fork() -> None:
-    global _current, _lock, _is_child  # noqa: PLW0603
-    _is_child = _was_used
-    _current = None
-    _running.clear()
-    _lock = threading.Lock()
-
-
-def _at_exit() -> None:
-    for loop_thread in list(_running):
-        loop_thread.stop()
-
-
-os.register_at_fork(after_in_child=_after_fork)
-atexit.register(_at_exit)
-
-
-class CallBridge:
-    """Passes pipelined calls from blocking threads to the event loop, and their results back.
+class Bridge:
+    """Passes calls from blocking callers to a client's event loop, and their results back. Thread-safe.
 
     Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
     arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
     which sends their new calls as one batch.
 
-    KeyboardInterrupt can stop the main thread at any point, so the chain never depends on it: it is woken together
-    with its successor and wakes the loop itself.
+    KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so the chain never depends
+    on them: they are woken together with their successor and wake the loop themselves.
     """
 
-    def __init__(self, connections: ConnectionManager, loop: AbstractEventLoop) -> None:
+    def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
-        self._loop = loop
+        self._is_closed = False
+        self.reset_after_fork()
+        _process.reset_in_child.add(self)
+
+    def reset_after_fork(self) -> object:
+        """Forget the thread and its calls, and return the old state."""
+        inherited = vars(self).copy()
+        self.pid = os.getpid()
         self._main_thread = threading.main_thread().ident
-        self._lock = threading.Lock()
+        self._lock = _new_reentrant_lock()  # a signal handler or finalizer may interrupt its holder
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
         self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the pipeline
-        self._ready: deque[_Waiter] = deque()  # threads that have a result but are still blocked
+        self._ready: deque[_Waiter] = deque()  # callers that have a result but are still blocked
         self._drain_scheduled = False
         self._wakeup_scheduled = False
-        self._is_closed = False
+        self._closer: _Waiter | None = None
+        return inherited
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
+        check_fork()
+        waiter = _Waiter(self, wakes_next=False)
+        try:
+            with self._lock:
+                self._start().call_soon_threadsafe(self._start_task, coroutine, waiter)
+            waiter.wait()
+        except ClientClosed:
+            coroutine.close()
+            raise
+        except BaseException:
+            self._schedule(self._cancel_task, waiter)
+            raise
+        result: T = waiter.result()
+        return result
 
     def execute(self, call: PendingCall) -> Any:
-        """Submit `call` and block until it returns a result or raises a `KvError`. Thread-safe."""
-        wakes_next = threading.get_ident() != self._main_thread
-        waiter = call.future = _Waiter(self, wakes_next=wakes_next)
-        with self._lock:
-            if self._is_closed:
-                raise ClientClosed
-            self._inbox.append(call)
+        """Submit `call` to the session stream and block until it returns a result or raises a `KvError`."""
+        check_fork()
+        waiter = call.future = _Waiter(self, wakes_next=threading.get_ident() != self._main_thread)
         try:
-            if not wakes_next:
-                self._loop.call_soon_threadsafe(self._drain_inbox)
+            with self._lock:
+                self._start()
+                self._inbox.append(call)
+            if not waiter.wakes_next:
+                self._schedule(self._drain_inbox)
             elif not self._ready:  # otherwise the last thread in the chain wakes the loop
                 self._wake_loop()
-            waiter.lock.acquire()
+            waiter.wait()
         except BaseException:  # interrupted
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._abandon, call)
+            if waiter.pid == self.pid:
+                self._schedule(self._abandon, call)
             raise
         finally:
-            if wakes_next:
+            if waiter.wakes_next:
                 self._wake_next()
         return waiter.result()
+
+    def close(self, *, wait: bool) -> None:
+        """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
+        check_fork()
+        with self._lock:
+            was_closed, self._is_closed = self._is_closed, True
+            if was_closed or self._loop is None or sys.is_finalizing():
+                return
+            closer = self._closer = _Waiter(self, wakes_next=False) if wait else None
+            self._schedule(self._loop.stop)
+        if closer is not None:
+            closer.wait()
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
+            raise ClientClosed
+        if self._loop is None:
+            selector = _Selector()
+            loop = asyncio.SelectorEventLoop(selector)
+            _process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
+            self._loop = loop
+        return self._loop
+
+    def _schedule(self, callback: Callable[..., None], *arguments: object) -> None:
+        try:
+            if self._loop is not None:
+                self._loop.call_soon_threadsafe(callback, *arguments)
+        except RuntimeError:
+            pass  # the loop is closed, and has failed all calls
 
     def _wake_next(self) -> None:
         while self._ready:
@@ -255,23 +153,54 @@ class CallBridge:
     def _wake_loop(self) -> None:
         if not self._drain_scheduled:
             self._drain_scheduled = True
-            with suppress(RuntimeError):  # the loop is closed, and `close` has already drained the inbox
-                self._loop.call_soon_threadsafe(self._drain_inbox)
+            self._schedule(self._drain_inbox)
 
-    # The methods below run on the event loop.
+    # The methods below run on the background thread.
+
+    def _run_loop(self, loop: asyncio.AbstractEventLoop, fork_lock: Any) -> None:
+        with fork_lock:
+            _process.fork_locks.add(fork_lock)
+            try:
+                loop.run_forever()
+                loop.run_until_complete(self._shut_down())
+            finally:
+                _process.fork_locks.discard(fork_lock)
+                loop.close()
+                self._wake_next()
+                if self._closer is not None:
+                    self._closer.lock.release()
+
+    async def _shut_down(self) -> None:
+        self._drain_inbox()
+        await self._connections.close()
+        if self._tasks:  # let each call report its own outcome
+            await asyncio.wait(self._tasks.values(), timeout=2 * BACKOFF_MAX_S)
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, Any], waiter: "_Waiter") -> None:
+        def finish(task: "asyncio.Task[Any]") -> None:
+            del self._tasks[waiter]
+            waiter.error = ClientClosed() if task.cancelled() else task.exception()
+            waiter.value = None if waiter.error else task.result()
+            waiter.lock.release()
+
+        self._tasks[waiter] = _process.start_task(coroutine)
+        self._tasks[waiter].add_done_callback(finish)
+
+    def _cancel_task(self, waiter: "_Waiter") -> None:
+        if waiter in self._tasks:
+            self._tasks[waiter].cancel()
 
     def enqueue_ready(self, waiter: "_Waiter") -> None:
         """Add a waiter whose call has finished to the wakeup chain."""
         self._ready.append(waiter)
         if not self._wakeup_scheduled:
+            assert self._loop is not None, "calls finish on the loop"
             self._wakeup_scheduled = True
             self._loop.call_soon(self._start_wakeups)
-
-    def close(self) -> None:
-        """Reject new calls and submit those already queued."""
-        with self._lock:
-            self._is_closed = True
-        self._drain_inbox()
 
     def _start_wakeups(self) -> None:
         self._wakeup_scheduled = False
@@ -280,62 +209,105 @@ class CallBridge:
     def _drain_inbox(self) -> None:
         self._yield_to_callers()
         self._drain_scheduled = False
+        pipeline = None
         while self._inbox:
             call = self._inbox.popleft()
             try:
-                pipeline = self._connections.pipeline()
+                pipeline = pipeline or self._connections.pipeline()
                 if pipeline is None:
-                    raise StreamUnsupported(
-                        code=Code.UNIMPLEMENTED, message="", endpoint=self._connections.context.endpoints[0]
-                    )
-                pipeline.submit(call)
+                    raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
+                pipeline.submit(call, flush_soon=False)
             except KvError as error:
                 call.future.set_exception(error)
+        if pipeline is not None:
+            pipeline.flush()
 
     def _yield_to_callers(self) -> None:
         """Release the GIL while the inbox keeps growing, so that concurrent calls share a batch."""
-        queue_length = 0
+        queue_length = 1  # a lone call does not wait
         while len(self._inbox) > queue_length:
             queue_length = len(self._inbox)
-            time.sleep(0)
+            _sleep(0)
 
     def _abandon(self, call: PendingCall) -> None:
-        pipeline = None if self._is_closed else self._connections.pipeline()
-        if pipeline is not None:
-            pipeline.abandon(call)
+        with suppress(ClientClosed):
+            if pipeline := self._connections.pipeline():
+                pipeline.abandon(call)
+
+
+class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
+    """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit, and allows a fork meanwhile."""
+
+    if hasattr(selectors, "PollSelector"):
+        _selector_cls = unpatched("select", "poll")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.fork_lock = _new_reentrant_lock()
+
+    def select(self, timeout: float | None = None) -> Any:
+        self.fork_lock.release()
+        try:
+            return super().select(timeout)
+        finally:
+            self.fork_lock.acquire()
+
+
+class _GreenletLock:
+    """A held lock that any thread may release, and that blocks only the greenlet that waits for it."""
+
+    def __init__(self) -> None:
+        self._event = unpatched("gevent.event", "Event")()
+        self._hub = sys.modules["gevent"].get_hub()
+
+    def acquire(self, _blocking: bool, timeout_s: float) -> bool:
+        return bool(self._event.wait(timeout_s))
+
+    def release(self) -> None:
+        if self._hub.loop is not None:  # None once the greenlet's thread has ended
+            self._hub.loop.run_callback_threadsafe(self._event.set)
 
 
 class _Waiter:
-    """A minimal future for one blocked thread. `wakes_next` is true if that thread continues the wakeup chain."""
+    """A minimal future for one blocked caller. `wakes_next` is true if that caller continues the wakeup chain."""
 
-    __slots__ = ("_bridge", "_error", "_is_done", "_result", "lock", "wakes_next")
+    __slots__ = ("_bridge", "_is_done", "error", "lock", "pid", "value", "wakes_next")
 
-    def __init__(self, bridge: CallBridge, *, wakes_next: bool) -> None:
+    def __init__(self, bridge: Bridge, *, wakes_next: bool) -> None:
         self._bridge = bridge
-        self.lock = allocate_lock()
-        self.lock.acquire()
-        self.wakes_next = wakes_next
         self._is_done = False
-        self._result: Any = None
-        self._error: BaseException | None = None
+        self.pid = bridge.pid
+        self.value: Any = None
+        self.error: BaseException | None = None
+        self.lock: Any
+        if uses_gevent():
+            self.lock, self.wakes_next = _GreenletLock(), False
+        else:
+            self.lock, self.wakes_next = _new_lock(), wakes_next
+            self.lock.acquire()
+
+    def wait(self) -> None:
+        while not self.lock.acquire(True, -1 if self.wakes_next else _SIGNAL_POLL_S):
+            if self.pid != os.getpid():  # unlike threads, greenlets live on in a child
+                message = "the process forked during the call, which continues in the parent"
+                raise UnknownOutcome(code=Code.CANCELLED, message=message, endpoint="kvclient")
 
     def done(self) -> bool:
         return self._is_done
 
     def set_result(self, result: Any) -> None:
-        self._result = result
+        self.value = result
         self._is_done = True
         self._bridge.enqueue_ready(self)
 
     def set_exception(self, error: BaseException) -> None:
-        self._error = error
-        self._is_done = True
-        self._bridge.enqueue_ready(self)
+        self.error = error
+        self.set_result(None)
 
     def result(self) -> Any:
-        error, self._error = self._error, None
+        error, self.error = self.error, None
         if error is None:
-            return self._result
+            return self.value
         try:
             raise error
         finally:

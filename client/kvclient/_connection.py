@@ -7,21 +7,23 @@ The session stream is kvstore's RPC for batched, exactly-once calls. A `Pipeline
 """
 
 import asyncio
+import math
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
-import grpc
-import grpc.aio
 from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
 
 from kvclient import _calls
 from kvclient._calls import Call
-from kvclient._retry import Attempt, Failure, parse_new_cluster_id, to_error
-from kvclient._session.pipeline import Pipeline
-from kvclient._transport import ClientContext, closed_failure, remaining_s, to_failure
+from kvclient._pool import ConnectionPool, timeout_header
+from kvclient._process import reset_in_child, start_task
+from kvclient._retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
+from kvclient._session.pending import PendingCall, can_pipeline
+from kvclient._session.pipeline import Pipeline, StreamUnsupported
+from kvclient._transport import ClientContext, remaining_s
 from kvclient.errors import ClientClosed, Code, KvError
 from kvclient.results import EndpointStatus
 
@@ -29,7 +31,9 @@ T = TypeVar("T")
 
 
 class ConnectionManager:
-    """Owns a client's gRPC channels, session pipeline and background tasks. Bound to one event loop.
+    """Owns a client's connections, session pipeline and background tasks.
+
+    They belong to one event loop. After that loop has closed, and in a forked child, the next call creates new ones.
 
     Args:
         context: The client's settings.
@@ -40,19 +44,47 @@ class ConnectionManager:
         self.context = context
         self._pipelined = pipelined
         self._pipeline: Pipeline | None = None
-        self._channels: dict[str, grpc.aio.Channel] = {}
+        self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
+        reset_in_child.add(self)
+
+    def reset_after_fork(self) -> object:
+        """Forget the connections, the session and the tasks without any I/O, and return them."""
+        inherited = (self._pool, self._pipeline, self._tasks)
+        if self._pool is not None:
+            self._pool.is_closed = True
+        self._pool, self._pipeline, self._tasks = None, None, set()
+        self.context.cluster.listeners.clear()
+        self.context.rng.seed()  # otherwise all children would retry in step
+        return inherited
+
+    def pool(self) -> ConnectionPool:
+        """Return the connections, on the running loop. Raises `ClientClosed` after `close`."""
+        if self._closed:
+            raise ClientClosed
+        self._check_loop()
+        if self._pool is None:
+            self._pool = ConnectionPool(self.context)
+            if self.context.refresh_interval_s is not None:
+                self.spawn(self._follow_members(self.context.refresh_interval_s))
+        return self._pool
+
+    def _check_loop(self) -> None:
+        if self._pool is not None and self._pool.loop is not asyncio.get_running_loop():
+            if not self._pool.loop.is_closed():
+                raise RuntimeError("this AsyncClient is in use on another event loop; create one client per loop")
+            self.reset_after_fork()
 
     def pipeline(self) -> Pipeline | None:
         """Return the pipeline, or None if calls must be unary. Raises `ClientClosed` after `close`."""
         pipeline = self._pipeline
-        if pipeline is None:
+        if pipeline is None or not pipeline.loop.is_running():
             if self._closed:
                 raise ClientClosed
             if not self._pipelined:
                 return None
-            pipeline = self._pipeline = Pipeline(self.context, self.channel)
+            pipeline = self._pipeline = Pipeline(self.context, self.pool())
         return pipeline if pipeline.is_supported else None
 
     @property
@@ -61,7 +93,38 @@ class ConnectionManager:
         pipeline = self._pipeline
         return pipeline is not None and pipeline.is_open
 
-    async def run_unary(self, call: Call[T], timeout_s: float | None, *, cluster_id: int = 0, hedge: bool = False) -> T:
+    async def run(self, call: Call[T], timeout_s: float | None) -> T:
+        """Execute a key-value call, on the session stream if possible. None means the client's default timeout."""
+        timeout_s = self.context.timeout(timeout_s)
+        pipeline = self.pipeline()
+        if pipeline is None or not can_pipeline(call, is_open=pipeline.is_open):
+            return await self.run_unary(call, timeout_s)
+        loop = pipeline.loop
+        pending = PendingCall.from_call(call, deadline=loop.time() + timeout_s, future=loop.create_future())
+        result: T = await self.run_pipelined(pipeline, pending)
+        return result
+
+    async def run_pipelined(self, pipeline: Pipeline, call: PendingCall) -> Any:
+        """Send `call` on the session stream, falling back to a unary RPC if the server has no session API."""
+        pipeline.submit(call)
+        try:
+            return await call.future
+        except asyncio.CancelledError:
+            pipeline.abandon(call)
+            raise
+        except StreamUnsupported:
+            pass
+        return await self.run_unary(call.to_unary(), remaining_s(call.deadline, pipeline.loop.time()))
+
+    async def run_unary(
+        self,
+        call: Call[T],
+        timeout_s: float | None,
+        *,
+        cluster_id: int = 0,
+        hedge: bool = False,
+        is_idempotent: bool = False,
+    ) -> T:
         """Execute a call as a unary RPC, with retries where they are safe.
 
         Args:
@@ -70,6 +133,7 @@ class ConnectionManager:
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
             hedge: For reads only. Keep a slow attempt running while the next endpoint is tried, and use its response.
+            is_idempotent: For writes only. Retry even after an attempt that may have been applied.
 
         Returns:
             The call's result.
@@ -79,7 +143,7 @@ class ConnectionManager:
         """
         cluster = self.context.cluster
         required_id = cluster_id or (0 if call.is_read else cluster.id)
-        retries = self.context.new_retry_state(is_read=call.is_read, timeout_s=timeout_s)
+        retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
         attempt = retries.first()
         running: dict[asyncio.Task[bytes | Failure], str] = {}
         try:
@@ -91,7 +155,13 @@ class ConnectionManager:
                     running[asyncio.create_task(self._send(call, patient, cluster_id=required_id))] = attempt.endpoint
                     response, attempt = await _first_response(running, attempt)
                 else:
-                    response = await self._send(call, attempt, cluster_id=required_id)
+                    response = await self._send(
+                        call,
+                        attempt,
+                        cluster_id=required_id,
+                        can_fail_over=True,
+                        is_repeatable=call.is_read or is_idempotent,
+                    )
                 result = _decode(call, response, attempt.endpoint)
                 if not isinstance(result, Failure):
                     if call.needs_leader and isinstance(response, bytes):
@@ -118,52 +188,43 @@ class ConnectionManager:
         return tuple(await asyncio.gather(*map(fetch_status, self.context.endpoints)))
 
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
-        """Send `call` to one specific endpoint, without retries."""
-        response = await self._send(call, Attempt(endpoint, backoff_s=0.0, timeout_s=timeout_s))
+        """Send `call` to one specific endpoint. The only retry is the one after a new login."""
+        deadline = time.monotonic() + timeout_s
+        response = await self._send(call, Attempt(endpoint, 0.0, timeout_s))
+        if isinstance(response, Failure) and is_stale_token(response):
+            response = await self._send(call, Attempt(endpoint, 0.0, remaining_s(deadline, time.monotonic())))
         return _decode(call, response, endpoint)
 
-    async def _send(self, call: Call[T], attempt: Attempt, *, cluster_id: int = 0) -> bytes | Failure:
-        """Make one attempt. Failures are returned, so that no gRPC exception is chained to a `KvError`."""
+    async def _send(
+        self,
+        call: Call[T],
+        attempt: Attempt,
+        *,
+        cluster_id: int = 0,
+        can_fail_over: bool = False,
+        is_repeatable: bool = False,
+    ) -> bytes | Failure:
+        """Make one attempt.
+
+        With `can_fail_over`, give up early on connecting. With `is_repeatable`, give up early on a silent server.
+        """
         metadata: tuple[tuple[str, str], ...] = _calls.REQUIRE_LEADER if call.needs_leader else ()
         if call.error_details:
             metadata += (("kvstore-error-details", "true"),)
         if cluster_id:
             metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)
-        try:
-            method = self.channel(attempt.endpoint).unary_unary(call.method, None, None)  # no serializers: raw bytes
-            request = call.request.SerializeToString()
-            response: bytes | None = await method(
-                request, timeout=attempt.timeout_s, metadata=metadata, wait_for_ready=False
-            )
-            if response is None:  # contrary to grpc's type hints
-                return Failure(Code.INTERNAL, "status OK without a response message", attempt.endpoint)
-            return response
-        except grpc.RpcError as error:
-            return to_failure(error, endpoint=attempt.endpoint)
-        except asyncio.CancelledError:
-            # Closing the client cancels its RPCs. That fails the call but must not cancel the caller's task.
-            task = asyncio.current_task()
-            if not self._closed or (task is not None and task.cancelling()):
-                raise
-            return closed_failure(attempt.endpoint)
-        except KeyError as status:  # grpc.aio raises this for an unknown status code
-            return Failure(Code.UNKNOWN, f"status {status}", attempt.endpoint)
-        except grpc.aio.UsageError:  # the channel was closed
-            pass
-        raise ClientClosed
-
-    def channel(self, endpoint: str) -> grpc.aio.Channel:
-        """Return the channel to `endpoint`, creating it on first use. Raises `ClientClosed` after `close`."""
-        if self._closed:
-            raise ClientClosed
-        channel = self._channels.get(endpoint)
-        if channel is None:
-            if not self._channels and self.context.refresh_interval_s is not None:
-                self.spawn(self._follow_members(self.context.refresh_interval_s))
-            channel = self._channels[endpoint] = grpc.aio.insecure_channel(
-                endpoint, options=self.context.channel_options
-            )
-        return channel
+        pool, deadline = self.pool(), time.monotonic() + attempt.timeout_s
+        stream = await pool.open(
+            attempt.endpoint,
+            call.method,
+            (*metadata, timeout_header(attempt.timeout_s)),
+            connect_timeout_s=min(attempt.timeout_s, self.context.connect_timeout_s if can_fail_over else math.inf),
+            is_repeatable=is_repeatable,
+        )
+        if isinstance(stream, Failure):
+            return stream
+        response = await stream.call(call.request.SerializeToString(), deadline - time.monotonic())
+        return pool.recover(stream, response) if isinstance(response, Failure) else response
 
     async def _follow_members(self, interval_s: float) -> None:
         """Refresh the endpoints until `close`. The read is linearizable, so a lagging node cannot undo an update."""
@@ -178,13 +239,19 @@ class ConnectionManager:
         if self._closed:
             coroutine.close()
             raise ClientClosed
-        task = asyncio.create_task(coroutine)
+        self.pool()  # binds the client to this loop
+        task = start_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
+    def is_running(self, task: "asyncio.Task[None] | None") -> bool:
+        """Return whether a spawned task is unfinished and was not left behind by a fork. Thread-safe."""
+        return task in self._tasks
+
     async def close(self) -> None:
-        """Cancel background tasks, fail pending calls and close all channels."""
+        """Cancel background tasks, fail pending calls and close all connections."""
+        self._check_loop()
         self._closed = True
         for task in self._tasks:
             task.cancel()
@@ -193,9 +260,8 @@ class ConnectionManager:
         pipeline, self._pipeline = self._pipeline, None
         if pipeline is not None:
             await pipeline.close()
-        channels = list(self._channels.values())
-        self._channels.clear()
-        await asyncio.gather(*(channel.close(grace=None) for channel in channels))
+        if self._pool is not None:
+            await self._pool.close()
 
 
 def _decode(call: Call[T], response: bytes | Failure, endpoint: str) -> T | Failure:
@@ -219,6 +285,6 @@ async def _first_response(
     """Remove the first of the `running` attempts to finish, and return its outcome. Time out when `newest` would."""
     done, _ = await asyncio.wait(running, timeout=newest.timeout_s, return_when=asyncio.FIRST_COMPLETED)
     if not done:
-        return Failure(Code.DEADLINE_EXCEEDED, "Deadline Exceeded", newest.endpoint), newest
+        return Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", newest.endpoint), newest
     task = min(done, key=lambda task: isinstance(task.result(), Failure))
     return task.result(), replace(newest, endpoint=running.pop(task))

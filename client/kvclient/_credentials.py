@@ -1,15 +1,112 @@
-"""A client's certificates and password."""
+"""A client's certificates and password, and explanations of TLS failures."""
 
-from dataclasses import dataclass, field
-from os import PathLike
+import logging
+import os
+import ssl
+from typing import Final, NoReturn, TypeAlias
+
+logger = logging.getLogger(__name__)
+
+File: TypeAlias = str | os.PathLike[str] | None
+
+_UNKNOWN_ISSUER_CODES: Final = (2, 7, 18, 19, 20, 21)  # OpenSSL's X509_V_ERR_* numbers
+_NOT_TLS: Final = "the server does not use TLS; use an http:// endpoint without certificates"
+_CAUSES: Final = {  # by the end of OpenSSL's name for the error
+    "WRONG_VERSION_NUMBER": _NOT_TLS,
+    "RECORD_LAYER_FAILURE": _NOT_TLS,
+    "PACKET_LENGTH_TOO_LONG": _NOT_TLS,
+    "ALERT_CERTIFICATE_REQUIRED": "the server requires a client certificate from a CA that it trusts",
+    "ALERT_BAD_CERTIFICATE": "the client certificate is missing, or the server rejected it",
+    "ALERT_CERTIFICATE_EXPIRED": "the client certificate has expired",
+    "ALERT_CERTIFICATE_REVOKED": "the client certificate has been revoked",
+    "ALERT_UNSUPPORTED_CERTIFICATE": "the client certificate is not valid for client authentication",
+    "ALERT_UNKNOWN_CA": "the server does not trust the CA of the client certificate",
+    "ALERT_DECRYPT_ERROR": "the server does not trust the CA of the client certificate",
+    "KEY_VALUES_MISMATCH": "the private key does not match the certificate",
+    "KEY_TYPE_MISMATCH": "the private key does not match the certificate",
+    "NO_CERTIFICATE_ASSIGNED": "the private key does not match the certificate",
+}
 
 
-@dataclass(frozen=True, kw_only=True)
 class Credentials:
-    """The security arguments of `Client`, which documents them."""
+    """The security arguments of `Client`, which documents them.
 
-    ca_cert: str | PathLike[str] | None = None
-    cert: str | PathLike[str] | None = None
-    key: str | PathLike[str] | None = None
-    user: str | None = None
-    password: str | None = field(default=None, repr=False)
+    Raises:
+        ValueError: If an argument lacks its counterpart, or a file cannot be used.
+    """
+
+    def __init__(
+        self,
+        *,
+        ca_cert: File = None,
+        cert: File = None,
+        key: File = None,
+        user: str | None = None,
+        password: str | None = None,
+    ) -> None:
+        if key and not cert:
+            raise ValueError("a private key was given without its certificate")
+        if user and password is None:
+            raise ValueError(f"the user {user!r} was given without a password")
+        if password and not user:
+            raise ValueError("a password was given without a user")
+        # Absolute, because daemons change their directory. Not resolved, because rotation may replace a symlink.
+        self.ca_cert, self.cert, self.key = (os.path.abspath(path) if path else None for path in (ca_cert, cert, key))
+        self.user = user
+        self.password = password
+        self._versions = self._file_versions()
+        self._context = self._load() if ca_cert or cert else None
+
+    def tls_context(self) -> ssl.SSLContext:
+        """Return the context for a new connection. Changed files are read again, and ignored while they are invalid."""
+        previous, self._versions = self._versions, self._file_versions()
+        if self._context is None:
+            self._context = self._load()
+        elif self._versions != previous:
+            try:
+                self._context = self._load()
+            except ValueError as error:
+                logger.warning("keeping the previous TLS certificates", extra={"error": str(error)})
+        return self._context
+
+    def _file_versions(self) -> list[tuple[int, int, int]]:
+        try:
+            stats = [os.stat(path) for path in (self.ca_cert, self.cert, self.key) if path]
+        except OSError:
+            return []
+        return [(stat.st_ino, stat.st_ctime_ns, stat.st_size) for stat in stats]
+
+    def _load(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name; TLS 1.2 or later
+        context.hostname_checks_common_name = False  # a common name identifies a user, who must not pose as a server
+        context.set_alpn_protocols(["h2"])
+        files = f"the CA certificate {self.ca_cert}"
+        try:
+            if self.ca_cert:
+                context.load_verify_locations(self.ca_cert)
+            else:
+                context.load_default_certs()
+            if self.cert:
+                files = f"the certificate {self.cert} with the key {self.key or 'in the same file'}"
+                context.load_cert_chain(self.cert, self.key, password=self._reject_encrypted_key)
+        except OSError as error:
+            cause = explain_tls_error(error) if isinstance(error, ssl.SSLError) else error.strerror
+            raise ValueError(f"cannot use {files}: {cause}") from None
+        return context
+
+    def _reject_encrypted_key(self) -> NoReturn:
+        """Keep OpenSSL from prompting on the terminal."""
+        raise ValueError(f"the private key {self.key or self.cert} is encrypted; decrypt it with `openssl pkey`")
+
+
+def explain_tls_error(error: ssl.SSLError) -> str:
+    """Return the cause of an OpenSSL error in one line."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code in _UNKNOWN_ISSUER_CODES:
+            return f"the server's certificate is not signed by a trusted CA ({error.verify_message}); pass its CA file"
+        return f"the server's certificate is invalid: {error.verify_message}"
+    reason = getattr(error, "reason", None) or ""
+    known = (cause for name, cause in _CAUSES.items() if reason.endswith(name))
+    return next(
+        known, "invalid PEM data" if "PEM lib" in str(error) else reason.lower().replace("_", " ") or str(error)
+    )

@@ -1,12 +1,12 @@
 """Retry policy for unary RPCs and the mapping from gRPC statuses to errors, without I/O.
 
 A read is retried until its deadline after connection failures, and once per endpoint after server errors. A write is
-retried only if it definitely was not and will not be applied: either gRPC had no connection to send it on, or the
-server reports that it did not propose it. A rejection by the server is final. Any other failure of a write, such as a
-timeout, a broken connection or a leader change, is an `UnknownOutcome`.
+retried only if it definitely was not and will not be applied: either it was never sent, or the server reports that it
+did not propose it. A rejection by the server is final. Any other failure of a write, such as a timeout, a broken
+connection or a leader change, is an `UnknownOutcome`. An idempotent write is retried even then.
 
-The gRPC library generates some statuses itself (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL, UNKNOWN, and
-RESOURCE_EXHAUSTED for ENHANCE_YOUR_CALM), so these codes prove nothing without the server's message.
+The transport and proxies generate some statuses themselves (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL,
+UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing without the server's message.
 """
 
 import enum
@@ -16,16 +16,27 @@ from dataclasses import dataclass
 from random import Random
 
 from kvclient import errors
-from kvclient.errors import Code, DeadlineExceeded, KvError
+from kvclient.errors import Code, KvError
 
 TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
 
 BACKOFF_INITIAL_S = 0.02
-BACKOFF_MAX_S = 1.0
+BACKOFF_MAX_S = 0.25  # a round over five endpoints, two of them unreachable, takes less than 2 s
 WRITE_RETRY_MARGIN_S = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
 
-CLOSED_DURING_CALL = "the client was closed during the call"  # generated locally, unlike the messages below
+# Messages that the client generates.
+CLOSED_DURING_CALL = "the client was closed during the call"
+TLS_FAILED = "TLS handshake failed: "
 
+# Messages from servers.
+AUTH_DISABLED = "etcdserver: authentication is not enabled"
+AUTH_FAILED = "etcdserver: authentication failed"
+PERMISSION_DENIED = "etcdserver: permission denied"
+STALE_TOKEN = (
+    "etcdserver: invalid auth token",
+    "etcdserver: user name is empty",
+    "etcdserver: revision of auth store is old",
+)
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"
@@ -36,6 +47,7 @@ _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([
 _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     "etcdserver: mvcc: required revision has been compacted": errors.Compacted,
     "etcdserver: mvcc: required revision is a future revision": errors.FutureRevision,
+    **dict.fromkeys(STALE_TOKEN, errors.Unauthenticated),
 }
 
 # Codes with which a server rejects a request. Two of them are ambiguous: see `_is_rejection`.
@@ -59,11 +71,12 @@ _CONNECTION_FAILURES: dict[Code, type[KvError]] = {
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The gRPC status of a failed attempt."""
+    """The gRPC status of a failed attempt. `was_sent` is False if the server certainly did not act on the request."""
 
     code: Code
     message: str
     endpoint: str
+    was_sent: bool = True
 
     def as_error(self, error_type: type[KvError]) -> KvError:
         """Return an exception of the given type that carries this status."""
@@ -97,12 +110,12 @@ def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
     error = to_error(failure)
     if _is_rejection(failure):
         return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
-    if is_read:
+    if is_read or not failure.was_sent:
         if _was_closed(failure):
             return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
         retry = Retry.ANY_ENDPOINT if failure.code in _CONNECTION_FAILURES else Retry.UNTRIED_ENDPOINT
         return RetryDecision(retry, switch_endpoint=True, error=error)
-    if _never_sent(failure) or _not_proposed(failure):
+    if _not_proposed(failure):
         return RetryDecision(Retry.ANY_ENDPOINT, switch_endpoint=True, error=error)
     return RetryDecision(Retry.NEVER, switch_endpoint=True, error=failure.as_error(errors.UnknownOutcome))
 
@@ -112,6 +125,8 @@ def to_error(failure: Failure) -> KvError:
     error_type = (
         _ERRORS_BY_MESSAGE.get(failure.message)
         or (errors.ClusterChanged if parse_new_cluster_id(failure) else None)
+        or (errors.AuthenticationFailed if failure.message.startswith(AUTH_FAILED) else None)
+        or (errors.TlsError if failure.message.startswith(TLS_FAILED) else None)
         or (errors.NoLeader if _is_no_leader(failure) else None)
         or (errors.ClientClosed if _was_closed(failure) else None)
         or _CONNECTION_FAILURES.get(failure.code)
@@ -136,10 +151,27 @@ def parse_new_cluster_id(failure: Failure) -> int:
     return int(match[1], 16) if match else 0
 
 
-def _never_sent(failure: Failure) -> bool:
-    return failure.code is Code.UNAVAILABLE and failure.message.startswith(
-        ("failed to connect to all addresses", "DNS resolution failed")
-    )
+def is_stale_token(failure: Failure) -> bool:
+    """Return whether the server rejected a request because its token is missing or no longer valid."""
+    return failure.message in STALE_TOKEN
+
+
+def is_access_denied(failure: Failure) -> bool:
+    """Return whether the server rejected the client's credentials, as every other server would."""
+    return _is_rejection(failure) and isinstance(to_error(failure), errors.Unauthenticated | errors.PermissionDenied)
+
+
+def more_informative(earlier: Failure | None, later: Failure) -> Failure:
+    """Choose the failure to report. A TLS error is not hidden by a server that is down, nor any error by a timeout."""
+
+    def rank(failure: Failure) -> int:
+        if failure.code is Code.DEADLINE_EXCEEDED:
+            return 0
+        if failure.message.startswith("timed out"):
+            return 1
+        return 3 if failure.was_sent or failure.message.startswith(TLS_FAILED) else 2
+
+    return earlier if earlier is not None and rank(earlier) > rank(later) else later
 
 
 def _is_no_leader(failure: Failure) -> bool:
@@ -156,7 +188,7 @@ def _not_proposed(failure: Failure) -> bool:
 
 
 def _is_rejection(failure: Failure) -> bool:
-    if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # also used for HTTP/2 stream resets
+    if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use them too
         # The server's gRPC layer discards oversized requests. The client has no receive limit, so the size error
         # cannot refer to the response to an applied write.
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
@@ -165,9 +197,9 @@ def _is_rejection(failure: Failure) -> bool:
     return failure.code in _REJECTIONS
 
 
-def backoff_delay_s(rng: Random, retries: int, max_s: float = BACKOFF_MAX_S) -> float:
+def backoff_delay_s(rng: Random, retries: int) -> float:
     """Return an exponential backoff, with jitter so that clients that failed together do not retry together."""
-    return rng.uniform(0.5, 1.0) * min(max_s, BACKOFF_INITIAL_S * 2.0 ** min(retries, 10))
+    return rng.uniform(0.5, 1.0) * min(BACKOFF_MAX_S, BACKOFF_INITIAL_S * 2.0 ** min(retries, 10))
 
 
 def validate_timeout(timeout_s: float) -> float:
@@ -189,13 +221,22 @@ class Attempt:
 class RetryState:
     """Schedules the attempts of one call, starting with the endpoint at index `first`.
 
-    A write attempt gets all the remaining time, because timing out early would make its outcome unknown. A read
-    attempt gets a share, so that an unresponsive endpoint leaves time for the others.
+    A write attempt gets all the remaining time, because timing out early would make its outcome unknown. An attempt
+    of a read or an idempotent write gets a share, so that an unresponsive endpoint leaves time for the others.
     """
 
     def __init__(
-        self, *, is_read: bool, endpoints: Sequence[str], first: int, timeout_s: float, now: float, rng: Random
+        self,
+        *,
+        is_read: bool,
+        endpoints: Sequence[str],
+        first: int,
+        timeout_s: float,
+        now: float,
+        rng: Random,
+        is_idempotent: bool = False,
     ) -> None:
+        self._is_idempotent = is_idempotent
         self._is_read = is_read
         self._endpoints = endpoints
         self._index = first % len(endpoints)
@@ -203,7 +244,8 @@ class RetryState:
         self._rng = rng
         self._failures = 0
         self._started_at = now
-        self._last_error: KvError | None = None  # excludes timeouts, which are less informative
+        self._reported: Failure | None = None
+        self._in_doubt: KvError | None = None  # set once an attempt of an idempotent write may have been applied
 
     @property
     def preferred(self) -> int:
@@ -221,17 +263,20 @@ class RetryState:
             self._index = (self._index + 1) % len(self._endpoints)
         self._failures += 1
         tried_all = self._failures >= len(self._endpoints)
-        if decision.retry is Retry.NEVER or (decision.retry is Retry.UNTRIED_ENDPOINT and tried_all):
+        if self._is_idempotent and isinstance(decision.error, errors.UnknownOutcome) and not _was_closed(failure):
+            self._in_doubt = decision.error
+        elif self._in_doubt and isinstance(decision.error, errors.ClusterChanged):
+            raise failure.as_error(errors.ClusterChangedUnknownOutcome)
+        elif decision.retry is Retry.NEVER or (decision.retry is Retry.UNTRIED_ENDPOINT and tried_all):
             raise decision.error
-        backoff_s = backoff_delay_s(self._rng, self._failures - 1)
-        if not isinstance(decision.error, DeadlineExceeded):
-            self._last_error = decision.error
-        if now + backoff_s + (0.0 if self._is_read else WRITE_RETRY_MARGIN_S) >= self.deadline:
-            raise self._last_error or decision.error
-        return self._attempt(backoff_s=backoff_s, now=now)
+        self._reported = more_informative(self._reported, failure)
+        spare_s = self.deadline - now - (0.0 if self._is_read else WRITE_RETRY_MARGIN_S)
+        if spare_s < BACKOFF_INITIAL_S:
+            raise self._in_doubt or to_error(self._reported)
+        return self._attempt(backoff_s=min(backoff_delay_s(self._rng, self._failures - 1), spare_s / 2), now=now)
 
     def _attempt(self, *, backoff_s: float, now: float) -> Attempt:
         remaining_s = self.deadline - now - backoff_s
         untried = max(1, len(self._endpoints) - self._failures)
-        timeout_s = remaining_s / untried if self._is_read else remaining_s
+        timeout_s = remaining_s / untried if self._is_read or self._is_idempotent else remaining_s
         return Attempt(endpoint=self._endpoints[self._index], backoff_s=backoff_s, timeout_s=timeout_s)

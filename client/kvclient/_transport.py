@@ -1,19 +1,14 @@
-"""Client settings, endpoint parsing and selection, and thin wrappers around grpc.aio."""
+"""Client settings, and the parsing and selection of endpoints."""
 
-import asyncio
+import ipaddress
 import random
 import secrets
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, Self, TypeAlias, cast
+from typing import Final
 
-import grpc
-import grpc.aio
-
-from kvclient._calls import REQUIRE_LEADER
 from kvclient._credentials import Credentials
 from kvclient._retry import (
-    CLOSED_DURING_CALL,
     Failure,
     RetryState,
     backoff_delay_s,
@@ -21,14 +16,14 @@ from kvclient._retry import (
     to_error,
     validate_timeout,
 )
-from kvclient.errors import Code
 from kvclient.results import Member
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
 DEFAULT_PORT = 2379
 DEFAULT_TIMEOUT_S = 5.0
 
-CONNECT_TIMEOUT_MAX_S = 1.0
+# How long a call waits for a connection before it tries the next endpoint.
+CONNECT_TIMEOUT_MAX_S = 0.5
 CONNECT_TIMEOUT_MIN_S = 0.05
 
 # Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, wait until the
@@ -41,25 +36,38 @@ BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address 
 BAD_HINT_ENDPOINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
 BAD_HINTS_MAX: Final = 64
 
-StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes]"
-
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
     """Normalize comma-separated endpoints to unique `host:port` strings, raising ValueError if one is invalid."""
-    parts = (
-        endpoints.split(",") if isinstance(endpoints, str) else [part for item in endpoints for part in item.split(",")]
-    )
-    parsed = tuple(_parse_endpoint(part.strip()) for part in parts if part.strip())
+    parsed = tuple(map(_parse_endpoint, _split(endpoints)))
     if not parsed:
         raise ValueError(f"no endpoint in {endpoints!r}; expected host:port, such as {DEFAULT_ENDPOINT}")
     return tuple(dict.fromkeys(parsed))
 
 
+def is_host_name(endpoint: str) -> bool:
+    """Return whether the host in `host:port` needs resolving, so that it may stand for several servers."""
+    try:
+        ipaddress.ip_address(endpoint.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return True
+    return "%" in endpoint  # the interface of a link-local IPv6 address
+
+
+def _split(endpoints: str | Iterable[str]) -> list[str]:
+    text = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
+    return [part.strip() for part in text.split(",") if part.strip()]
+
+
+def _scheme(url: str) -> str:
+    return url.rpartition("://")[0].lower()
+
+
 def _parse_endpoint(endpoint: str) -> str:
     scheme, separator, rest = endpoint.partition("://")
     if separator:
-        if scheme.lower() != "http":
-            raise ValueError(f"endpoint {endpoint!r}: only http:// is supported, not {scheme}://")
+        if scheme.lower() not in ("http", "https"):
+            raise ValueError(f"endpoint {endpoint!r}: only http:// and https:// are supported, not {scheme}://")
         endpoint = rest.rstrip("/")
     host, colon, port = endpoint.rpartition(":")
     if not colon or endpoint.endswith("]"):  # "host", "[::1]"
@@ -71,33 +79,6 @@ def _parse_endpoint(endpoint: str) -> str:
     if not (port.isascii() and port.isdigit() and 0 < int(port) <= 65535):
         raise ValueError(f"endpoint {endpoint!r}: the port {port!r} is not between 1 and 65535")
     return f"{host}:{port}"
-
-
-def channel_options(endpoints: Sequence[str], *, timeout_s: float) -> list[tuple[str, int]]:
-    """Return the gRPC channel options for a client whose calls time out after `timeout_s`.
-
-    Connecting gets only a share of that time. An address that drops packets then fails as "not connected", after
-    which even a write can safely be retried on the next endpoint.
-    """
-    share_s = timeout_s / (len(endpoints) + 1)
-    connect_ms = int(1000 * min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s)))
-    return [
-        ("grpc.enable_retries", 0),  # only our retry policy may resend a request
-        ("grpc.service_config_disable_resolution", 1),  # a DNS service config could enable retries
-        ("grpc.min_reconnect_backoff_ms", connect_ms),  # despite its name, the connect timeout
-        ("grpc.initial_reconnect_backoff_ms", 50),
-        ("grpc.max_reconnect_backoff_ms", 1000),
-        ("grpc.max_receive_message_length", -1),  # never discard the response to an applied write
-        ("grpc.max_send_message_length", -1),  # the server enforces the limit
-        # Detect a dead server within 10 s while a call is active. etcd disconnects clients that ping more often than
-        # every 5 s. Older grpcio versions use keepalive_timeout_ms, newer ones ping_timeout_ms.
-        ("grpc.keepalive_time_ms", 6_000),
-        ("grpc.keepalive_timeout_ms", 4_000),
-        ("grpc.http2.ping_timeout_ms", 4_000),
-        ("grpc.http2.max_pings_without_data", 0),  # keep pinging during idle watches
-        ("grpc.enable_http_proxy", 0),  # ignore proxy environment variables
-        ("grpc.use_local_subchannel_pool", 1),  # do not share reconnect backoff between clients
-    ]
 
 
 class ClusterIdentity:
@@ -153,14 +134,20 @@ class ClientContext:
         if refresh_interval_s is not None and not refresh_interval_s > 0:
             raise ValueError(f"refresh_members must be a positive number of seconds, got {refresh_interval_s!r}")
         self.refresh_interval_s = refresh_interval_s
-        self.endpoints = list(parse_endpoints(endpoints))
+        urls = _split(endpoints)
+        self.endpoints = list(parse_endpoints(urls or endpoints))
+        self.uses_tls = bool(self.credentials.ca_cert or self.credentials.cert) or "https" in map(_scheme, urls)
+        if self.uses_tls and "http" in map(_scheme, urls):
+            raise ValueError(f"http:// endpoints cannot be combined with https:// or certificates: {','.join(urls)}")
+        if refresh_interval_s and self.credentials.user and not self.uses_tls:
+            raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
         self._advertised: set[str] = set()
         self.timeout_s = validate_timeout(timeout_s)
-        self.channel_options = channel_options(self.endpoints, timeout_s=timeout_s)
         self.preferred = 0  # index of the endpoint to try first
         self.cluster = ClusterIdentity()
         self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
         share_s = timeout_s / (len(self.endpoints) + 1)
+        self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
         self.stall_timeout_s = (
             STALL_TIMEOUT_SINGLE_S
             if self.single_endpoint
@@ -174,13 +161,24 @@ class ClientContext:
         A configured endpoint that was never advertised stays: it may be a proxy, and the only route to the cluster.
         """
         urls = [url for member in members if not member.is_learner for url in member.client_urls]
-        advertised = [address for url in urls if (address := _parse_address(url)) is not None]
+        advertised = self.trusted_addresses(urls)
         if not advertised:
             return
         preferred = self.endpoints[self.preferred % len(self.endpoints)]
         departed, self._advertised = self._advertised.difference(advertised), set(advertised)
         self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
         self.preferred = self.endpoints.index(preferred) if preferred in self.endpoints else 0
+
+    def trusted_addresses(self, urls: Iterable[str]) -> list[str]:
+        """Return as `host:port` those of the URLs, which a server has advertised, that the client may connect to.
+
+        With TLS, each server proves its name in the handshake. Without it, only configured endpoints get credentials.
+        """
+        scheme = "https" if self.uses_tls else "http"
+        addresses = [address for url in urls if _scheme(url) in (scheme, "") and (address := _parse_address(url))]
+        if self.credentials.user and not self.uses_tls:
+            return [address for address in addresses if address in self.endpoints]
+        return addresses
 
     def timeout(self, timeout_s: float | None) -> float:
         """Return the validated per-call timeout, or the client's default for None."""
@@ -190,10 +188,11 @@ class ClientContext:
         """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
         return secrets.randbits(62) + 1
 
-    def new_retry_state(self, *, is_read: bool, timeout_s: float | None) -> RetryState:
+    def new_retry_state(self, *, is_read: bool, is_idempotent: bool, timeout_s: float | None) -> RetryState:
         """Create the retry state for a call that starts now."""
         return RetryState(
             is_read=is_read,
+            is_idempotent=is_idempotent,
             endpoints=self.endpoints,
             first=self.preferred,
             timeout_s=self.timeout(timeout_s),
@@ -236,9 +235,8 @@ class EndpointSelector:
         rounds = self._failures // len(self._endpoints)
         return backoff_delay_s(self._rng, rounds - 1) if rounds else 0.0
 
-    def leader_address(self, urls: Iterable[str], *, connected: str, now: float) -> str | None:
-        """Return a usable address among the leader's `urls`, preferring configured endpoints, or None."""
-        addresses = [address for url in urls if (address := _parse_address(url)) is not None]
+    def leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
+        """Return a usable one of the leader's `addresses`, preferring configured endpoints, or None."""
         known = [address for address in addresses if address in self._endpoints]
         for address in known or addresses:
             if address != connected and now >= self._bad_hints.get(address, now):
@@ -262,66 +260,3 @@ def _parse_address(url: str) -> str | None:
 def remaining_s(deadline: float, now: float) -> float:
     """Return the time until `deadline`, but at least 1 ms so that it is a valid timeout."""
     return max(0.001, deadline - now)
-
-
-def to_failure(error: grpc.RpcError, *, endpoint: str) -> Failure:
-    """Convert a gRPC exception to a `Failure`."""
-    status = cast("grpc.Call", error)
-    return Failure(Code[status.code().name], " ".join((status.details() or "").split()), endpoint)
-
-
-def closed_failure(endpoint: str) -> Failure:
-    """Return the failure of a call that was in flight when the client was closed."""
-    return Failure(Code.CANCELLED, CLOSED_DURING_CALL, endpoint)
-
-
-class ResponseStream:
-    """A streaming RPC with a single request. Leaving the `with` block cancels it.
-
-    With `keep_open` the request side is not half-closed, because a server may treat that as the end of the RPC.
-    """
-
-    def __init__(
-        self, channel: "grpc.aio.Channel", endpoint: str, method: str, request: bytes, *, keep_open: bool
-    ) -> None:
-        self._endpoint = endpoint
-        self._request: bytes | None = request
-        self._keep_open = keep_open
-        self._call: StreamCall = channel.stream_stream(method, None, None)(
-            None, metadata=REQUIRE_LEADER, wait_for_ready=False
-        )
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self._call.cancel()
-
-    async def read(self) -> bytes | Failure | None:
-        """Return the next message, None if the stream ended with status OK, or the failure."""
-        try:
-            request, self._request = self._request, None
-            if request is not None:
-                await self._send_request(request)
-            payload = await self._call.read()
-            return payload if isinstance(payload, bytes) else await self._final_status()
-        except grpc.RpcError as error:
-            return to_failure(error, endpoint=self._endpoint)
-        except KeyError as status:  # grpc.aio raises this for an unknown status code
-            return Failure(Code.UNKNOWN, f"status {status}", self._endpoint)
-        except (grpc.aio.BaseError, asyncio.InvalidStateError):  # the call or its channel was closed meanwhile
-            return Failure(Code.UNAVAILABLE, "the connection was closed", self._endpoint)
-
-    async def _send_request(self, request: bytes) -> None:
-        try:
-            await self._call.write(request)
-            if not self._keep_open:
-                await self._call.done_writing()
-        except asyncio.InvalidStateError:
-            pass  # the server already ended the RPC; the next read returns its status
-
-    async def _final_status(self) -> Failure | None:
-        status = await self._call.code()
-        if status is grpc.StatusCode.OK:
-            return None
-        return Failure(Code[status.name], " ".join((await self._call.details() or "").split()), self._endpoint)

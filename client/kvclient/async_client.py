@@ -1,18 +1,16 @@
 """The asyncio client. It mirrors `kvclient.sync_client`, which documents each method in full."""
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from os import PathLike
-from typing import Any, Self, TypeVar, Unpack
+from typing import Self, TypeVar, Unpack
 
 from kvclient import _calls
-from kvclient._calls import Call, RangeOptions, Scan
+from kvclient._calls import RangeOptions, Scan
 from kvclient._connection import ConnectionManager
 from kvclient._credentials import Credentials
-from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
-from kvclient._session.pipeline import Pipeline, StreamUnsupported
-from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
+from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall
+from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext
 from kvclient._update import AsyncUpdater, update_async
 from kvclient.concurrency import AsyncElection, AsyncLock
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
@@ -34,8 +32,9 @@ class AsyncClient:
         async with AsyncClient("10.0.0.1:2379,10.0.0.2:2379") as client:
             await client.put("greeting", "hello")
 
-    The client connects on first use and is then bound to that event loop. Calls started in the same loop iteration
-    share one message. A call cancelled before it is sent is never sent; a write cancelled later may still be applied.
+    The client connects on first use and is then bound to that event loop, until the loop closes or the process forks.
+    Calls started in the same loop iteration share one message. A call cancelled before it is sent is never sent; a
+    write cancelled later may still be applied.
 
     Args:
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable.
@@ -92,24 +91,24 @@ class AsyncClient:
         """Return one key, or None if it does not exist. See `Client.get`."""
         pipeline = self._connections.pipeline()
         if pipeline is None or revision or serializable or len(key) > REQUEST_BYTES_MAX:
-            return await self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
+            return await self._connections.run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
         deadline = loop.time() + self._context.timeout(timeout)
         call = PendingCall.get(to_bytes(key), deadline=deadline, future=loop.create_future())
-        result: KeyValue | None = await self._run_pipelined(pipeline, call)
+        result: KeyValue | None = await self._connections.run_pipelined(pipeline, call)
         return result
 
     async def range(
         self, start: Text, end: Text | None, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
         """Read the keys in [start, end). See `Client.range`."""
-        return await self._run(_calls.range_(bounded_range(start, end), **options), timeout)
+        return await self._connections.run(_calls.range_(bounded_range(start, end), **options), timeout)
 
     async def get_prefix(
         self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
         """Read the keys that start with `prefix`. See `Client.get_prefix`."""
-        return await self._run(_calls.range_(prefix_range(prefix), **options), timeout)
+        return await self._connections.run(_calls.range_(prefix_range(prefix), **options), timeout)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
@@ -145,7 +144,7 @@ class AsyncClient:
             write = partial(_calls.put, key, value)
             return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
         if lease:
-            return await self._run(_calls.put(key, value, lease=lease), timeout)
+            return await self._connections.run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
         timeout_s = self._context.timeout(timeout)
         pipeline = self._connections.pipeline()
@@ -153,20 +152,20 @@ class AsyncClient:
             return await self._connections.run_unary(_calls.put(key, value), timeout_s)
         loop = pipeline.loop
         call = PendingCall.put(key, value, deadline=loop.time() + timeout_s, future=loop.create_future())
-        result: PutResult = await self._run_pipelined(pipeline, call)
+        result: PutResult = await self._connections.run_pipelined(pipeline, call)
         return result
 
     async def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete one key. See `Client.delete`."""
-        return await self._run(_calls.delete(single_key(key)), timeout)
+        return await self._connections.run(_calls.delete(single_key(key)), timeout)
 
     async def delete_prefix(self, prefix: Text, *, timeout: float | None = None) -> DeleteResult:
         """Delete the keys that start with `prefix`. See `Client.delete_prefix`."""
-        return await self._run(_calls.delete(prefix_range(prefix)), timeout)
+        return await self._connections.run(_calls.delete(prefix_range(prefix)), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: float | None = None) -> DeleteResult:
         """Delete the keys in [start, end). See `Client.delete_range`."""
-        return await self._run(_calls.delete(bounded_range(start, end)), timeout)
+        return await self._connections.run(_calls.delete(bounded_range(start, end)), timeout)
 
     async def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
@@ -175,7 +174,7 @@ class AsyncClient:
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
             return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
-        return await self._run(_calls.compare_and_swap(key, expected, new), timeout)
+        return await self._connections.run(_calls.compare_and_swap(key, expected, new), timeout)
 
     async def update(self, key: Text, function: AsyncUpdater, *, timeout: float | None = None) -> bytes | None:
         """Atomically replace a key's value with `function(value)`, which may be a coroutine. See `Client.update`."""
@@ -230,31 +229,9 @@ class AsyncClient:
 
     async def _scan(self, scan: Scan, timeout: float | None) -> AsyncIterator[KeyValue]:
         while scan.call is not None:
-            page = await self._run(scan.call, timeout)
+            page = await self._connections.run(scan.call, timeout)
             for kv in scan.advance(page):
                 yield kv
-
-    async def _run(self, call: Call[T], timeout: float | None) -> T:
-        timeout_s = self._context.timeout(timeout)
-        pipeline = self._connections.pipeline()
-        if pipeline is None or not can_pipeline(call, is_open=pipeline.is_open):
-            return await self._connections.run_unary(call, timeout_s)
-        loop = pipeline.loop
-        pending = PendingCall.from_call(call, deadline=loop.time() + timeout_s, future=loop.create_future())
-        result: T = await self._run_pipelined(pipeline, pending)
-        return result
-
-    async def _run_pipelined(self, pipeline: Pipeline, call: PendingCall) -> Any:
-        """Send `call` on the session stream, falling back to a unary RPC if the server has no session API."""
-        pipeline.submit(call)
-        try:
-            return await call.future
-        except asyncio.CancelledError:
-            pipeline.abandon(call)
-            raise
-        except StreamUnsupported:
-            pass
-        return await self._connections.run_unary(call.to_unary(), remaining_s(call.deadline, pipeline.loop.time()))
 
 
 class AsyncTransaction(TransactionBuilder):
@@ -266,4 +243,4 @@ class AsyncTransaction(TransactionBuilder):
 
     async def commit(self, *, timeout: float | None = None) -> TxnResult:
         """Execute the transaction atomically. See `Transaction.commit`."""
-        return await self._client._run(_calls.transaction(self), timeout)  # noqa: SLF001  # same module
+        return await self._client._connections.run(_calls.transaction(self), timeout)  # noqa: SLF001  # same module

@@ -1,7 +1,7 @@
 """Exceptions raised by the clients, all derived from `KvError`.
 
 A write that raises `UnknownOutcome` may or may not have been applied; after any other error it was not. Exceptions
-from gRPC and protobuf never escape. Invalid arguments raise the built-in TypeError and ValueError.
+from the network and protobuf never escape. Invalid arguments raise the built-in TypeError and ValueError.
 """
 
 from functools import partial
@@ -10,6 +10,7 @@ from kvproto.status import Code
 
 __all__ = [
     "AlreadyExists",
+    "AuthenticationFailed",
     "ClientClosed",
     "ClusterChanged",
     "ClusterChangedLeaseLost",
@@ -31,6 +32,7 @@ __all__ = [
     "ResourceExhausted",
     "ServerFailed",
     "SessionExpired",
+    "TlsError",
     "Unauthenticated",
     "Unavailable",
     "UnknownOutcome",
@@ -43,7 +45,7 @@ class KvError(Exception):
 
     Attributes:
         code: The gRPC status code.
-        message: The error text from the server, from gRPC or from the client itself.
+        message: The error text from the server or from the client itself.
         endpoint: The server that the failed request was addressed to.
     """
 
@@ -67,6 +69,10 @@ class Unavailable(KvError):
 
 class NoLeader(Unavailable):
     """The server has no leader: an election is in progress or a quorum is unreachable."""
+
+
+class TlsError(Unavailable):
+    """No server could be reached, and a TLS handshake failed. The message names the cause."""
 
 
 class DeadlineExceeded(KvError):
@@ -148,6 +154,10 @@ class PermissionDenied(RequestRejected):
 
 class Unauthenticated(RequestRejected):
     """The request has no valid credentials."""
+
+
+class AuthenticationFailed(Unauthenticated):
+    """The user does not exist or the password is wrong."""
 
 
 class Unsupported(RequestRejected):

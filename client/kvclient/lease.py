@@ -6,6 +6,8 @@ paused right after checking its lease, so resources outside the store must be pr
 """
 
 import asyncio
+import os
+import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -23,12 +25,10 @@ from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
     ClusterChangedLeaseLost,
-    ClusterChangedUnknownOutcome,
     Code,
     FailedPrecondition,
     KvError,
     LeaseLost,
-    UnknownOutcome,
 )
 from kvclient.results import LeaseStatus
 
@@ -37,12 +37,13 @@ __all__ = ["AsyncLease", "AsyncLeases", "Lease", "Leases"]
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 RETRY_INTERVAL_S: Final = 0.05
-ATTEMPT_TIMEOUT_MIN_S: Final = 0.5
+CLOCK_CHECK_S: Final = 1.0  # asyncio's timers stop while the machine sleeps
 
 T = TypeVar("T")
 
-# Leases expire while the machine is suspended. Unlike CLOCK_MONOTONIC, CLOCK_BOOTTIME counts that time.
-clock = partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
+# Leases expire while the machine sleeps, and only on Windows does `time.monotonic` count that time.
+_CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
+clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 
 
 def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
@@ -140,25 +141,7 @@ async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_
         UnknownOutcome: If time runs out, or the cluster id changes, after an attempt that may have been applied.
         KvError: If the call fails otherwise.
     """
-    deadline = clock() + timeout_s
-    attempt_max_s = max(ATTEMPT_TIMEOUT_MIN_S, timeout_s / (len(connections.context.endpoints) + 1))
-    cluster_id = cluster_id or connections.context.cluster.id
-    in_doubt = False
-    while True:
-        try:
-            attempt_s = min(attempt_max_s, remaining_s(deadline, clock()))
-            return await connections.run_unary(call, attempt_s, cluster_id=cluster_id)
-        except ClusterChanged as error:
-            if in_doubt:
-                raise ClusterChangedUnknownOutcome(
-                    code=error.code, message=error.message, endpoint=error.endpoint
-                ) from None
-            raise
-        except UnknownOutcome:
-            in_doubt = True
-            if clock() + RETRY_INTERVAL_S >= deadline:
-                raise
-        await asyncio.sleep(RETRY_INTERVAL_S)
+    return await connections.run_unary(call, timeout_s, cluster_id=cluster_id, is_idempotent=True)
 
 
 async def _grant_idempotent(connections: ConnectionManager, lease_id: int, ttl_s: int, timeout_s: float) -> int:
@@ -184,16 +167,22 @@ class KeepAlive:
         self._deadline = LeaseDeadline()
         self._revocation: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
+        self._pid = os.getpid()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the lease belongs to the process that this one was forked from, which alone renews and revokes it."""
+        return self._pid != os.getpid()
 
     @property
     def is_held(self) -> bool:
         """Whether the lease is certain to be alive now. Thread-safe."""
-        return not self.stopped.is_set() and clock() < self._deadline.expires_at
+        return not self.stopped.is_set() and not self.is_inherited and clock() < self._deadline.expires_at
 
     @property
     def is_lost(self) -> bool:
         """Whether the lease ended without being released."""
-        return not self._was_released and not self.is_held
+        return not (self._was_released or self.is_held or self.is_inherited)
 
     def error(self) -> LeaseLost:
         """Return an exception that explains why the lease was lost."""
@@ -204,9 +193,20 @@ class KeepAlive:
 
     async def start(self, timeout_s: float) -> None:
         """Grant the lease and start renewing it."""
-        requested_at = clock()
-        self.ttl_s = await _grant_idempotent(self._connections, self.lease_id, self.ttl_s, timeout_s)
-        self._deadline.reset(self.ttl_s, requested_at=requested_at)
+        deadline = clock() + timeout_s
+        while True:
+            requested_at = clock()
+            left_s = remaining_s(deadline, requested_at)
+            self.ttl_s = await _grant_idempotent(self._connections, self.lease_id, self.ttl_s, left_s)
+            self._deadline.reset(self.ttl_s, requested_at=requested_at)
+            if clock() < self._deadline.renew_at:
+                break
+            # The grant was slow, so little or none of the TTL is certain to be left.
+            requested_at, call = clock(), _keep_alive_call(self.lease_id)
+            ttl_s = await self._connections.run_unary(call, remaining_s(deadline, requested_at))
+            self._deadline.reset(ttl_s, requested_at=requested_at)
+            if self.is_held:
+                break
         self._task = self._connections.spawn(self._renew_loop())
         cluster = self._connections.context.cluster
         self.cluster_id = cluster.id
@@ -218,6 +218,8 @@ class KeepAlive:
 
         Cancellation does not interrupt the revocation, and a second call waits for the same one.
         """
+        if self.is_inherited:
+            return
         if self.is_held:
             self._was_released = True
             with suppress(ClientClosed):
@@ -258,9 +260,9 @@ class KeepAlive:
 
     async def _renew_loop(self) -> None:
         try:
-            while (now := clock()) < self._deadline.expires_at:
+            while (now := clock()) < self._deadline.expires_at and not self.is_inherited:
                 if now < self._deadline.renew_at:
-                    await asyncio.sleep(self._deadline.renew_at - now)
+                    await asyncio.sleep(min(CLOCK_CHECK_S, self._deadline.renew_at - now))
                 else:
                     await self._renew(now)
         except asyncio.CancelledError:
@@ -276,7 +278,7 @@ class KeepAlive:
         self._mark_lost()
 
     def _mark_lost(self) -> None:
-        if not self.stopped.is_set():
+        if not self.stopped.is_set() and not self.is_inherited:
             self.stopped.set()
             if self._scope is not None:
                 self._scope.cancel()
@@ -308,10 +310,10 @@ async def write_with_ttl(
     deadline = clock() + timeout_s
     lease_id = connections.context.new_lease_id()
     await _grant_idempotent(connections, lease_id, ttl_s, timeout_s)
-    result = await connections.run_unary(write(lease_id), remaining_s(deadline, clock()))
+    result = await connections.run(write(lease_id), remaining_s(deadline, clock()))
     if result is False:
         with suppress(KvError):
-            await connections.run_unary(_revoke_call(lease_id), timeout_s)
+            await connections.run_unary(_revoke_call(lease_id), remaining_s(deadline, clock()))
     return result
 
 
@@ -340,7 +342,8 @@ class AsyncLeaseHolder:
         """Return True when the lease is lost or released, or False after `timeout` seconds (None: no limit)."""
         try:
             async with asyncio.timeout(timeout):
-                return await self._require_lease().stopped.wait()
+                keep_alive = self._require_lease()
+                return keep_alive.is_inherited or await keep_alive.stopped.wait()
         except TimeoutError:
             return False
 

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
@@ -11,10 +12,11 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import Call, range_
+from kvclient._calls import REQUIRE_LEADER, Call, range_
 from kvclient._connection import ConnectionManager
-from kvclient._retry import Failure, decide_retry, to_error
-from kvclient._transport import ResponseStream
+from kvclient._process import run_in_thread
+from kvclient._retry import Failure, decide_retry, more_informative, to_error
+from kvclient._transport import EndpointSelector, remaining_s
 from kvclient.errors import Code, FutureRevision, NoLeader
 from kvclient.keys import single_key
 from kvclient.results import Alarm, EndpointHash
@@ -61,39 +63,47 @@ class TrailingDigest:
 
 
 async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
-    endpoints = connections.context.endpoints
-    first = connections.context.preferred
-    result: int | Failure = 0
-    for endpoint in (*endpoints[first:], *endpoints[:first]):
+    """Try the endpoints until the client's timeout has passed, and each at least once: a download can take longer."""
+    context = connections.context
+    selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
+    deadline = time.monotonic() + context.timeout_s
+    reported = None
+    while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
+        reported = more_informative(reported, result)
+        backoff_s = selector.on_failure(selector.endpoint)  # 0 until all have been tried
+        if backoff_s and (reported.code is not Code.UNAVAILABLE or time.monotonic() + backoff_s >= deadline):
+            raise to_error(reported)
+        await asyncio.sleep(backoff_s)
         file.seek(0)
         file.truncate()
-        result = await _download_from(connections, endpoint, file, progress)
-        if not isinstance(result, Failure):
-            return result
-    assert isinstance(result, Failure), "a client has at least one endpoint"
-    raise to_error(result)
+    return result
 
 
 async def _download_from(
     connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
 ) -> int | Failure:
     size, digest = 0, TrailingDigest()
-    request = rpc.SnapshotRequest().SerializeToString()
-    channel = connections.channel(endpoint)
-    with ResponseStream(channel, endpoint, f"{_SERVICE}/Snapshot", request, keep_open=False) as stream:
+    pool, connect_timeout_s = connections.pool(), connections.context.connect_timeout_s
+    stream = await pool.open(
+        endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_repeatable=False
+    )
+    if isinstance(stream, Failure):
+        return stream
+    with stream:
+        stream.send(rpc.SnapshotRequest().SerializeToString(), is_last=True)
         while isinstance(result := await stream.read(), bytes):
             try:
                 response = rpc.SnapshotResponse.FromString(result)
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             digest.update(response.blob)
-            await asyncio.to_thread(file.write, response.blob)
+            await run_in_thread(file.write, response.blob)
             size += len(response.blob)
             if progress is not None:
                 progress(size, response.remaining_bytes)
     if result is None and not digest.is_valid:
         return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
-    return size if result is None else result
+    return size if result is None else pool.recover(stream, result)
 
 
 def _sync(file: BinaryIO) -> None:
@@ -127,16 +137,17 @@ class AsyncMaintenance:
     async def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
         """Return each endpoint's hash of the key history. See `Maintenance.hash_kv`."""
         timeout_s = self._connections.context.timeout(timeout)
-        deadline = asyncio.get_running_loop().time() + timeout_s
+        deadline = time.monotonic() + timeout_s
         revision = revision or await self._newest_revision(timeout_s)
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
-                result = await self._connections.call_endpoint(_hash_kv_call(endpoint, revision), endpoint, timeout_s)
+                call, left_s = _hash_kv_call(endpoint, revision), remaining_s(deadline, time.monotonic())
+                result = await self._connections.call_endpoint(call, endpoint, left_s)
                 if not isinstance(result, Failure):
                     return result
                 error = to_error(result)
-                if not isinstance(error, FutureRevision) or asyncio.get_running_loop().time() >= deadline:
+                if not isinstance(error, FutureRevision) or time.monotonic() + 2 * _CATCH_UP_POLL_S >= deadline:
                     return EndpointHash(endpoint, error)
                 await asyncio.sleep(_CATCH_UP_POLL_S)  # the endpoint has not applied the revision yet
 
@@ -145,7 +156,8 @@ class AsyncMaintenance:
     async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
         """Transfer leadership to another member. See `Maintenance.move_leader`."""
         timeout_s = self._connections.context.timeout(timeout)
-        statuses = await self._connections.fetch_statuses(timeout_s)
+        deadline = time.monotonic() + timeout_s
+        statuses = await self._connections.fetch_statuses(timeout_s / 2)  # a frozen node uses up all that it is given
         leaders = [status for status in statuses if status.member_id == status.leader != 0]
         if not leaders:
             text = "the leader is not among the endpoints"
@@ -153,7 +165,7 @@ class AsyncMaintenance:
         leader = max(leaders, key=lambda status: status.ballot_round)
         request = rpc.MoveLeaderRequest(targetID=member_id)
         call = Call(f"{_SERVICE}/MoveLeader", request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
-        await self._call_endpoint(call, leader.endpoint, timeout_s)
+        await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, time.monotonic()))
 
     async def defragment(self, *, timeout: float | None = None) -> None:
         """Release unused database space on every endpoint. See `Maintenance.defragment`."""
@@ -166,10 +178,10 @@ class AsyncMaintenance:
         """Save a backup to `path` and return its size in bytes. See `Maintenance.snapshot`."""
         target = Path(path)
         part = target.with_name(f"{target.name}.part")
-        with await asyncio.to_thread(part.open, "wb") as file:
+        with await run_in_thread(part.open, "wb") as file:
             try:
                 size = await _download(self._connections, file, progress)
-                await asyncio.to_thread(_sync, file)
+                await run_in_thread(_sync, file)
                 part.replace(target)
             except BaseException:
                 part.unlink()

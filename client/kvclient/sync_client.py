@@ -1,6 +1,5 @@
 """The blocking client. Its I/O runs on a background event loop, using the same code as the asyncio client."""
 
-import threading
 import time
 import weakref
 from collections.abc import Coroutine, Iterable, Iterator
@@ -9,7 +8,7 @@ from os import PathLike
 from typing import Any, Self, TypeVar, Unpack
 
 from kvclient import _calls
-from kvclient._bridge import CallBridge, LoopThread, check_not_forked, is_forked
+from kvclient._bridge import Bridge
 from kvclient._calls import Call, RangeOptions, Scan
 from kvclient._connection import ConnectionManager
 from kvclient._credentials import Credentials
@@ -18,7 +17,6 @@ from kvclient._session.pipeline import StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._update import Updater, update
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
-from kvclient.errors import ClientClosed
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, Lease, Leases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance, Maintenance
@@ -44,12 +42,12 @@ class Client:
     Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
     out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
 
-    Once a process has created a client, its forked children cannot use or create one. Fork first, or use the "spawn"
-    or "forkserver" start method of `multiprocessing`.
+    A client may be created at import time and used before a fork. The child reconnects with a session of its own, and
+    leaves the parent's leases and locks alone. Under gevent, a call blocks only its greenlet.
 
     Args:
-        endpoints: Servers as `host:port`, in a comma-separated string or an iterable. An `http://` prefix is allowed,
-            and the port defaults to 2379.
+        endpoints: Servers as `host:port`, in a comma-separated string or an iterable. The port defaults to 2379. An
+            `http://` prefix is allowed, and `https://` turns TLS on.
         timeout: Default time limit per call in seconds, including retries.
         pipelined: Whether to batch calls on a session stream, which also lets writes be retried after a lost
             connection. Opening the session costs one write, so False is faster for only a call or two. Against etcd
@@ -64,8 +62,7 @@ class Client:
         password: The user's password.
 
     Raises:
-        ValueError: If an endpoint or the timeout is invalid.
-        RuntimeError: If the process was forked after a client was created.
+        ValueError: If an endpoint, the timeout or the credentials are invalid.
     """
 
     def __init__(
@@ -87,11 +84,8 @@ class Client:
         )
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
         self._is_pipelined = pipelined
-        self._lock = threading.Lock()
-        self._loop_thread: LoopThread | None = LoopThread.acquire()
-        self._bridge = CallBridge(self._connections, self._loop_thread.loop)
-        self._finalizer = weakref.finalize(self, self._loop_thread.close_and_release, self._connections.close)
-        self._finalizer.atexit = False  # the loop thread has its own exit handler
+        self._bridge = Bridge(self._connections)
+        weakref.finalize(self, self._bridge.close, wait=False).atexit = False
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -106,15 +100,7 @@ class Client:
 
     def close(self) -> None:
         """Close all connections and fail the calls pending in other threads."""
-        check_not_forked()
-        with self._lock:
-            self._finalizer.detach()
-            loop_thread, self._loop_thread = self._loop_thread, None
-        if loop_thread is not None:
-            try:
-                loop_thread.run(self._close())
-            finally:
-                loop_thread.release()
+        self._bridge.close(wait=True)
 
     # Reads
 
@@ -418,7 +404,6 @@ class Client:
 
     def _run_pipelined(self, call: PendingCall) -> Any:
         """Send `call` on the session stream, falling back to a unary RPC if the server has no session API."""
-        check_not_forked()
         try:
             return self._bridge.execute(call)
         except StreamUnsupported:
@@ -429,19 +414,8 @@ class Client:
         return self._await(self._connections.run_unary(call, remaining_s(deadline, time.monotonic())))
 
     def _await(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        if is_forked():
-            coroutine.close()
-            check_not_forked()
-        with self._lock:
-            loop_thread = self._loop_thread
-        if loop_thread is None:
-            coroutine.close()
-            raise ClientClosed
-        return loop_thread.run(coroutine)
-
-    async def _close(self) -> None:
-        self._bridge.close()
-        await self._connections.close()
+        """Run `coroutine` on the client's loop. A watch or lease that holds this method keeps the client alive."""
+        return self._bridge.run(coroutine)
 
 
 class Transaction(TransactionBuilder):

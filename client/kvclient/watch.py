@@ -5,6 +5,7 @@ the stream of a slow consumer, and events do not accumulate in the client.
 """
 
 import asyncio
+import os
 import weakref
 from collections import deque
 from collections.abc import Iterable
@@ -16,10 +17,21 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import parse_key_value
+from kvclient._calls import REQUIRE_LEADER, parse_key_value
 from kvclient._connection import ConnectionManager
-from kvclient._retry import TOO_EXPENSIVE, Failure, Retry, decide_retry
-from kvclient._transport import EndpointSelector, ResponseStream
+from kvclient._grpc import Stream
+from kvclient._retry import (
+    PERMISSION_DENIED,
+    STALE_TOKEN,
+    TOO_EXPENSIVE,
+    Failure,
+    Retry,
+    decide_retry,
+    is_access_denied,
+    more_informative,
+    to_error,
+)
+from kvclient._transport import EndpointSelector
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
 from kvclient.keys import KeyRange
 from kvclient.results import Event
@@ -67,7 +79,7 @@ class WatchCursor:
         return rpc.WatchRequest(create_request=self._request).SerializeToString()
 
     def advance(self, response: rpc.WatchResponse, *, endpoint: str) -> tuple[Event, ...] | Failure:
-        """Return the new events in `response`, or a failure after which the watch can resume on another stream.
+        """Return the new events in `response`, or the failure with which the server ended the watch.
 
         Raises:
             Compacted: If the next revision has been compacted.
@@ -81,6 +93,11 @@ class WatchCursor:
             reason = response.cancel_reason or "the server canceled the watch"
             if reason.startswith(TOO_EXPENSIVE):  # resuming would fail at the same revision
                 raise ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
+            message = reason.rpartition(" desc = ")[2]  # etcd wraps these in "rpc error: code = ... desc = ..."
+            if message in STALE_TOKEN:
+                return Failure(Code.UNAUTHENTICATED, message, endpoint)
+            if message == PERMISSION_DENIED:
+                return Failure(Code.PERMISSION_DENIED, message, endpoint)
             if response.created and not self.is_created:
                 raise RequestRejected(code=Code.INVALID_ARGUMENT, message=reason, endpoint=endpoint)
             return Failure(Code.UNAVAILABLE, reason, endpoint)
@@ -145,18 +162,26 @@ class _WatchTask:
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
         self._batch: tuple[tuple[Event, ...], int] | None = None
         self._error: KvError | None = None
+        self._reported: Failure | None = None
+        self._created_at = 0  # the cursor may move on before `wait_created` wakes
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
+        self._pid = os.getpid()
         self._task = connections.spawn(self._run())
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether the task belongs to the process that this one was forked from."""
+        return self._pid != os.getpid()
 
     async def wait_created(self) -> int:
         """Wait until a server accepts the watch, and return the revision after which events are delivered."""
         while not self._cursor.is_created:
-            await self._wait_for_change()
             if self._error is not None:
                 raise copy(self._error)
-        return self._cursor.next_revision - 1
+            await self._wait_for_change()
+        return self._created_at
 
     async def fill(self, buffer: EventBuffer) -> bool:
         """Add the next response to `buffer`. Return False if the watch was stopped; raise if it failed."""
@@ -171,6 +196,11 @@ class _WatchTask:
         buffer.add(events, complete_revision=complete_revision)
         return True
 
+    def hand_over(self, buffer: EventBuffer) -> None:
+        """Add to `buffer` the response, if any, that had been read ahead at the time of the fork."""
+        if self._batch is not None:
+            buffer.add(self._batch[0], complete_revision=self._batch[1])
+
     def cancel(self) -> None:
         self._is_stopped = True
         self._batch = None
@@ -178,8 +208,9 @@ class _WatchTask:
         self._state_changed.set()
 
     async def stop(self) -> None:
-        self.cancel()
-        await asyncio.wait([self._task])
+        if not self.is_inherited:
+            self.cancel()
+            await asyncio.wait([self._task])
 
     async def _wait_for_change(self) -> None:
         await self._state_changed.wait()
@@ -194,8 +225,8 @@ class _WatchTask:
                 if loop.time() - started_at > _STABLE_STREAM_S:
                     self._selector.on_connected(endpoint)
                 backoff_s = self._selector.on_failure(endpoint)
-                self._raise_if_fatal(failure, backoff_s)
-                await asyncio.sleep(backoff_s)
+                self._raise_if_fatal(failure)
+                await asyncio.sleep(self._limit_s(backoff_s))
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
         except asyncio.CancelledError:  # not re-raised, because the task would store the traceback
@@ -203,41 +234,59 @@ class _WatchTask:
         finally:
             self._state_changed.set()
 
-    def _raise_if_fatal(self, failure: Failure, backoff_s: float) -> None:
-        decision = decide_retry(failure, is_read=True)
-        if self._cursor.is_created:  # fail over even after a rejection: this server may be overloaded or outdated
+    def _limit_s(self, duration_s: float) -> float:
+        """Shorten a wait so that it ends by the deadline for creating the watch."""
+        left_s = self._create_deadline - asyncio.get_running_loop().time()
+        return duration_s if self._cursor.is_created else min(duration_s, left_s)
+
+    def _raise_if_fatal(self, failure: Failure) -> None:
+        # A running watch fails over even after a rejection: this server may be overloaded or outdated.
+        if self._cursor.is_created and not is_access_denied(failure):
             return
-        if decision.retry is Retry.NEVER or asyncio.get_running_loop().time() + backoff_s >= self._create_deadline:
-            raise decision.error
+        if decide_retry(failure, is_read=True).retry is Retry.NEVER:
+            raise to_error(failure)
+        self._reported = more_informative(self._reported, failure)
+        if asyncio.get_running_loop().time() >= self._create_deadline:
+            raise to_error(self._reported)
 
     async def _read_stream(self, endpoint: str) -> Failure:
-        channel = self._connections.channel(endpoint)
-        with ResponseStream(channel, endpoint, _WATCH_METHOD, self._cursor.request(), keep_open=True) as stream:
-            try:
-                async with asyncio.timeout(self._stall_timeout_s):
-                    payload = await stream.read()
-            except TimeoutError:
-                return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint)
-            while isinstance(payload, bytes):
-                try:
-                    response = rpc.WatchResponse.FromString(payload)
-                except DecodeError as error:
-                    return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
-                if response.created:
-                    cluster_id = response.header.cluster_id
-                    self._connections.context.cluster.observe(
-                        cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
-                    )
-                    self._cursor.cluster_id = cluster_id
-                events = self._cursor.advance(response, endpoint=endpoint)
-                if isinstance(events, Failure):
-                    return events
-                if response.created:
-                    self._state_changed.set()
-                else:
-                    await self._deliver(events)
+        pool, connect_timeout_s = self._connections.pool(), self._limit_s(self._connections.context.connect_timeout_s)
+        stream = await pool.open(
+            endpoint, _WATCH_METHOD, REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_repeatable=True
+        )
+        if isinstance(stream, Failure):
+            return stream
+        with stream:
+            stream.send(self._cursor.request())  # not marked as the last, which a server may treat as the watch's end
+            return pool.recover(stream, await self._read_responses(stream, endpoint))
+
+    async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
+        try:
+            async with asyncio.timeout(self._limit_s(self._stall_timeout_s)):
                 payload = await stream.read()
-            return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
+        except TimeoutError:
+            return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint)
+        while isinstance(payload, bytes):
+            try:
+                response = rpc.WatchResponse.FromString(payload)
+            except DecodeError as error:
+                return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+            if response.created:
+                cluster_id = response.header.cluster_id
+                self._connections.context.cluster.observe(
+                    cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
+                )
+                self._cursor.cluster_id = cluster_id
+            events = self._cursor.advance(response, endpoint=endpoint)
+            if isinstance(events, Failure):
+                return events
+            if response.created:
+                self._created_at = self._cursor.next_revision - 1
+                self._state_changed.set()
+            else:
+                await self._deliver(events)
+            payload = await stream.read()
+        return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
 
     async def _deliver(self, events: tuple[Event, ...]) -> None:
         self._batch = (events, self._cursor.next_revision - 1)
@@ -296,7 +345,8 @@ class AsyncWatch:
             async with asyncio.timeout(timeout):
                 while event is None and not self._is_closed:
                     await self.start()
-                    if self._task is not None and await self._task.fill(self._buffer):
+                    event = self.next_nowait()
+                    if event is None and self._task is not None and await self._task.fill(self._buffer):
                         event = self.next_nowait()
         return event
 
@@ -308,6 +358,9 @@ class AsyncWatch:
 
     async def start(self) -> None:
         """Start the watch if necessary and wait until a server accepts it. Entering or iterating also does this."""
+        if self._task is not None and self._task.is_inherited:
+            self._task.hand_over(self._buffer)
+            self._task = None
         if self._task is None and not self._is_closed:
             self._task = _WatchTask(self._connections, self._cursor, timeout_s=self._timeout_s)
             weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task).atexit = False
@@ -368,6 +421,7 @@ class Watch:
         Raises:
             Compacted: If undelivered events have been compacted.
             ClusterChanged: If the cluster was restored from a backup or replaced.
+            PermissionDenied: If the user may not, or may no longer, read the keys.
             ClientClosed: If the client was closed.
         """
         return self._watch.next_nowait() or self._run(self._watch.next(timeout=timeout))
@@ -381,4 +435,5 @@ class Watch:
 def _cancel_threadsafe(loop: asyncio.AbstractEventLoop, task: _WatchTask) -> None:
     """Cancel the task of a garbage-collected watch. Finalizers can run on any thread."""
     with suppress(RuntimeError):  # the loop is already closed
-        loop.call_soon_threadsafe(task.cancel)
+        if not task.is_inherited:
+            loop.call_soon_threadsafe(task.cancel)

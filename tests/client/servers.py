@@ -71,7 +71,7 @@ class EventLoop:
 
 
 def _handle_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Ignore the BlockingIOError from grpc.aio's shared wakeup socket; see `kvclient._bridge`."""
+    """Ignore the BlockingIOError from grpc.aio's shared wakeup socket."""
     if not isinstance(context.get("exception"), BlockingIOError):
         loop.default_exception_handler(context)
 

@@ -3,7 +3,6 @@
 import time
 from functools import partial
 
-import grpc
 import pytest
 from grpc import StatusCode
 from kvclient import (
@@ -61,12 +60,10 @@ FAULTS = {  # injected after the whole request has been received
     "no HTTP/2": raw.garbage,
     "NO_ERROR": raw.reset_stream(0x0),
     "INTERNAL_ERROR": raw.reset_stream(0x2),
-    "REFUSED_STREAM": raw.reset_stream(0x7),
     "CANCEL": raw.reset_stream(0x8),
     "ENHANCE_YOUR_CALM": raw.reset_stream(0xB),
     "INADEQUATE_SECURITY": raw.reset_stream(0xC),
     "GOAWAY, stream seen": raw.go_away(2**31 - 1),
-    "GOAWAY, stream not seen": raw.go_away(0),
     "HTTP 502": raw.http_status(502),
     "HTTP 503": raw.http_status(503),
     "HTTP 429": raw.http_status(429),
@@ -103,6 +100,27 @@ def test_write_is_not_retried_after_transport_fault(connect, server):
             with pytest.raises(UnknownOutcome):
                 connect([broken.endpoint, server.endpoint]).put("a", "1")
             assert (broken.requests, server.writes) == (1, 0), name
+
+
+@pytest.mark.parametrize("fault", [raw.reset_stream(0x7), raw.go_away(0)], ids=["REFUSED_STREAM", "GOAWAY"])
+def test_write_is_retried_if_http2_guarantees_that_it_was_ignored(connect, server, fault):
+    with raw_server(fault) as broken:
+        connect([broken.endpoint, server.endpoint]).put("a", "1")
+        assert (broken.requests, server.writes) == (1, 1)
+
+
+def test_response_after_graceful_goaway_is_accepted_and_next_call_reconnects(connect):
+    streams = []
+
+    def go_away_and_respond(connection, stream):
+        streams.append(stream)
+        connection.sendall(raw.frame(raw.GOAWAY, 0, 0, stream.to_bytes(4) + bytes(4)))
+        raw.trailers(("grpc-status", "0"), body=len(PUT_OK.payload).to_bytes(5) + PUT_OK.payload)(connection, stream)
+
+    with raw_server(go_away_and_respond) as closing:
+        client = connect(closing.endpoint)
+        assert [client.put("a", "1").revision for _ in range(3)] == [2, 2, 2]
+    assert streams == [1, 1, 1]
 
 
 def test_read_fails_over_after_transport_fault(connect, server):
@@ -203,15 +221,8 @@ def test_calls_fail_at_their_deadline(connect):
 
 def is_connected(client, endpoint: str) -> bool:
     """Inspect the channel state without making a call, which would itself detect a disconnect."""
-    if isinstance(client, Client):
-        channel = client._connections._channels[endpoint]
-        return client._loop_thread.run(state(channel)) is grpc.ChannelConnectivity.READY
-    channel = client._client._connections._channels[endpoint]
-    return client._loop.run(state(channel)) is grpc.ChannelConnectivity.READY
-
-
-async def state(channel) -> grpc.ChannelConnectivity:
-    return channel.get_state()
+    pool = (client if isinstance(client, Client) else client._client)._connections._pool
+    return any(connection.is_usable for connection in pool.channels[endpoint].connections)
 
 
 def test_write_fails_over_after_idle_disconnect(connect):

@@ -1,4 +1,4 @@
-"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals, fork and exit."""
+"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit."""
 
 import asyncio
 import subprocess
@@ -11,7 +11,7 @@ from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
 from tests.client.servers import WAIT_S, Hang, scripted_server, unused_endpoint
 from tests.client.session.stream_servers import ignore_batch, stream_server
-from tests.waiting import until
+from tests.waiting import until, until_blocking
 
 
 def test_threads_share_a_client(server, close_later):
@@ -27,7 +27,7 @@ def test_threads_share_a_client(server, close_later):
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(work, range(16)))
     assert (server.writes, client.get_prefix("", count_only=True).count) == (160, 160)
-    assert len(client._connections._channels) == 1
+    assert len(client._connections._pool.channels) == 1
     close_later(client)
 
 
@@ -92,34 +92,12 @@ def test_close_racing_with_calls_raises_only_client_closed(server):
             assert {outcome.result(WAIT_S) for outcome in outcomes} == {"ClientClosed"}
 
 
-def test_closed_channel_raises_client_closed(server, loop):
-    """Simulate a concurrent `close` between looking up a channel and using it."""
-    client = Client(server.endpoint, pipelined=False)
-    client.get("a")
-    client._loop_thread.run(client._connections._channels[server.endpoint].close())
-    for operation in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
-        with pytest.raises(ClientClosed):
-            operation()
-    client.close()
-
-    async def scenario() -> None:
-        client = AsyncClient(server.endpoint)
-        await client.get("a")
-        await client._connections._channels[server.endpoint].close()
-        for operation in (client.get("a"), client.put("a", "1"), client.status()):
-            with pytest.raises(ClientClosed):
-                await operation
-
-    loop.run(scenario())
-    assert server.writes == 0
-
-
 def test_tasks_share_a_client(server, loop):
     async def scenario() -> None:
         async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
             await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
             assert len((await client.get_prefix("")).kvs) == 200
-            assert len(client._connections._channels) == 1
+            assert len(client._connections._pool.channels) == 1
 
     loop.run(scenario())
     assert server.writes == 200
@@ -230,50 +208,7 @@ asyncio.run(scenario())
 
 @pytest.mark.slow
 def test_sync_and_async_clients_coexist_without_log_noise(server):
-    """grpc.aio wakes both the application's loop and the background loop for each event."""
     assert run_python(BOTH_CLIENTS_SCRIPT, server.endpoint) == ""
-
-
-FORK_SCRIPT = """
-import multiprocessing, sys, kvclient
-
-def child(endpoint):
-    try:
-        with kvclient.Client(endpoint) as client:
-            print(client.put("a", "child").revision, flush=True)
-    except RuntimeError as error:
-        print(error, flush=True)
-
-def use_inherited(client):
-    for operation in (lambda: client.put("a", "child"), lambda: client.get_prefix(""), client.close):
-        try:
-            operation()
-            print("no error", flush=True)
-        except RuntimeError as error:
-            print("RuntimeError", flush=True)
-
-def run(target, *arguments, method):
-    process = multiprocessing.get_context(method).Process(target=target, args=arguments)
-    process.start()
-    process.join()
-
-if __name__ == "__main__":
-    endpoint = sys.argv[1]
-    run(child, endpoint, method="fork")
-    with kvclient.Client(endpoint) as client:
-        print(client.put("a", "parent").revision, flush=True)
-        run(child, endpoint, method="fork")
-        run(use_inherited, client, method="fork")
-        print(client.put("a", "parent").revision, flush=True)
-"""
-
-
-@pytest.mark.slow
-def test_fork_after_first_client_raises_instead_of_hanging(server):
-    lines = run_python(FORK_SCRIPT, server.endpoint, warnings_allowed=True).splitlines()
-    assert lines[:2] == ["2", "3"]
-    assert "forked" in lines[2]
-    assert lines[3:] == ["RuntimeError"] * 3 + ["4"]
 
 
 INTERRUPT_SCRIPT = """
@@ -346,15 +281,11 @@ def test_process_exits_with_an_unclosed_client(server, program):
 
 
 def test_garbage_collection_closes_the_client(server):
-    before = set(threading.enumerate())
     client = Client(server.endpoint)
     client.put("a", "1")
-    client_threads = set(threading.enumerate()) - before
-    assert client_threads
+    background_loop = client._bridge._loop
     del client
-    for thread in client_threads:
-        thread.join(WAIT_S)
-        assert not thread.is_alive()
+    until_blocking(background_loop.is_closed)
 
 
 def test_thread_blocking_after_its_call_does_not_stall_wakeups(close_later):

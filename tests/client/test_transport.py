@@ -1,4 +1,4 @@
-"""Endpoint parsing, channel options and endpoint selection."""
+"""Endpoint parsing, connect timeouts and endpoint selection."""
 
 from random import Random
 
@@ -7,8 +7,8 @@ from kvclient._transport import (
     BAD_HINT_ENDPOINT_TTL_S,
     BAD_HINT_TTL_S,
     BAD_HINTS_MAX,
+    ClientContext,
     EndpointSelector,
-    channel_options,
     parse_endpoints,
 )
 
@@ -27,7 +27,7 @@ def test_backoff_starts_after_the_first_round():
     assert backoffs[:2] == [0.0, 0.0]
     assert 0.01 <= backoffs[2] <= 0.02
     assert 0.02 <= backoffs[5] <= 0.04
-    assert 0.5 <= backoffs[-1] <= 1.0, "the backoff is capped"
+    assert 0.125 <= backoffs[-1] <= 0.25, "the backoff is capped"
     selector.on_connected("b:1")
     assert (selector.endpoint, selector.on_failure("b:1"), selector.endpoint) == ("b:1", 0.0, "c:1")
 
@@ -49,7 +49,9 @@ def test_leader_address_selection():
     assert selector.index == 1
 
     def select(*urls: str, now: float = 0.0) -> str | None:
-        return selector.leader_address(urls, connected="a:1", now=now)
+        return selector.leader_address(
+            ClientContext("a:1", timeout_s=1).trusted_addresses(urls), connected="a:1", now=now
+        )
 
     assert select("http://elsewhere:1", "http://b:1") == "b:1", "configured endpoints are preferred"
     assert select("http://elsewhere:1/") == "elsewhere:1"
@@ -78,6 +80,7 @@ def test_bad_hints_are_bounded():
         ("a:1,a:1,b:2", ("a:1", "b:2")),
         ("a", ("a:2379",)),
         ("http://a:1", ("a:1",)),
+        ("https://a:1", ("a:1",)),
         ("HTTP://a/", ("a:2379",)),
         ("[::1]:1", ("[::1]:1",)),
         ("[::1]", ("[::1]:2379",)),
@@ -94,7 +97,6 @@ def test_parse_endpoints(endpoints, parsed):
         ("", "no endpoint"),
         (" , ", "no endpoint"),
         ([], "no endpoint"),
-        ("https://a:1", "only http://"),
         ("unix:///tmp/socket", "only http://"),
         (":1", "not host:port"),
         ("::1", "needs brackets"),
@@ -116,9 +118,9 @@ def test_invalid_endpoints(endpoints, reason):
 
 def test_connect_timeout_is_a_share_of_the_call_timeout():
     def connect_ms(endpoints: int, timeout_s: float) -> int:
-        return dict(channel_options(["a:1"] * endpoints, timeout_s=timeout_s))["grpc.min_reconnect_backoff_ms"]
+        return ClientContext(list("abc"[:endpoints]), timeout_s=timeout_s).connect_timeout_s * 1000
 
     assert connect_ms(1, 1.0) == 500
     assert connect_ms(3, 1.0) == 250
-    assert connect_ms(1, 60.0) == 1000, "upper bound"
+    assert connect_ms(1, 60.0) == 500, "upper bound"
     assert connect_ms(3, 0.01) == 50, "lower bound"

@@ -21,7 +21,7 @@ from kvproto.session_pb2 import ClientBatch, Error, Opened, ReadResponse, Server
 
 from kvclient import errors
 from kvclient._calls import parse_put
-from kvclient._retry import TOO_EXPENSIVE, Failure, to_error_code
+from kvclient._retry import TOO_EXPENSIVE, Failure, is_stale_token, more_informative, to_error_code
 from kvclient._session import pending
 from kvclient._session.in_flight import BackoffQueue, InFlightReads, InFlightWrites, SendWindow
 from kvclient._session.pending import BatchBuilder, Kind, PendingCall, State, parse_response
@@ -41,6 +41,7 @@ class DisconnectReason(enum.Enum):
     STALLED = "the server is not responding"
     NO_LEADER = "the server has no leader"
     RENEW_SESSION = "the session has expired or is about to"
+    LOG_IN = "the authentication token is no longer valid"
 
 
 class SessionEngine:
@@ -51,9 +52,14 @@ class SessionEngine:
         stall_timeout_s: How long a server with requests in flight may send nothing.
         single_endpoint: Whether there is no other server to fail over to.
         rng: Source of backoff jitter.
+        can_log_in: Whether the client has a password with which to replace a rejected authentication token.
     """
 
-    def __init__(self, *, endpoint: str, stall_timeout_s: float, single_endpoint: bool, rng: Random) -> None:
+    def __init__(
+        self, *, endpoint: str, stall_timeout_s: float, single_endpoint: bool, rng: Random, can_log_in: bool = False
+    ) -> None:
+        self._can_log_in = can_log_in
+        self._needs_login = False
         self.endpoint = endpoint
         self._window = SendWindow(stall_timeout_s=stall_timeout_s)
         self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
@@ -92,9 +98,9 @@ class SessionEngine:
         return self._window.is_open
 
     @property
-    def is_idle(self) -> bool:
-        """Whether a stream is open with no requests in flight."""
-        return self._window.is_open and not self._window.requests
+    def has_queued_calls(self) -> bool:
+        """Whether `take_batch` has anything to do."""
+        return bool(self._queue or self._writes.retries or self._backoff.calls)
 
     @property
     def needs_stream(self) -> bool:
@@ -143,7 +149,9 @@ class SessionEngine:
 
     def on_stream_lost(self, failure: Failure | None, now: float) -> None:
         """Requeue the outstanding calls after a stream ended or failed to open."""
-        self._failure = failure or self._failure
+        if failure is not None:
+            self._failure = more_informative(self._failure, failure)
+        self._needs_login = False
         self._window.close()
         self._writes.on_stream_lost()
         reads = self._reads.on_stream_lost()
@@ -172,8 +180,8 @@ class SessionEngine:
         self._window.pause(now)
 
     def resume(self) -> None:
-        """Undo `pause`, unless the stream is also draining for a session renewal."""
-        if not self._writes.needs_renewal:
+        """Undo `pause`, unless the stream is also draining for a session renewal or a login."""
+        if not (self._writes.needs_renewal or self._needs_login):
             self._window.resume()
 
     def is_drained(self, now: float) -> bool:
@@ -189,6 +197,8 @@ class SessionEngine:
             return None
         if self._writes.needs_renewal:
             return DisconnectReason.RENEW_SESSION if self.is_drained(now) else None
+        if self._needs_login:
+            return DisconnectReason.LOG_IN if self.is_drained(now) else None
         if self._window.is_stalled(now):
             return DisconnectReason.STALLED
         if now >= self._backoff.failover_at:
@@ -380,6 +390,13 @@ class SessionEngine:
         failure = Failure(to_error_code(rejection.code), rejection.message, self.endpoint)
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)
+        elif self._can_log_in and is_stale_token(failure):
+            # The session has cached this rejection as the outcome of all attempts, so a write needs a new number.
+            self._finish(call)
+            call.number, call.in_doubt, call.state, call.failure = 0, False, _QUEUED, failure
+            self._queue.append(call)
+            self._needs_login = True
+            self._window.pause(now)
         elif failure.code is Code.UNAVAILABLE:
             call.in_doubt = call.in_doubt or rejection.outcome_unknown  # a retry will resolve it
             call.failure = failure

@@ -19,7 +19,6 @@ DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no 
 DRAIN_TIMEOUT_S: Final = 0.5
 IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
 FAILOVER_AFTER_S: Final = 0.5  # how long a server may keep rejecting calls before another is tried
-REJECTION_BACKOFF_MAX_S: Final = 0.25
 
 
 class SendWindow:
@@ -241,7 +240,7 @@ class BackoffQueue:
         if self.failover_at == math.inf and not self._rounds:
             self.failover_at = now + self._failover_after_s
         if not self.calls:
-            self.retry_at = now + backoff_delay_s(self._rng, self._rounds, REJECTION_BACKOFF_MAX_S)
+            self.retry_at = now + backoff_delay_s(self._rng, self._rounds)
             self._rounds += 1
         self.calls.append(call)
 

@@ -1,8 +1,7 @@
 """The asyncio driver that connects a `SessionEngine` (batching and exactly-once retries) to gRPC streams.
 
-The writer task runs after the other tasks of the current loop iteration, so their calls share a batch; more calls
-accumulate while a batch is being written. Calls have no task or timer of their own: one timer tracks the earliest
-deadline.
+A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
+no task or timer of their own: one timer tracks the earliest deadline.
 
 The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first and then
 closes it. If the leader is unreachable, it keeps the current stream.
@@ -11,26 +10,25 @@ closes it. If the leader is unreachable, it keeps the current stream.
 import asyncio
 import logging
 import math
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-import grpc
-import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
-from kvclient._retry import Failure, parse_new_cluster_id
+from kvclient._grpc import Stream
+from kvclient._pool import ConnectionPool
+from kvclient._process import start_task
+from kvclient._retry import CLOSED_DURING_CALL, STALE_TOKEN, Failure, is_access_denied, parse_new_cluster_id
 from kvclient._session.engine import DisconnectReason, SessionEngine
 from kvclient._session.pending import PendingCall
-from kvclient._transport import ClientContext, EndpointSelector, StreamCall, closed_failure, to_failure
-from kvclient.errors import Code, KvError
+from kvclient._transport import ClientContext, EndpointSelector, is_host_name
+from kvclient.errors import ClientClosed, Code, KvError
 
 logger = logging.getLogger(__name__)
 
 STREAM_METHOD: Final = "/kvstore.session.v1.Session/Stream"
 OPEN_TIMEOUT_S: Final = 2.0
-FINISH_TIMEOUT_S: Final = 0.1
 
 
 class StreamUnsupported(KvError):
@@ -42,18 +40,19 @@ class Pipeline:
 
     Args:
         context: The client's settings.
-        channel: Returns the gRPC channel to an endpoint.
+        pool: The client's connections.
     """
 
-    def __init__(self, context: ClientContext, channel: "Callable[[str], grpc.aio.Channel]") -> None:
+    def __init__(self, context: ClientContext, pool: ConnectionPool) -> None:
         self.loop = asyncio.get_running_loop()
         self._context = context
-        self._channel = channel
+        self._pool = pool
         self._selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
         self._engine = SessionEngine(
             endpoint=self._selector.endpoint,
             stall_timeout_s=context.stall_timeout_s,
-            single_endpoint=context.single_endpoint,
+            single_endpoint=context.single_endpoint and not is_host_name(context.endpoints[0]),
+            can_log_in=bool(context.credentials.user),
             rng=context.rng,
         )
         self._stream: _Stream | None = None  # active, or still opening
@@ -63,6 +62,7 @@ class Pipeline:
         self._timer_at = math.inf
         self._closing_tasks: set[asyncio.Task[None]] = set()
         self._has_connected = False
+        self._flush_scheduled = False
         self.is_supported = True
         context.cluster.listeners.add(self._on_cluster_changed)
 
@@ -73,16 +73,34 @@ class Pipeline:
 
     # Calls
 
-    def submit(self, call: PendingCall) -> None:
-        """Queue a call whose future will receive the outcome, or raise `ResourceExhausted` if the queue is full."""
+    def submit(self, call: PendingCall, *, flush_soon: bool = True) -> None:
+        """Queue a call whose future will receive the outcome. Without `flush_soon`, the caller must `flush`.
+
+        Raises:
+            ResourceExhausted: If the queue is full.
+        """
         self._engine.submit(call)
-        if call.deadline < self._timer_at:
-            self._set_timer(call.deadline)
-        stream = self._stream
+        if flush_soon and not self._flush_scheduled:
+            self._schedule_flush()
+
+    def flush(self) -> None:
+        """Send the queued calls that fit the send window, or connect if there is no stream."""
+        self._flush_scheduled = False
+        engine, stream = self._engine, self._stream
         if stream is None:
-            self._connect()
-        elif stream.wakeup is not None:
-            stream.wake()
+            if self._reconnect is None and engine.needs_stream:
+                self._stream = self._open(self._selector.endpoint)
+        else:
+            while engine.has_queued_calls and (batch := engine.take_batch(self.loop.time())) is not None:
+                stream.send(batch)
+            if engine.has_queued_calls and engine.disconnect_reason(self.loop.time()):
+                self._advance()  # an idle session must be renewed first
+        self._resolve_futures()
+        self._arm_timer()
+
+    def _schedule_flush(self) -> None:
+        self._flush_scheduled = True
+        self.loop.call_soon(self.flush)
 
     def abandon(self, call: PendingCall) -> None:
         """Cancel a call. If it has not been sent, it never will be."""
@@ -90,9 +108,7 @@ class Pipeline:
 
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""
-        if self._stream is not None and self._engine.is_idle:
-            await self._stream.finish()
-        self._shut_down(closed_failure(self._engine.endpoint), None)
+        self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint), None)
         while self._closing_tasks:
             await asyncio.wait(self._closing_tasks)
 
@@ -147,6 +163,8 @@ class Pipeline:
             self._fail_over(failure)
             if stream.first_batch is None and failure.code is Code.NOT_FOUND:
                 self._engine.on_resume_rejected(failure)
+            elif is_access_denied(failure):
+                self._engine.fail_all(failure)
             self._advance()
 
     def _on_cluster_changed(self, failure: Failure) -> None:
@@ -158,29 +176,20 @@ class Pipeline:
         self._engine.on_cluster_changed(failure)
         self._advance()
 
-    def next_batch(self, stream: "_Stream") -> bytes | None:
-        """Return the next message for `stream` to write, or None if there is none."""
-        if stream is not self._stream:
-            return None
-        batch = self._engine.take_batch(self.loop.time())
-        if batch is None:
-            return None
-        deadline = self._engine.next_deadline()
-        if deadline < self._timer_at:
-            self._set_timer(deadline)
-        return batch.SerializeToString()
-
     # Connecting and failover
-
-    def _connect(self) -> None:
-        if self._stream is None and self._reconnect is None:
-            self._stream = self._open(self._selector.endpoint)
 
     def _open(self, endpoint: str) -> "_Stream":
         request = self._engine.open_request(self.loop.time())
         request.open.cluster_id = self._context.cluster.id
         open_timeout_s = min(OPEN_TIMEOUT_S, self._context.stall_timeout_s)
-        return _Stream(self, endpoint, self._channel(endpoint), request, open_timeout_s=open_timeout_s)
+        return _Stream(
+            self,
+            endpoint,
+            self._pool,
+            request,
+            connect_timeout_s=self._context.connect_timeout_s,
+            open_timeout_s=open_timeout_s,
+        )
 
     def _activate(self, stream: "_Stream", first: ServerBatch) -> None:
         self._stream = stream
@@ -188,7 +197,6 @@ class Pipeline:
         self._selector.on_connected(stream.endpoint)
         self._context.preferred = self._selector.index
         self._engine.on_opened(first.opened, endpoint=stream.endpoint, now=self.loop.time())
-        stream.start_writing()
         if first.HasField("leader"):
             self._follow_leader(first.leader)
 
@@ -196,7 +204,8 @@ class Pipeline:
         stream = self._stream
         if stream is None or leader.is_this_node or not leader.node_id or self._leader_stream is not None:
             return
-        target = self._selector.leader_address(leader.client_urls, connected=stream.endpoint, now=self.loop.time())
+        addresses = self._context.trusted_addresses(leader.client_urls)
+        target = self._selector.leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
         if target is not None:
             self._leader_stream = self._open(target)
 
@@ -256,19 +265,15 @@ class Pipeline:
                 self._drop_leader_stream()
                 engine.on_stream_lost(None, now)
             case DisconnectReason() as reason:
-                self._fail_over(Failure(Code.UNAVAILABLE, reason.value, engine.endpoint))
+                assert self._stream is not None, "the engine is open without a stream"
+                message = STALE_TOKEN[0] if reason is DisconnectReason.LOG_IN else reason.value
+                self._fail_over(self._stream.recover(Failure(Code.UNAVAILABLE, message, engine.endpoint)))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
             self._switch_to(self._leader_stream)
         self._resolve_futures()
-        stream = self._stream
-        if stream is None:
-            if engine.needs_stream:
-                self._connect()
-        elif stream.wakeup is not None:
-            stream.wake()
-        deadline = engine.next_deadline()
-        if deadline < self._timer_at:
-            self._set_timer(deadline)
+        if engine.has_queued_calls and not self._flush_scheduled:
+            self._schedule_flush()
+        self._arm_timer()
 
     def _resolve_futures(self) -> None:
         for call, result in self._engine.take_results():
@@ -279,11 +284,13 @@ class Pipeline:
             if not call.future.done():
                 call.future.set_exception(error)
 
-    def _set_timer(self, at: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_at = at
-        self._timer = self.loop.call_at(at, self._on_timer)
+    def _arm_timer(self) -> None:
+        at = self._engine.next_deadline()
+        if at < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = at
+            self._timer = self.loop.call_at(at, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -293,111 +300,74 @@ class Pipeline:
 
 
 class _Stream:
-    """One session RPC with a reader task and a writer task. Reports events to the pipeline until stopped."""
+    """One session RPC. Reports its events to the pipeline until stopped."""
 
     def __init__(
         self,
         pipeline: Pipeline,
         endpoint: str,
-        channel: "grpc.aio.Channel",
+        pool: ConnectionPool,
         open_request: ClientBatch,
         *,
+        connect_timeout_s: float,
         open_timeout_s: float,
     ) -> None:
-        self._open_timeout_s = open_timeout_s
         self.endpoint = endpoint
         self.first_batch: ServerBatch | None = None
-        self.wakeup: asyncio.Future[None] | None = None  # set while the writer is idle
         self._pipeline = pipeline
-        self._channel = channel
-        self._stopped = False
-        self._writer: asyncio.Task[None] | None = None
-        self._call: StreamCall | None = None
-        self._reader = asyncio.create_task(self._run(open_request.SerializeToString()))
+        self._pool = pool
+        self._rpc: Stream  # set once connected
+        self._task = start_task(self._run(open_request, connect_timeout_s, open_timeout_s))
 
-    def wake(self) -> None:
-        wakeup, self.wakeup = self.wakeup, None
-        if wakeup is not None and not wakeup.done():
-            wakeup.set_result(None)
+    def send(self, batch: ClientBatch) -> None:
+        self._rpc.send(batch.SerializeToString())
 
-    def start_writing(self) -> None:
-        call = self._call
-        assert call is not None, "the stream is not open"
-        assert self._writer is None, "the writer is already running"
-        self._writer = asyncio.create_task(self._write(call))
-
-    async def finish(self) -> None:
-        """Close an idle stream gracefully. Cancelling it could leave gRPC events that fire after the loop closes."""
-        self._stopped = True
-        if self._writer is not None:
-            self._writer.cancel()
-        if self._call is not None:
-            with suppress(grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError):
-                await self._call.done_writing()
-            await asyncio.wait([self._reader], timeout=FINISH_TIMEOUT_S)
+    def recover(self, failure: Failure) -> Failure:
+        return self._pool.recover(self._rpc, failure)
 
     def stop(self) -> "asyncio.Task[None]":
-        """Cancel the RPC and return the reader task, which will finish shortly."""
-        self._stopped = True
-        for task in (self._writer, self._reader):
-            if task is not None and task is not asyncio.current_task():
-                task.cancel()
-        if self._call is not None:
-            self._call.cancel()
-        return self._reader
+        """Cancel the RPC and return its task, which will finish shortly."""
+        self._task.cancel()
+        return self._task
 
-    async def _run(self, open_request: bytes) -> None:
-        try:
-            failure = await self._read(open_request)
-        except asyncio.CancelledError:
-            if self._stopped:
+    async def _run(self, open_request: ClientBatch, connect_timeout_s: float, open_timeout_s: float) -> None:
+        with suppress(ClientClosed):
+            rpc = await self._pool.open(
+                self.endpoint,
+                STREAM_METHOD,
+                (),
+                connect_timeout_s=connect_timeout_s,
+                is_repeatable=True,
+                on_message=self._on_message,
+            )
+            if isinstance(rpc, Failure):
+                self._pipeline.on_failure(self, rpc)
                 return
-            raise
-        except TimeoutError:
-            failure = Failure(Code.UNAVAILABLE, "timed out opening a session", self.endpoint)
-        except grpc.RpcError as error:
-            failure = to_failure(error, endpoint=self.endpoint)
-        except DecodeError as error:
-            failure = Failure(Code.INTERNAL, f"malformed response: {error}", self.endpoint)
-        except KeyError as status:  # grpc.aio raises this for an unknown status code
-            failure = Failure(Code.UNKNOWN, f"status {status}", self.endpoint)
-        except (grpc.aio.BaseError, asyncio.InvalidStateError):  # the call or its channel was closed meanwhile
-            failure = Failure(Code.UNAVAILABLE, "the connection was closed", self.endpoint)
-        except Exception as error:
-            logger.exception("session stream failed", extra={"endpoint": self.endpoint})
-            failure = Failure(Code.INTERNAL, f"internal error: {error!r}", self.endpoint)
-        if not self._stopped:
-            self._pipeline.on_failure(self, failure)
+            with rpc as self._rpc:
+                self.send(open_request)
+                self._pipeline.loop.call_later(open_timeout_s, self._check_opened)
+                status = await rpc.read()
+            if not isinstance(status, Failure):
+                status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
+            self._pipeline.on_failure(self, self.recover(status))
 
-    async def _read(self, open_request: bytes) -> Failure:
-        """Open the session and read until the stream ends."""
-        async with asyncio.timeout(self._open_timeout_s):
-            call: StreamCall = self._channel.stream_stream(STREAM_METHOD, None, None)(None, wait_for_ready=False)
-            self._call = call
-            with suppress(asyncio.InvalidStateError):  # the RPC already ended; the read returns its status
-                await call.write(open_request)
-            payload = await call.read()
-        while isinstance(payload, bytes):  # anything else is EOF
+    def _check_opened(self) -> None:
+        if self.first_batch is None:
+            self._rpc.fail(Code.UNAVAILABLE, "timed out opening a session")
+
+    def _on_message(self, payload: bytes) -> None:
+        if self._task.cancelling():
+            return
+        try:
             batch = ServerBatch.FromString(payload)
             if self.first_batch is None:
                 if not batch.HasField("opened"):
-                    return Failure(Code.INTERNAL, "no session was opened", self.endpoint)
+                    raise DecodeError("no session was opened")
                 self.first_batch = batch
                 self._pipeline.on_opened(self, batch)
             self._pipeline.on_batch(self, batch)
-            if self._stopped:
-                break
-            payload = await call.read()
-        return Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
-
-    async def _write(self, call: StreamCall) -> None:
-        try:
-            while True:
-                payload = self._pipeline.next_batch(self)
-                if payload is None:
-                    self.wakeup = asyncio.get_running_loop().create_future()
-                    await self.wakeup
-                else:
-                    await call.write(payload)
-        except (grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError):
-            return  # the reader reports the failure
+        except DecodeError as error:
+            self._rpc.fail(Code.INTERNAL, f"malformed response: {error}")
+        except Exception as error:
+            logger.exception("session stream failed", extra={"endpoint": self.endpoint})
+            self._rpc.fail(Code.INTERNAL, f"internal error: {error!r}")

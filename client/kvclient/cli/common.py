@@ -65,7 +65,6 @@ class ErrorHandlingGroup(click.Group):
         """Run the command line and report usage errors."""
         if not standalone_mode:
             return super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
-        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # keep gRPC's connection logs off stderr
         if sys.stdout is not None and hasattr(sys.stdout, "reconfigure"):
             sys.stdout.reconfigure(errors="backslashreplace")  # the locale may be unable to encode table contents
         try:

@@ -48,7 +48,7 @@ INT64_MAX = 2**63 - 1
         (["--timeout", "x", "get", "a"], "'x' is not a valid float"),
         (["--endpoints", "a:b", "get", "a"], "the port 'b' is not between 1 and 65535"),
         (["--endpoints", ",", "get", "a"], "no endpoint"),
-        (["--endpoints", "https://a", "get", "a"], "only http://"),
+        (["--endpoints", "ftp://a", "get", "a"], "only http://"),
         (["-o", "yaml", "get", "a"], "'yaml' is not one of"),
         (["get", "a", "-o", "json"], "-o must come before the command (see kv-client --help)"),
         (["lease", "list", "--endpoints=a"], "--endpoints must come before the command"),

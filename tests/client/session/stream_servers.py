@@ -78,7 +78,9 @@ class Store:
                 self.values[entry.put.key] = entry.put.value
                 response = rpc.PutResponse()
             case "delete_range":
-                response = rpc.DeleteRangeResponse(deleted=self.values.pop(entry.delete_range.key, None) is not None)
+                response = rpc.DeleteRangeResponse(
+                    deleted=int(self.values.pop(entry.delete_range.key, None) is not None)
+                )
             case _:
                 response = self._txn(entry.txn)
         response.header.revision = self.revision

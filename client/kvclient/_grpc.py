@@ -1,0 +1,502 @@
+"""gRPC over one HTTP/2 connection, built on `h2` and asyncio. grpcio would survive neither a fork nor gevent.
+
+The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
+as values, and say whether the server can have seen the request.
+"""
+
+import asyncio
+import os
+import socket
+import ssl
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final, Self, TypeAlias, cast
+from urllib.parse import unquote
+
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import H2Error, ProtocolError
+from h2.settings import SettingCodes, Settings
+
+from kvclient._credentials import Credentials, explain_tls_error
+from kvclient._process import closed_in_child, start_task
+from kvclient._retry import CLOSED_DURING_CALL, TLS_FAILED, Failure, to_error_code
+from kvclient.errors import Code
+
+Metadata: TypeAlias = Sequence[tuple[str, str]]
+
+STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
+CONNECTION_WINDOW_BYTES: Final = 1 << 30
+FRAME_BYTES_MAX: Final = 1 << 20
+STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
+
+# A silent server is sent a probe, sooner if a response or event is awaited.
+TICK_S: Final = 0.25
+PROBE_AFTER_S: Final = 0.75
+IDLE_PROBE_AFTER_S: Final = 10.0
+PROBE_TIMEOUT_S: Final = 1.0  # then calls that are safe to repeat move to another connection
+DEAD_AFTER_S: Final = 10.0  # then the others fail too
+SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
+
+_FRAME_HEADER_BYTES: Final = 9
+_MESSAGE_HEADER_BYTES: Final = 5
+_SETTINGS, _GOAWAY = 4, 7  # frame types
+_STREAM_ID_MAX: Final = 2**31 - 1
+_HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
+    (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
+)
+
+
+class _Http2(H2Connection):
+    MAX_CLOSED_STREAMS = 1024  # by default h2 spends megabytes on remembering finished streams
+
+
+class Stream:
+    """One RPC, created by `Connection.open`. Leaving the `with` block cancels it.
+
+    Attributes:
+        metadata: The request's headers.
+        is_repeatable: Whether the caller can safely start the RPC again.
+        on_message: Receives each message as it arrives, in place of `read`.
+        unsent: Request bytes that wait for flow control.
+        is_request_complete: Whether the request ends after `unsent`.
+    """
+
+    def __init__(
+        self,
+        connection: "Connection",
+        stream_id: int,
+        metadata: Metadata,
+        *,
+        is_repeatable: bool,
+        on_message: Callable[[bytes], None] | None,
+    ) -> None:
+        self.id = stream_id
+        self.metadata = metadata
+        self.is_repeatable = is_repeatable
+        self.on_message = on_message
+        self.unsent = bytearray()
+        self.is_request_complete = False
+        self._connection = connection
+        self._received = bytearray()
+        self._messages: deque[bytes] = deque()
+        self._unacknowledged_bytes = 0
+        self._has_ended = False
+        self._failure: Failure | None = None
+        self._reader: asyncio.Future[None] | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.fail(Code.CANCELLED, "the call was cancelled")
+
+    def send(self, message: bytes, *, is_last: bool = False) -> None:
+        """Send a message without waiting. If the RPC has ended, `read` tells why."""
+        if not self._has_ended:
+            self.unsent += len(message).to_bytes(_MESSAGE_HEADER_BYTES)  # the first byte, 0, means uncompressed
+            self.unsent += message
+            self.is_request_complete = is_last
+            self._connection.send(self)
+
+    async def read(self) -> bytes | Failure | None:
+        """Return the next message, None if the RPC ended with status OK, or the failure."""
+        while not self._messages:
+            if self._has_ended:
+                return self._failure
+            self._acknowledge()
+            self._reader = self._connection.loop.create_future()
+            await self._reader
+        return self._messages.popleft()
+
+    async def call(self, request: bytes, timeout_s: float) -> bytes | Failure:
+        """Send the only request and return the only response."""
+        timer = self._connection.loop.call_later(
+            timeout_s, self.fail, Code.DEADLINE_EXCEEDED, "timed out waiting for a response"
+        )
+        try:
+            with self:
+                self.send(request, is_last=True)
+                response, status = await self.read(), await self.read()
+        finally:
+            timer.cancel()
+        if isinstance(status, Failure):
+            return status
+        if response is None or status is not None:
+            return Failure(Code.INTERNAL, "expected exactly one response message", self._connection.endpoint)
+        return response
+
+    def fail(self, code: Code, message: str, *, was_sent: bool = True) -> None:
+        """End the RPC with an error, unless it has ended."""
+        if not self._has_ended:
+            self._end(Failure(code, message, self._connection.endpoint, was_sent), reset=True)
+
+    def on_data(self, data: bytes, flow_controlled_bytes: int) -> None:
+        """Split response data into messages."""
+        received = self._received
+        received += data
+        self._unacknowledged_bytes += flow_controlled_bytes
+        while len(received) >= _MESSAGE_HEADER_BYTES and not self._has_ended:
+            if received[0]:
+                self.fail(Code.INTERNAL, "malformed response: not an uncompressed gRPC message")
+                return
+            end = _MESSAGE_HEADER_BYTES + int.from_bytes(received[:_MESSAGE_HEADER_BYTES])
+            if len(received) < end:
+                break
+            message = bytes(memoryview(received)[_MESSAGE_HEADER_BYTES:end])
+            del received[:end]
+            if self.on_message is not None:
+                self.on_message(message)
+            else:
+                self._messages.append(message)
+                self._wake_reader()
+        if not self._messages:
+            self._acknowledge()
+
+    def on_headers(self, headers: dict[bytes, bytes], *, is_last: bool) -> None:
+        """End the RPC if the response's headers or trailers contain its status."""
+        status, http_status = headers.get(b"grpc-status"), headers.get(b":status", b"200")
+        if status is None:
+            if http_status != b"200":
+                message = f"HTTP status {http_status.decode(errors='replace')} instead of a gRPC response"
+                self.fail(_HTTP_STATUSES.get(http_status, Code.UNKNOWN), message)
+        elif status != b"0":
+            message = " ".join(unquote(headers.get(b"grpc-message", b"")).split())
+            self.fail(to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN, message)
+        elif self._received:
+            self.fail(Code.INTERNAL, "malformed response: truncated message")
+        elif is_last:
+            self._end(None, reset=bool(self.unsent) or not self.is_request_complete)
+
+    def _acknowledge(self) -> None:
+        if self._unacknowledged_bytes >= STREAM_WINDOW_BYTES // 4 and not self._has_ended:
+            self._connection.acknowledge(self, self._unacknowledged_bytes)
+            self._unacknowledged_bytes = 0
+
+    def _end(self, failure: Failure | None, *, reset: bool) -> None:
+        self._has_ended, self._failure = True, failure
+        if not self._connection.loop.is_closed():
+            self._connection.remove(self, reset=reset)
+            self._wake_reader()
+
+    def _wake_reader(self) -> None:
+        if self._reader is not None and not self._reader.done():
+            self._reader.set_result(None)
+
+
+class Connection(asyncio.BufferedProtocol):
+    """A connection to one address. It starts to connect when created.
+
+    Args:
+        endpoint: The server as `host:port`. Its certificate must be valid for that host.
+        family: The address family.
+        address: One of the socket addresses that the host resolves to.
+        tls: The certificates, or None for plaintext.
+
+    Attributes:
+        handshake: Done once the server has sent its HTTP/2 settings or the connection has failed.
+        failure: Why the connection ended; None until then.
+        task: Runs until the socket is closed.
+    """
+
+    def __init__(self, endpoint: str, family: int, address: Any, tls: Credentials | None) -> None:
+        self.endpoint = endpoint
+        self.address = address
+        self.loop = asyncio.get_running_loop()
+        self.started_at = self.loop.time()
+        self.handshake: asyncio.Future[None] = self.loop.create_future()
+        self.failure: Failure | None = None
+        self._tls = tls
+        self._transport: asyncio.Transport | None = None
+        self._closed: asyncio.Future[None] = self.loop.create_future()
+        self._h2 = _new_http2()
+        self._read_buffer = memoryview(bytearray(128 * 1024))
+        self._received = bytearray()
+        self._streams: dict[int, Stream] = {}
+        self._streams_max = 0
+        self._is_draining = False
+        self._flush_scheduled = False
+        self._unacknowledged_bytes = 0
+        self._handshake_s = 0.0
+        # These three count from the last time that anything was received.
+        self._silent_s = 0.0
+        self._probe_timeout_at_s: float | None = None
+        self._unanswered_bytes = 0
+        self.task = start_task(self._run(family))
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether `open` may be called."""
+        return len(self._streams) < self._streams_max and not self._is_draining
+
+    def open(
+        self, method: str, metadata: Metadata, *, is_repeatable: bool, on_message: Callable[[bytes], None] | None = None
+    ) -> Stream:
+        """Start an RPC to the path `method`. `Stream` describes the other arguments."""
+        stream_id = self._h2.get_next_available_stream_id()
+        headers = [
+            (b":method", b"POST"),
+            (b":scheme", b"https" if self._tls else b"http"),
+            (b":path", method.encode()),
+            (b":authority", self.endpoint.encode()),
+            (b"content-type", b"application/grpc"),
+            (b"te", b"trailers"),
+        ]
+        self._h2.send_headers(stream_id, [*headers, *metadata])
+        stream = Stream(self, stream_id, metadata, is_repeatable=is_repeatable, on_message=on_message)
+        self._streams[stream_id] = stream
+        if stream_id == _STREAM_ID_MAX:
+            self.drain()
+        return stream
+
+    def drain(self) -> None:
+        """Start no more RPCs, and close once the running ones have ended."""
+        self._is_draining = True
+        if not self._streams:
+            self.close("the connection was closed")
+
+    def close(self, reason: str, code: Code = Code.UNAVAILABLE) -> None:
+        """Fail all RPCs with the given status and close the socket."""
+        if self.failure is not None or self.loop.is_closed():
+            return
+        self.failure = Failure(code, reason, self.endpoint, was_sent=False)
+        self._is_draining = True
+        for stream in list(self._streams.values()):
+            stream.fail(code, reason)
+        if not self.handshake.done():
+            self.handshake.set_result(None)
+        if self._transport is not None:
+            self._transport.abort()
+        else:
+            self.task.cancel()
+
+    # Connecting, and detecting a dead server
+
+    async def _run(self, family: int) -> None:
+        timer = self.loop.call_later(DEAD_AFTER_S, lambda: self.handshake.done() or self.close("timed out connecting"))
+        try:
+            sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+            with closed_in_child(sock):
+                await self._connect(sock)
+                while not self._closed.done():
+                    await asyncio.wait([self._closed], timeout=TICK_S)
+                    self._check_liveness()
+        except (OSError, ValueError) as error:  # ValueError: `ssl` rejects the host name
+            self.close(f"cannot connect: {_describe(error)}")
+        except asyncio.CancelledError:  # as when `asyncio.run` ends and the client was not closed
+            self.close(CLOSED_DURING_CALL, Code.CANCELLED)
+        finally:
+            timer.cancel()
+
+    async def _connect(self, sock: socket.socket) -> None:
+        try:
+            sock.setblocking(False)
+            await self.loop.sock_connect(sock, self.address)
+        except BaseException:
+            sock.close()
+            raise
+        context = self._tls.tls_context() if self._tls else None
+        host = split_endpoint(self.endpoint)[0].rstrip(".") if self._tls else None
+        try:
+            await self.loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=host)
+        except OSError as error:
+            self.connection_lost(error)
+
+    def _check_liveness(self) -> None:
+        """Probe a silent server. Counts ticks instead of time, so that a pause of this process does not count."""
+        if self.failure is not None or not self.handshake.done():
+            return
+        self._silent_s += TICK_S
+        if self._probe_timeout_at_s is None:
+            is_waiting = self._unanswered_bytes or any(not stream.on_message for stream in self._streams.values())
+            if self._silent_s >= (PROBE_AFTER_S if is_waiting else IDLE_PROBE_AFTER_S):
+                delay_s = min(self._handshake_s, PROBE_TIMEOUT_S) + self._unanswered_bytes / SLOW_LINK_BYTES_PER_S
+                self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + delay_s // TICK_S * TICK_S
+                # Empty settings are acknowledged like a PING, for which etcd would disconnect a client at this rate.
+                self._h2.update_settings({})
+                self._flush()
+        elif self._silent_s >= self._probe_timeout_at_s:
+            self.drain()
+            for stream in list(self._streams.values()):
+                if stream.is_repeatable or self._silent_s >= self._probe_timeout_at_s + DEAD_AFTER_S:
+                    stream.fail(Code.UNAVAILABLE, "the server is not responding")
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Send the HTTP/2 preface."""
+        self._transport = cast("asyncio.Transport", transport)
+        self._flush()
+        if self.failure is not None:
+            self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all RPCs. A server that rejects a handshake often just disconnects, so name the likely cause."""
+        if self.handshake.done():
+            reason = f"connection lost: {_describe(exc)}" if exc else "the server closed the connection"
+        elif isinstance(exc, ssl.SSLError):
+            reason = TLS_FAILED + explain_tls_error(exc)
+        elif self._tls is None:
+            reason = "the server closed the connection at once; if it uses TLS, use https:// and its CA certificate"
+        elif self._transport is None:
+            reason = f"{TLS_FAILED}the server disconnected; it may not use TLS, or may require a client certificate"
+        elif self._tls.cert:
+            reason = f"{TLS_FAILED}the server rejected the client certificate; check its CA, expiry and revocation"
+        else:
+            reason = f"{TLS_FAILED}the server disconnected; it probably requires a client certificate"
+        self.close(reason)
+        if not self._closed.done():
+            self._closed.set_result(None)
+
+    # Sending
+
+    def send(self, stream: Stream) -> None:
+        """Send as much of a stream's request as flow control allows."""
+        h2, unsent = self._h2, stream.unsent
+        with suppress(H2Error):  # the server has ended the stream, and that event is about to be handled
+            while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
+                chunk = bytes(unsent[:size])
+                del unsent[:size]
+                h2.send_data(stream.id, chunk, end_stream=stream.is_request_complete and not unsent)
+                self._unanswered_bytes += len(chunk)
+        if stream.on_message or len(self._streams) <= 2:
+            self._flush()
+        elif not self._flush_scheduled:  # concurrent calls share a system call
+            self._flush_scheduled = True
+            self.loop.call_soon(self._flush)
+
+    def acknowledge(self, stream: Stream, size_bytes: int) -> None:
+        """Let the server send more data on a stream."""
+        with suppress(H2Error, KeyError):  # the server has ended the stream
+            self._h2.increment_flow_control_window(size_bytes, stream.id)
+        self._flush()
+
+    def remove(self, stream: Stream, *, reset: bool) -> None:
+        """Forget a stream that has ended. With `reset`, tell the server, unless it knows."""
+        del self._streams[stream.id]
+        if reset:
+            with suppress(H2Error):
+                self._h2.reset_stream(stream.id, ErrorCodes.CANCEL)
+            self._flush()
+        if self._is_draining:
+            self.drain()
+
+    def _flush(self) -> None:
+        self._flush_scheduled = False
+        data = self._h2.data_to_send()
+        if data and self.failure is None and self._transport is not None and not self._transport.is_closing():
+            self._transport.write(data)
+
+    # Receiving
+
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
+        """Return the buffer that the socket is read into."""
+        return self._read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Handle received bytes."""
+        self._silent_s, self._probe_timeout_at_s, self._unanswered_bytes = 0.0, None, 0
+        self._received += self._read_buffer[:nbytes]
+        if not self.handshake.done() and len(self._received) > 3 and self._received[3] != _SETTINGS:
+            if self._received.startswith(b"\x15\x03") or b"TLS" in self._received or b"HTTPS" in self._received:
+                self.close(f"{TLS_FAILED}the server requires TLS; use https:// and its CA certificate")
+            else:
+                self.close("the server does not speak gRPC; check the port")
+        if self.failure is None:
+            try:
+                self._receive_frames()
+            except H2Error as error:
+                self.close(f"HTTP/2 protocol error: {error}")
+            self._flush()
+
+    def _receive_frames(self) -> None:
+        """Pass complete frames to h2, except GOAWAY, after which h2 would reject the responses that are still due."""
+        received, end, goaways = self._received, 0, []
+        while end + _FRAME_HEADER_BYTES <= len(received):
+            size = int.from_bytes(received[end : end + 3])
+            if size > FRAME_BYTES_MAX:
+                raise ProtocolError(f"frame of {size} bytes")
+            frame_end = end + _FRAME_HEADER_BYTES + size
+            if frame_end > len(received):
+                break
+            if received[end + 3] == _GOAWAY and size >= 8:
+                goaways.append(bytes(received[end + _FRAME_HEADER_BYTES : frame_end]))
+                del received[end:frame_end]
+            else:
+                end = frame_end
+        frames = bytes(memoryview(received)[:end])
+        del received[:end]
+        for event in self._h2.receive_data(frames):
+            self._on_event(event)
+        for payload in goaways:
+            self._on_goaway(int.from_bytes(payload[:4]) & _STREAM_ID_MAX, payload[8:200].decode(errors="replace"))
+
+    def _on_goaway(self, last_stream_id: int, detail: str) -> None:
+        """Drain the connection. The server guarantees that it ignores later streams (RFC 9113, section 8.7)."""
+        reason = "the server is closing the connection" + (f": {' '.join(detail.split())}" if detail else "")
+        for stream in [stream for stream in self._streams.values() if stream.id > last_stream_id]:
+            stream.fail(Code.UNAVAILABLE, reason, was_sent=False)
+        self._is_draining = True
+        if not self._streams:
+            self.close(reason)
+
+    def _on_event(self, event: events.Event) -> None:
+        stream = self._streams.get(getattr(event, "stream_id", 0))
+        match event:
+            case events.DataReceived():
+                self._unacknowledged_bytes += event.flow_controlled_length
+                if self._unacknowledged_bytes >= CONNECTION_WINDOW_BYTES // 16:
+                    self._h2.increment_flow_control_window(self._unacknowledged_bytes)
+                    self._unacknowledged_bytes = 0
+                if stream:
+                    stream.on_data(event.data, event.flow_controlled_length)
+            case events.ResponseReceived() | events.TrailersReceived() if stream:
+                stream.on_headers(dict(event.headers), is_last=event.stream_ended is not None)
+            case events.StreamEnded() if stream:
+                stream.fail(Code.UNKNOWN, "the response has no gRPC status")
+            case events.StreamReset() if stream:
+                message = f"the server reset the stream with HTTP/2 error {int(event.error_code or 0)}"
+                stream.fail(Code.UNAVAILABLE, message, was_sent=event.error_code != ErrorCodes.REFUSED_STREAM)
+            case events.WindowUpdated() | events.RemoteSettingsChanged():
+                self._streams_max = min(STREAMS_MAX, self._h2.remote_settings.max_concurrent_streams)
+                if not self.handshake.done():
+                    self._handshake_s = self.loop.time() - self.started_at
+                    self.handshake.set_result(None)
+                for blocked in [stream for stream in self._streams.values() if stream.unsent]:
+                    self.send(blocked)
+
+
+def split_endpoint(endpoint: str) -> tuple[str, int]:
+    """Split `host:port`, removing the brackets from an IPv6 address."""
+    host, _, port = endpoint.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, ssl.SSLError):
+        return explain_tls_error(error)
+    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
+
+
+def _new_http2() -> H2Connection:
+    """Create the HTTP/2 state, with the preface ready to send. Header checks are slow, and gRPC needs none of them."""
+    h2 = _Http2(
+        H2Configuration(
+            validate_outbound_headers=False,
+            normalize_outbound_headers=False,
+            validate_inbound_headers=False,
+            normalize_inbound_headers=False,
+        )
+    )
+    h2.local_settings = Settings(
+        initial_values={
+            SettingCodes.ENABLE_PUSH: 0,
+            SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+            SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
+        }
+    )
+    h2.max_inbound_frame_size = FRAME_BYTES_MAX
+    h2.initiate_connection()
+    h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
+    return h2

@@ -1,0 +1,205 @@
+"""A client's connections: resolving and dialing endpoints, and logging in for the token that each RPC carries."""
+
+import asyncio
+import math
+import socket
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final
+
+from google.protobuf.message import DecodeError
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._calls import REQUIRE_LEADER
+from kvclient._credentials import Credentials
+from kvclient._grpc import Connection, Metadata, Stream, split_endpoint
+from kvclient._process import run_in_thread, start_task, unpatched
+from kvclient._retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, TLS_FAILED, Failure, is_stale_token
+from kvclient._transport import ClientContext, is_host_name
+from kvclient.errors import ClientClosed, Code
+
+NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
+REDIAL_AFTER_S: Final = 1.0  # TCP's own retries back off, and would be slow to notice that a server is back
+CONNECTIONS_MAX: Final = 256  # per endpoint
+LOGIN_TIMEOUT_S: Final = 30.0
+WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
+
+
+class Channel:
+    """The connections to one endpoint: usually one, and more while others are draining or at their limit of streams."""
+
+    def __init__(self, endpoint: str, tls: Credentials | None) -> None:
+        self.connections: list[Connection] = []
+        self._endpoint = endpoint
+        self._tls = tls
+        self._dialing: asyncio.Task[Failure | None] | None = None
+        self._last_address: Any = None
+        self._is_closed = False
+
+    async def connect(self, timeout_s: float) -> Connection | Failure:
+        """Return a usable connection. After `timeout_s` dialing continues, so that a retry can use a slow server."""
+        deadline = time.monotonic() + timeout_s
+        while (connection := self._usable()) is None:
+            if self._is_closed:
+                raise ClientClosed
+            if time.monotonic() >= deadline:
+                return self._failure("timed out connecting")
+            if self._dialing is None or self._dialing.done():
+                self._dialing = start_task(self._dial())
+            dialing = self._dialing
+            await asyncio.wait([dialing], timeout=deadline - time.monotonic())
+            if dialing.done() and not dialing.cancelled() and (failure := dialing.result()):
+                return failure
+        return connection
+
+    def close(self) -> "list[asyncio.Task[Any]]":
+        """Close all connections, and return the tasks that will finish shortly."""
+        self._is_closed = True
+        for connection in self.connections:
+            connection.close(CLOSED_DURING_CALL, Code.CANCELLED)
+        dialing = [self._dialing] if self._dialing is not None and self._dialing.cancel() else []
+        return [*dialing, *(connection.task for connection in self.connections)]
+
+    def _usable(self) -> Connection | None:
+        for connection in self.connections:
+            if connection.is_usable:
+                return connection
+        return None
+
+    async def _dial(self) -> Failure | None:
+        """Try each address without abandoning slow ones. Return None if one is connected or may yet be."""
+        self.connections = [connection for connection in self.connections if not connection.task.done()]
+        if len(self.connections) >= CONNECTIONS_MAX:
+            return self._failure(f"all {CONNECTIONS_MAX} connections are at their limit of concurrent calls")
+        try:
+            addresses = await self._resolve()
+        except (OSError, UnicodeError) as error:
+            return self._failure(f"cannot resolve the host name: {error}")
+        attempts = []
+        for family, address in addresses:
+            attempts.append(Connection(self._endpoint, family, address, self._tls))
+            self.connections.append(attempts[-1])
+            handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
+            timeout_s = REDIAL_AFTER_S if len(attempts) == len(addresses) else NEXT_ADDRESS_AFTER_S
+            await asyncio.wait(handshakes, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            if winner := self._usable():
+                self._last_address = winner.address
+                for connection in self.connections:
+                    if not connection.handshake.done():
+                        connection.drain()
+                return None
+        failures = [attempt.failure for attempt in attempts if attempt.failure]
+        return max(failures, key=lambda failure: failure.message.startswith(TLS_FAILED), default=None)
+
+    async def _resolve(self) -> list[tuple[int, Any]]:
+        """Return the endpoint's current addresses, starting after the one that was used last."""
+        host, port = split_endpoint(self._endpoint)
+        if not is_host_name(self._endpoint):
+            return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
+        records = await run_in_thread(unpatched("socket", "getaddrinfo"), host, port, 0, socket.SOCK_STREAM)
+        addresses = list(dict.fromkeys((record[0], record[4]) for record in records))
+        first = next((index + 1 for index, entry in enumerate(addresses) if entry[1] == self._last_address), 0)
+        return addresses[first:] + addresses[:first]
+
+    def _failure(self, message: str) -> Failure:
+        return Failure(Code.UNAVAILABLE, message, self._endpoint, was_sent=False)
+
+
+class ConnectionPool:
+    """Starts authenticated RPCs on any endpoint. Bound to one event loop in one process."""
+
+    def __init__(self, context: ClientContext) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.channels: dict[str, Channel] = {}
+        self.is_closed = False
+        self._context = context
+        self._token = None if context.credentials.user else ""  # None until the next login; empty if none is needed
+        self._login: asyncio.Task[Failure | None] | None = None
+        self._next_login_at = 0.0
+
+    async def open(
+        self,
+        endpoint: str,
+        method: str,
+        metadata: Metadata,
+        *,
+        connect_timeout_s: float,
+        is_repeatable: bool,
+        on_message: Callable[[bytes], None] | None = None,
+    ) -> Stream | Failure:
+        """Start an RPC, allowing `connect_timeout_s` to log in and connect. See `Stream` for the other arguments.
+
+        Returns:
+            The stream, or a failure before anything was sent.
+
+        Raises:
+            ClientClosed: If the pool is closed.
+        """
+        deadline = time.monotonic() + connect_timeout_s
+        while True:
+            connection = await self._channel(endpoint).connect(deadline - time.monotonic())
+            if isinstance(connection, Failure):
+                return connection
+            if self._token is not None:
+                metadata = (*metadata, ("token", self._token)) if self._token else metadata
+                return connection.open(method, metadata, is_repeatable=is_repeatable, on_message=on_message)
+            if self._login is None or (self._login.done() and time.monotonic() >= self._next_login_at):
+                stream = connection.open("/etcdserverpb.Auth/Authenticate", REQUIRE_LEADER, is_repeatable=True)
+                self._login = start_task(self._log_in(stream, endpoint))
+            login = self._login  # shared by all calls, and independent of their deadlines
+            await asyncio.wait([login], timeout=deadline - time.monotonic())
+            if not login.done():
+                return Failure(Code.UNAVAILABLE, "timed out logging in", endpoint, was_sent=False)
+            if failure := login.result():
+                return replace(failure, was_sent=False)
+
+    def recover(self, stream: Stream, failure: Failure) -> Failure:
+        """Prepare for the retry of a failed RPC, and return the failure, as a retryable one if a login can cure it."""
+        if self._context.credentials.user and is_stale_token(failure):
+            if dict(stream.metadata).get("token", "") == self._token:
+                self._token = None
+            return replace(failure, code=Code.UNAVAILABLE, was_sent=False)
+        if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
+            for connection in self.channels[failure.endpoint].connections:
+                if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:
+                    connection.drain()  # the name may also stand for a healthier node
+        return failure
+
+    async def close(self) -> None:
+        """Fail all RPCs and close all connections."""
+        self.is_closed = True
+        tasks = [task for channel in self.channels.values() for task in channel.close()]
+        await asyncio.gather(*tasks, *filter(None, [self._login]), return_exceptions=True)
+
+    def _channel(self, endpoint: str) -> Channel:
+        if self.is_closed:
+            raise ClientClosed
+        if endpoint not in self.channels:
+            self.channels[endpoint] = Channel(endpoint, self._context.credentials if self._context.uses_tls else None)
+        return self.channels[endpoint]
+
+    async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
+        credentials = self._context.credentials
+        request = rpc.AuthenticateRequest(name=credentials.user, password=credentials.password)
+        response = await stream.call(request.SerializeToString(), LOGIN_TIMEOUT_S)
+        if isinstance(response, bytes):
+            try:
+                self._token = rpc.AuthenticateResponse.FromString(response).token
+            except DecodeError as error:
+                return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+        elif response.message.startswith(AUTH_DISABLED) or response.code is Code.UNIMPLEMENTED:
+            self._token = ""
+        elif response.message.startswith(AUTH_FAILED):
+            self._next_login_at = time.monotonic() + WRONG_PASSWORD_PAUSE_S
+            return response
+        elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
+            return replace(response, code=Code.UNAVAILABLE)
+        else:
+            return self.recover(stream, response)
+        return None
+
+
+def timeout_header(timeout_s: float) -> tuple[str, str]:
+    """Return the header that tells the server when to give up. Rounded up, so that it repeats and compresses well."""
+    return ("grpc-timeout", f"{math.ceil(timeout_s)}S")

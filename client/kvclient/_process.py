@@ -1,0 +1,134 @@
+"""What the client needs to survive `fork` and gevent's monkey patching.
+
+A forked child inherits the parent's sockets and the state of its sessions, but not its threads. The child gives up the
+sockets without sending anything on them, and each client starts afresh.
+
+gevent turns threads into greenlets. The client's background work stays on threads of the operating system, where a
+busy greenlet cannot delay a lease renewal and where the application does not see the client's event loop as its own.
+"""
+
+import asyncio
+import importlib
+import os
+import signal
+import socket
+import sys
+import weakref
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, Protocol, TypeVar
+
+T = TypeVar("T")
+
+_PAUSE_TIMEOUT_S: Final = 1.0  # a fork goes ahead even if a background thread is stuck
+
+
+def unpatched(module: str, name: str) -> Any:
+    """Return an attribute of a standard module as it was before gevent replaced it."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey.get_original(module, name) if monkey else getattr(importlib.import_module(module), name)
+
+
+def uses_gevent() -> bool:
+    """Return whether gevent has patched this process, so that a blocked caller must yield to other greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("socket") or monkey.is_module_patched("threading"))
+
+
+def start_thread(function: Callable[[], None]) -> None:
+    """Run `function` on an operating system thread that does not delay the interpreter's exit."""
+
+    def run() -> None:
+        # Python runs signal handlers on the main thread, which would not wake if this thread got the signal.
+        if hasattr(signal, "pthread_sigmask"):
+            faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
+        function()
+
+    unpatched("_thread", "start_new_thread")(run, ())
+
+
+async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:
+    """Await a blocking function. Unlike `asyncio.to_thread`, this works under gevent and never delays an exit."""
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[T] = loop.create_future()
+
+    def report(setter: Callable[[Any], None], outcome: object) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(lambda: future.done() or setter(outcome))
+
+    def run() -> None:
+        try:
+            report(future.set_result, function(*arguments))
+        except Exception as error:
+            report(future.set_exception, error)
+
+    start_thread(run)
+    return await future
+
+
+def start_task(coroutine: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    """Start a background task that asyncio does not complain about if the process exits while it is pending."""
+    task = asyncio.create_task(coroutine)
+    task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001  # there is no public switch
+    return task
+
+
+class ResetAfterFork(Protocol):
+    """An object with state that a forked child must not use."""
+
+    def reset_after_fork(self) -> object:
+        """Start afresh without I/O, and return the old state, which is kept so that its finalizers do not run."""
+
+
+reset_in_child: "weakref.WeakSet[ResetAfterFork]" = weakref.WeakSet()
+
+fork_locks: set[Any] = set()
+"""Reentrant locks that background threads hold while they work. A fork waits for them, so that the child inherits
+neither a half-updated watch nor a lock inside OpenSSL that nobody will release."""
+
+_pid = os.getpid()
+_sockets: dict[socket.socket, tuple[int, os.stat_result]] = {}
+_inherited: list[object] = []
+
+
+@contextmanager
+def closed_in_child(sock: socket.socket) -> Iterator[None]:
+    """Keep children that are forked during the block from using `sock` or holding its connection open."""
+    if hasattr(os, "fork"):
+        _sockets[sock] = (sock.fileno(), os.fstat(sock.fileno()))
+    try:
+        yield
+    finally:
+        _sockets.pop(sock, None)
+
+
+def check_fork() -> None:
+    """Reset all clients if the process has forked. Servers written in C, such as uWSGI, skip Python's fork hooks."""
+    global _pid  # noqa: PLW0603
+    if _pid == os.getpid():
+        return
+    _pid = os.getpid()
+    fork_locks.clear()
+    for descriptor, identity in list(_sockets.values()):
+        # The descriptor stays allocated, so that its inherited owner cannot later close an unrelated file.
+        with suppress(OSError), open(os.devnull, "rb", buffering=0) as null:
+            if os.path.samestat(identity, os.fstat(descriptor)):
+                os.dup2(null.fileno(), descriptor, inheritable=False)
+    _sockets.clear()
+    _inherited.extend([owner.reset_after_fork() for owner in list(reset_in_child)])
+
+
+def _pause_threads() -> None:
+    for lock in list(fork_locks):
+        lock.acquire(timeout=_PAUSE_TIMEOUT_S)
+
+
+def _resume_threads() -> None:
+    for lock in list(fork_locks):
+        with suppress(RuntimeError):  # not acquired
+            lock.release()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_pause_threads, after_in_parent=_resume_threads, after_in_child=check_fork)

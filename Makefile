@@ -19,6 +19,11 @@ WORKERS ?= 4
 PYTEST = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # Prefer an older wheel to a newer source release, which might need a compiler.
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --prefer-binary
+# Installs the project with the extras $(1) at the locked versions. Another platform or package index may lack one of
+# them, so outside CI it falls back to the ranges in pyproject.toml.
+install = $(PIP_INSTALL) --constraint requirements.lock -e '.[$(1)]' || { [ -z "$$CI" ] && \
+  echo "cannot install the versions in requirements.lock; trying others" >&2 && $(PIP_INSTALL) -e '.[$(1)]'; }
+GENERATE_PROTOS := $(BIN)/uv run --quiet --script protos/generate.py
 
 .PHONY: help
 help: ## List the targets
@@ -27,25 +32,22 @@ help: ## List the targets
 .PHONY: setup
 setup: $(STAMP) ## Create .venv and install the project and its development tools
 
-# Prefer Python 3.11 to 3.13: the pinned grpcio and grpcio-tools have wheels only for those versions.
-$(STAMP): pyproject.toml Makefile
+$(STAMP): pyproject.toml requirements.lock Makefile
 	@set -e; \
-	supported() { "$$1" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= ('"$$2"'))' 2>/dev/null; }; \
+	supported() { "$$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }; \
 	python=""; \
-	for limit in "3, 13" "3, 99"; do \
-	  for candidate in $(if $(PYTHON),"$(PYTHON)",python3 python3.13 python3.12 python3.11 python3.14 python /usr/bin/python3); do \
-	    if [ -z "$$python" ] && supported "$$candidate" "$$limit"; then python="$$candidate"; fi; \
-	  done; \
+	for candidate in $(if $(PYTHON),"$(PYTHON)",python3 python3.{11..19} python /usr/bin/python3); do \
+	  if supported "$$candidate"; then python="$$candidate"; break; fi; \
 	done; \
 	if [ -z "$$python" ]; then \
 	  echo "make setup: no Python >= 3.11 found$(if $(PYTHON), as $(PYTHON)); install one or name it: make setup PYTHON=..." >&2; exit 1; \
 	fi; \
-	if ! [ -x $(BIN)/python ] || ! supported $(BIN)/python "3, 99" || ! $(BIN)/python -m pip --version >/dev/null 2>&1; then \
+	if ! [ -x $(BIN)/python ] || ! supported $(BIN)/python || ! $(BIN)/python -m pip --version >/dev/null 2>&1; then \
 	  echo "creating $(VENV) with $$("$$python" --version)"; \
 	  "$$python" -m venv --clear $(VENV) || { \
 	    echo "make setup: $$python cannot create environments; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }; \
 	fi
-	$(PIP_INSTALL) -e '.[dev]'
+	@$(call install,dev)
 	@if git rev-parse --git-dir >/dev/null 2>&1 && [ -z "$$CI" ]; then \
 	  $(BIN)/pre-commit install >/dev/null || echo "make setup: the pre-commit hook could not be installed; run make fmt before committing" >&2; \
 	fi
@@ -53,11 +55,17 @@ $(STAMP): pyproject.toml Makefile
 
 .PHONY: setup-fuzz
 setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms without a wheel
-	$(PIP_INSTALL) -e '.[dev,fuzz]'
+	@$(call install,fuzz)
 
 .PHONY: tools
 tools: ## Install the programs that the slow tests run: etcd, Kubernetes, Helm, Prometheus and Chromium
 	.ci/install-tools
+
+.PHONY: lock
+lock: ## Update requirements.lock after editing pyproject.toml; ARGS=--upgrade moves to the newest versions
+	@[ -x $(BIN)/uv ] || $(MAKE) setup
+	$(BIN)/uv pip compile --quiet pyproject.toml --extra dev --extra docs --universal --python-version 3.11 \
+	  --no-annotate --custom-compile-command "make lock" --output-file requirements.lock $(ARGS)
 
 .PHONY: demo
 demo: setup ## Start three nodes, write, kill the leader and keep writing
@@ -73,7 +81,7 @@ lint: setup ## Check style, import rules and generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
-	$(BIN)/python protos/generate.py --check
+	$(GENERATE_PROTOS) --check
 
 .PHONY: types
 types: setup ## Type-check with mypy
@@ -91,6 +99,10 @@ test-slow: setup ## Run only the slow tests; some need root, `make tools` or `ma
 .PHONY: test-full
 test-full: setup ## Run the tests of both test and test-slow
 	$(PYTEST) -m "not long" $(ARGS)
+
+.PHONY: test-versions
+test-versions: setup ## Test the wheel with the oldest and the newest Python and dependencies; ARGS=oldest or newest
+	PATH="$$PATH:$(abspath $(BIN))" .ci/test-versions $(ARGS)
 
 .PHONY: test-soak
 test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit flips (an hour or more)
@@ -113,12 +125,12 @@ docs: $(VENV)/.docs-set-up ## Build the documentation into build/site; warnings 
 	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/mkdocs build --strict --config-file docs/config/mkdocs.yml
 
 $(VENV)/.docs-set-up: $(STAMP)
-	$(PIP_INSTALL) -e '.[dev,docs]'
+	@$(call install,docs)
 	@touch $@
 
 .PHONY: protos
 protos: setup ## Regenerate the protobuf modules after editing a .proto file
-	$(BIN)/python protos/generate.py
+	$(GENERATE_PROTOS)
 
 .PHONY: bench
 bench: setup ## List the benchmark suites, or run one: make bench ARGS="scaling --quick"

@@ -1,14 +1,21 @@
+# /// script
+# requires-python = ">=3.11,<3.14"
+# dependencies = ["grpcio-tools==1.71.2"]
+# ///
 """Generate the kvproto modules from the .proto files, or check that the committed modules are up to date.
 
-The modules are committed so that users need no protoc. The generator is pinned in pyproject.toml, because its output
-differs between versions.
+The modules are committed so that users need no protoc. Generated code runs on protobuf releases at least as new as its
+generator, so the generator pinned above matches the oldest protobuf that pyproject.toml allows. It cannot be installed
+beside a recent protobuf, so `make protos` has uv run this script in an environment of its own.
 """
 
 import argparse
 import sys
 import tempfile
-from importlib import metadata, util
+from importlib import metadata
 from pathlib import Path
+
+from grpc_tools import protoc
 
 HERE = Path(__file__).parent
 SUFFIXES = (".py", ".pyi")
@@ -19,9 +26,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else None)
     parser.add_argument("--check", action="store_true", help="change nothing; exit 1 if something would change")
     check = parser.parse_args().check
-    if util.find_spec("grpc_tools") is None:
-        print("grpcio-tools is not installed (it has no wheel for this Python): the generated modules are not checked")
-        return 0 if check else 1
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
         expected = contents(Path(scratch))
@@ -43,8 +47,6 @@ def main() -> int:
 
 def generate(target: Path) -> None:
     """Run protoc on all .proto files, writing to `target`."""
-    from grpc_tools import protoc  # type: ignore[import-untyped]  # noqa: PLC0415 - absent on some Pythons
-
     names = [str(path.relative_to(HERE)) for path in sorted(HERE.rglob("*.proto"))]
     # protoc's own .proto files (google/protobuf/...) come with grpcio-tools.
     include = Path(protoc.__file__).parent / "_proto"

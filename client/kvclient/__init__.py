@@ -14,6 +14,7 @@ Retries never apply a write twice. If the client cannot determine whether a writ
 
 from kvclient._calls import RangeOptions
 from kvclient.async_client import AsyncClient, AsyncTransaction
+from kvclient.auth import AuthStatus, Permission
 from kvclient.concurrency import AsyncElection, AsyncLeadership, AsyncLock, Election, Leadership, Lock
 from kvclient.errors import (
     AlreadyExists,
@@ -46,6 +47,9 @@ from kvclient.errors import (
     Unsupported,
 )
 from kvclient.lease import AsyncLease, Lease
+from kvclient.mirror import AsyncMirror, Mirror, MirrorSnapshot
+from kvclient.namespace import AsyncNamespace, Namespace
+from kvclient.options import ClientOptions
 from kvclient.results import (
     Alarm,
     DeleteResult,
@@ -71,11 +75,15 @@ __all__ = [
     "AsyncLeadership",
     "AsyncLease",
     "AsyncLock",
+    "AsyncMirror",
+    "AsyncNamespace",
     "AsyncTransaction",
     "AsyncWatch",
     "AuthenticationFailed",
+    "AuthStatus",
     "Client",
     "ClientClosed",
+    "ClientOptions",
     "ClusterChanged",
     "ClusterChangedLeaseLost",
     "ClusterChangedUnknownOutcome",
@@ -102,10 +110,14 @@ __all__ = [
     "LeaseStatus",
     "Lock",
     "Member",
+    "Mirror",
+    "MirrorSnapshot",
+    "Namespace",
     "NoLeader",
     "NotAcquired",
     "NotFound",
     "OutOfRange",
+    "Permission",
     "PermissionDenied",
     "Put",
     "PutResult",

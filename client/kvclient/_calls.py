@@ -4,7 +4,8 @@ The same `Call` can be sent as a unary RPC or on the session stream, kvstore's R
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Generic, TypedDict, TypeVar, Unpack, assert_never
 
 from google.protobuf.message import DecodeError, Message
@@ -24,6 +25,7 @@ from kvclient.results import (
 from kvclient.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
 T = TypeVar("T")
+_Keyed = TypeVar("_Keyed", Comparison, Operation)
 
 # Makes a node without a leader reject the request immediately, before proposing it.
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
@@ -172,13 +174,14 @@ def delete(key_range: KeyRange) -> Call[DeleteResult]:
 
 def transaction(builder: TransactionBuilder) -> Call[TxnResult]:
     """Build a Txn call, which counts as a read if both branches contain only `Get`."""
+    namespace = builder.namespace
     request = rpc.TxnRequest(
-        compare=map(_encode_comparison, builder.comparisons),
-        success=map(_encode_operation, builder.success),
-        failure=map(_encode_operation, builder.failure),
+        compare=map(_encode_comparison, _add_prefix(builder.comparisons, namespace)),
+        success=map(_encode_operation, _add_prefix(builder.success, namespace)),
+        failure=map(_encode_operation, _add_prefix(builder.failure, namespace)),
     )
     is_read = all(isinstance(operation, Get) for operation in (*builder.success, *builder.failure))
-    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, _parse_txn, is_read=is_read)
+    return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, partial(_parse_txn, namespace), is_read=is_read)
 
 
 def compare_and_swap(key: Text, expected: Text | None, new: Text, lease: int = 0) -> Call[bool]:
@@ -186,6 +189,23 @@ def compare_and_swap(key: Text, expected: Text | None, new: Text, lease: int = 0
     comparison = Compare.absent(key) if expected is None else Compare.value(key) == expected
     swap = transaction(TransactionBuilder().when(comparison).then(Put(key, new, lease)))
     return Call(swap.method, swap.request, rpc.TxnResponse, lambda response: bool(response.succeeded), is_read=False)
+
+
+# Namespaces: key prefixes that are added to requests and removed from results
+
+
+def _add_prefix(items: list[_Keyed], namespace: bytes) -> list[_Keyed]:
+    return [replace(item, key=namespace + to_bytes(item.key)) for item in items] if namespace else items
+
+
+def strip_key(kv: KeyValue, namespace: bytes) -> KeyValue:
+    """Remove the prefix `namespace` from a key."""
+    return replace(kv, key=kv.key.removeprefix(namespace)) if namespace else kv
+
+
+def strip_keys(result: RangeResult, namespace: bytes) -> RangeResult:
+    """Remove the prefix `namespace` from every key."""
+    return replace(result, kvs=tuple(strip_key(kv, namespace) for kv in result)) if namespace else result
 
 
 # Protobuf conversion
@@ -231,20 +251,20 @@ def _encode_operation(operation: Operation) -> rpc.RequestOp:
             assert_never(operation)
 
 
-def _parse_txn(response: rpc.TxnResponse) -> TxnResult:
+def _parse_txn(namespace: bytes, response: rpc.TxnResponse) -> TxnResult:
     return TxnResult(
         succeeded=response.succeeded,
-        results=tuple(map(_parse_operation, response.responses)),
+        results=tuple(_parse_operation(operation, namespace) for operation in response.responses),
         revision=response.header.revision,
     )
 
 
-def _parse_operation(response: rpc.ResponseOp) -> OperationResult:
+def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationResult:
     match response.WhichOneof("response"):
         case "response_put":
             return parse_put(response.response_put)
         case "response_range":
-            return _parse_range(response.response_range)
+            return strip_keys(_parse_range(response.response_range), namespace)
         case "response_delete_range":
             return _parse_delete(response.response_delete_range)
         case kind:

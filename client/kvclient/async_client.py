@@ -12,11 +12,15 @@ from kvclient._credentials import Credentials
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext
 from kvclient._update import AsyncUpdater, update_async
+from kvclient.auth import AsyncAuth
 from kvclient.concurrency import AsyncElection, AsyncLock
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance
 from kvclient.membership import AsyncMembership
+from kvclient.mirror import CHECK_INTERVAL_S, AsyncMirror, PrefixFollower
+from kvclient.namespace import AsyncNamespace
+from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
 from kvclient.transaction import TransactionBuilder
 from kvclient.watch import AsyncWatch, WatchCursor
@@ -67,6 +71,22 @@ class AsyncClient:
             endpoints, timeout_s=timeout, refresh_interval_s=refresh_members, credentials=credentials
         )
         self._connections = ConnectionManager(self._context, pipelined=pipelined)
+
+    @classmethod
+    def from_url(cls, url: str, **overrides: Unpack[ClientOptions]) -> Self:
+        """Create a client from a URL. See `Client.from_url`."""
+        endpoints, options = parse_url(url, overrides)
+        return cls(endpoints, **options)
+
+    @classmethod
+    def from_env(cls, **overrides: Unpack[ClientOptions]) -> Self:
+        """Create a client from the environment variables of `kv-client`. See `Client.from_env`."""
+        endpoints, options = parse_environment(overrides)
+        return cls(endpoints, **options)
+
+    def namespace(self, prefix: Text) -> AsyncNamespace:
+        """Return a view of this client that adds `prefix` to every key, and removes it from results."""
+        return AsyncNamespace(self, prefix)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -131,6 +151,14 @@ class AsyncClient:
         key_range = prefix_range(key) if prefix else single_key(key)
         cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
         return AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout(timeout))
+
+    def mirror(
+        self, prefix: Text, *, check_interval: float = CHECK_INTERVAL_S, timeout: float | None = None
+    ) -> AsyncMirror:
+        """Create a local, read-only mapping of a prefix, kept current by a watch. See `Client.mirror`."""
+        timeout_s = self._context.timeout(timeout)
+        follower = PrefixFollower(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
+        return AsyncMirror(follower)
 
     # Writes
 
@@ -219,6 +247,11 @@ class AsyncClient:
     def membership(self) -> AsyncMembership:
         """The API that adds, promotes, moves and removes members."""
         return AsyncMembership(self._connections)
+
+    @property
+    def auth(self) -> AsyncAuth:
+        """The API that manages users, roles and permissions."""
+        return AsyncAuth(self._connections)
 
     @property
     def maintenance(self) -> AsyncMaintenance:

@@ -13,7 +13,7 @@ from typing import Self
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import Call, parse_key_value
+from kvclient._calls import Call, parse_key_value, strip_key
 from kvclient._connection import ConnectionManager
 from kvclient.errors import (
     ClientClosed,
@@ -54,10 +54,10 @@ class _QueuePosition:
     revision: int
 
 
-def _queue_range(name: Text) -> KeyRange:
+def _queue_range(name: Text, namespace: bytes) -> KeyRange:
     if not name:
         raise ValueError("a lock or election needs a non-empty name")
-    return prefix_range(to_bytes(name) + b"/")
+    return prefix_range(namespace + to_bytes(name) + b"/")
 
 
 def _enqueue_call(key: bytes, value: bytes, lease_id: int) -> Call[int]:
@@ -138,9 +138,11 @@ class AsyncLock(AsyncLeaseHolder):
         wait_s: float | None,
         timeout_s: float,
         value: Text = b"",
+        namespace: bytes = b"",
     ) -> None:
         super().__init__(connections, ttl_s=ttl_s, timeout_s=timeout_s)
-        self._queue = _queue_range(name)
+        self._queue = _queue_range(name, namespace)
+        self._namespace = namespace
         self._name = name
         self._value = to_bytes(value)
         self._wait_s = wait_s
@@ -148,7 +150,11 @@ class AsyncLock(AsyncLeaseHolder):
 
     @property
     def key(self) -> bytes:
-        """The key that represents this holder in the store."""
+        """The key that represents this holder, relative to the lock's namespace if it has one."""
+        return self._stored_key.removeprefix(self._namespace)
+
+    @property
+    def _stored_key(self) -> bytes:
         return self._queue.key + b"%x" % self.lease_id
 
     @property
@@ -162,7 +168,7 @@ class AsyncLock(AsyncLeaseHolder):
         """Wait until the lock is held. See `Lock.acquire`."""
         keep_alive = await self._start_lease()
         try:
-            call = _enqueue_call(self.key, self._value, keep_alive.lease_id)
+            call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
             create_revision = await run_idempotent(self._connections, call, self._timeout_s)
             if keep_alive.is_lost:
                 raise keep_alive.error()
@@ -176,14 +182,14 @@ class AsyncLock(AsyncLeaseHolder):
         deadline = math.inf if self._wait_s is None else clock() + self._wait_s
         while True:
             try:
-                call = _position_call(self._queue, self.key, create_revision)
+                call = _position_call(self._queue, self._stored_key, create_revision)
                 position = await self._connections.run_unary(call, self._timeout_s)
             except (Unavailable, DeadlineExceeded):
                 if clock() >= deadline:
                     raise
                 continue  # the queue position is safe while the lease is alive
             if not position.create_revision:
-                raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self.key)} was deleted")
+                raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
             if position.predecessor is None:
                 return
             if clock() >= deadline:
@@ -217,7 +223,7 @@ class Lock(LeaseHolder):
 
     @property
     def key(self) -> bytes:
-        """The key that represents this holder in the store."""
+        """The key that represents this holder, relative to the lock's namespace if it has one."""
         return self._inner.key
 
     @property
@@ -233,27 +239,36 @@ class Lock(LeaseHolder):
 class AsyncElection:
     """The asyncio version of `Election`, returned by `AsyncClient.election`."""
 
-    def __init__(self, connections: ConnectionManager, name: Text, *, ttl_s: int, timeout_s: float) -> None:
+    def __init__(
+        self, connections: ConnectionManager, name: Text, *, ttl_s: int, timeout_s: float, namespace: bytes = b""
+    ) -> None:
         self._connections = connections
         self._name = name
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._queue = _queue_range(name)
+        self._queue = _queue_range(name, namespace)
+        self._namespace = namespace
 
     def campaign(self, value: Text, *, wait: float | None = None) -> "AsyncLeadership":
         """Create a candidacy, for use with `async with`. See `Election.campaign`."""
         return AsyncLeadership(
-            self._connections, self._name, ttl_s=self._ttl_s, wait_s=wait, timeout_s=self._timeout_s, value=value
+            self._connections,
+            self._name,
+            ttl_s=self._ttl_s,
+            wait_s=wait,
+            timeout_s=self._timeout_s,
+            value=value,
+            namespace=self._namespace,
         )
 
     async def leader(self) -> KeyValue | None:
         """Return the current leader's key and value, or None if there are no candidates."""
         leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
-        return leader
+        return leader and strip_key(leader, self._namespace)
 
     def observe(self) -> "AsyncLeaderObserver":
         """Return an async iterator over the current leader and later ones. See `Election.observe`."""
-        return AsyncLeaderObserver(self._connections, self._queue, timeout_s=self._timeout_s)
+        return AsyncLeaderObserver(self._connections, self._queue, timeout_s=self._timeout_s, namespace=self._namespace)
 
 
 class AsyncLeadership(AsyncLock):
@@ -261,7 +276,7 @@ class AsyncLeadership(AsyncLock):
 
     async def proclaim(self, value: Text) -> None:
         """Publish a new value without a new election. See `Leadership.proclaim`."""
-        call = _proclaim_call(self.key, to_bytes(value), self.lease_id, self.fencing_token)
+        call = _proclaim_call(self._stored_key, to_bytes(value), self.lease_id, self.fencing_token)
         keep_alive = self._require_lease()
         with suppress(ClusterChanged):  # reported as the loss of the leadership
             if await run_idempotent(self._connections, call, self._timeout_s, cluster_id=keep_alive.cluster_id):
@@ -272,7 +287,10 @@ class AsyncLeadership(AsyncLock):
 class AsyncLeaderObserver:
     """An async iterator over an election's leaders. It runs until closed or garbage collected."""
 
-    def __init__(self, connections: ConnectionManager, key_range: KeyRange, *, timeout_s: float) -> None:
+    def __init__(
+        self, connections: ConnectionManager, key_range: KeyRange, *, timeout_s: float, namespace: bytes
+    ) -> None:
+        self._namespace = namespace
         self._connections = connections
         self._key_range = key_range
         self._timeout_s = timeout_s
@@ -296,7 +314,7 @@ class AsyncLeaderObserver:
                 self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
             if leader != self._leader or not self._has_yielded:
                 self._leader, self._has_yielded = leader, True
-                return leader
+                return leader and strip_key(leader, self._namespace)
 
     async def close(self) -> None:
         """End the iteration, waking any task that is waiting for the next leader."""

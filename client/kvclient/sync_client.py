@@ -16,11 +16,15 @@ from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeli
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._update import Updater, update
+from kvclient.auth import AsyncAuth, Auth
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, Lease, Leases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance, Maintenance
 from kvclient.membership import AsyncMembership, Membership
+from kvclient.mirror import CHECK_INTERVAL_S, Mirror, PrefixFollower
+from kvclient.namespace import Namespace
+from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
 from kvclient.transaction import TransactionBuilder
 from kvclient.watch import AsyncWatch, Watch, WatchCursor
@@ -86,6 +90,43 @@ class Client:
         self._is_pipelined = pipelined
         self._bridge = Bridge(self._connections)
         weakref.finalize(self, self._bridge.close, wait=False).atexit = False
+
+    @classmethod
+    def from_url(cls, url: str, **overrides: Unpack[ClientOptions]) -> Self:
+        """Create a client from a URL.
+
+            Client.from_url("https://app:secret@10.0.0.1:2379,10.0.0.2:2379?ca_cert=ca.crt&timeout=2")
+
+        Args:
+            url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
+                `timeout`, `pipelined`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
+            **overrides: Arguments of `Client`, which take precedence over the URL.
+
+        Raises:
+            ValueError: If the URL is invalid or a file cannot be read.
+        """
+        endpoints, options = parse_url(url, overrides)
+        return cls(endpoints, **options)
+
+    @classmethod
+    def from_env(cls, **overrides: Unpack[ClientOptions]) -> Self:
+        """Create a client from the environment variables of `kv-client`.
+
+        These are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password comes from
+        `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`, in that order. Empty variables are ignored.
+
+        Args:
+            **overrides: Arguments of `Client`, which take precedence over the environment.
+
+        Raises:
+            ValueError: If a variable is invalid or a file cannot be read.
+        """
+        endpoints, options = parse_environment(overrides)
+        return cls(endpoints, **options)
+
+    def namespace(self, prefix: Text) -> Namespace:
+        """Return a view of this client that adds `prefix` to every key, and removes it from results."""
+        return Namespace(self, prefix)
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -199,6 +240,19 @@ class Client:
         key_range = prefix_range(key) if prefix else single_key(key)
         cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
         return Watch(AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout(timeout)), self._await)
+
+    def mirror(self, prefix: Text, *, check_interval: float = CHECK_INTERVAL_S, timeout: float | None = None) -> Mirror:
+        """Create a local, read-only mapping of a prefix, kept current by a watch.
+
+        Args:
+            prefix: The key prefix, which is removed from the mapping's keys.
+            check_interval: Seconds between the checks that bound `Mirror.staleness`. Each makes the server scan the
+                prefix, so raise this for many thousands of keys. Changes do not wait for a check.
+            timeout: Time limit per request in seconds.
+        """
+        timeout_s = self._context.timeout(timeout)
+        follower = PrefixFollower(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
+        return Mirror(follower, self._await)
 
     # Writes
 
@@ -383,6 +437,11 @@ class Client:
     def membership(self) -> Membership:
         """The API that adds, promotes, moves and removes members."""
         return Membership(AsyncMembership(self._connections), self._await)
+
+    @property
+    def auth(self) -> Auth:
+        """The API that manages users, roles and permissions."""
+        return Auth(AsyncAuth(self._connections), self._await)
 
     @property
     def maintenance(self) -> Maintenance:

@@ -141,6 +141,7 @@ class TransactionBuilder:
     """Collects the parts of a transaction. Each method appends and returns `self` for chaining."""
 
     def __init__(self) -> None:
+        self.namespace = b""  # a prefix for every key, set by `Namespace.txn`
         self.comparisons: list[Comparison] = []
         self.success: list[Operation] = []
         self.failure: list[Operation] = []

@@ -56,8 +56,16 @@ class WatchCursor:
     """
 
     def __init__(
-        self, key_range: KeyRange, *, start_revision: int, prev_kv: bool, puts: bool = True, deletes: bool = True
+        self,
+        key_range: KeyRange,
+        *,
+        start_revision: int,
+        prev_kv: bool,
+        puts: bool = True,
+        deletes: bool = True,
+        namespace: bytes = b"",
     ) -> None:
+        self._namespace = namespace  # a prefix to remove from the keys of events
         self.next_revision = start_revision
         self.is_created = False
         self.cluster_id = 0
@@ -110,7 +118,9 @@ class WatchCursor:
             return ()
         first = self.next_revision
         self.next_revision = max(first, response.events[-1].kv.mod_revision + 1)
-        return tuple(_parse_event(message) for message in response.events if message.kv.mod_revision >= first)
+        return tuple(
+            _parse_event(message, self._namespace) for message in response.events if message.kv.mod_revision >= first
+        )
 
 
 class EventBuffer:
@@ -140,8 +150,12 @@ class EventBuffer:
         return event
 
 
-def _parse_event(message: rpc.Event) -> Event:
+def _parse_event(message: rpc.Event, namespace: bytes) -> Event:
     kv = message.kv
+    if namespace:
+        kv.key = kv.key.removeprefix(namespace)
+        if message.HasField("prev_kv"):
+            message.prev_kv.key = kv.key
     return Event(
         key=kv.key,
         revision=kv.mod_revision,

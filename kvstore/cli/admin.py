@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 import click
 import sqlite_utils
 from kvclient import Client, KvError
+from kvclient.cli.credentials import Credentials, credential_options
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
@@ -155,12 +156,13 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
 @cli.command(epilog="\b\nExample:\n  kv-admin backup 127.0.0.1:2379 backup.db")
 @click.argument("endpoint", metavar="ENDPOINT")
 @_backup
-def backup(*, endpoint: str, backup: Path) -> None:
+@credential_options
+def backup(*, endpoint: str, backup: Path, credentials: Credentials) -> None:
     """Save a snapshot of a running node to FILE.
 
-    ENDPOINT is the node's client address, as HOST:PORT.
+    ENDPOINT is the node's client address, as HOST:PORT. With authentication enabled, this needs the role root.
     """
-    with Client(endpoint) as client, _progress() as progress:
+    with credentials.connect(Client, endpoint) as client, _progress() as progress:
         task = progress.add_task(f"downloading from {endpoint}", total=None)
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress.update(task, completed=done, total=done + remaining)

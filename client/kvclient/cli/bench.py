@@ -220,6 +220,7 @@ def bench(
       kv-client -o json bench mixed --conns 4 --value-size 1024 --duration 30
     """
     settings: Settings = ctx.obj
+    settings.client().close()  # any password prompt must come before the progress bars
     workload = Workload(
         kind=kind,
         conns=conns,
@@ -227,7 +228,7 @@ def bench(
         value_size=value_size,
         keys=keys,
         duration_s=duration,
-        make_client=lambda: AsyncClient(settings.endpoints, timeout=settings.timeout_s),
+        make_client=lambda: settings.credentials.connect(AsyncClient, settings.endpoints, timeout=settings.timeout_s),
     )
     report = Report()
     asyncio.run(_run(workload, report))

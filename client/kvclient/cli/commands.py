@@ -7,6 +7,7 @@ import click
 
 from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S
 from kvclient.cli import render
+from kvclient.cli.auth import auth, role, user
 from kvclient.cli.bench import bench
 from kvclient.cli.common import (
     BYTES,
@@ -22,6 +23,7 @@ from kvclient.cli.common import (
     revision_option,
     run_command,
 )
+from kvclient.cli.credentials import Credentials, credential_options
 from kvclient.cli.export import export, import_
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, snapshot
@@ -66,7 +68,7 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
     show_envvar=True,
     metavar="A,B,C",
     callback=parse_endpoints_option,
-    help="Comma-separated server addresses (host:port), tried in order.",
+    help="Comma-separated server addresses (host:port or https://host:port), tried in order.",
 )
 @click.option(
     "--timeout",
@@ -86,9 +88,10 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
     help="Output format. JSON encodes keys and values in base64.  "
     "[default: table for status, member list, hashkv and snapshot status; otherwise plain]",
 )
+@credential_options
 @click.version_option(package_name="paxos-kvstore", prog_name="kv-client")
 @click.pass_context
-def main(ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output: str | None) -> None:
+def main(ctx: click.Context, endpoints: str, timeout: float, output: str | None, credentials: Credentials) -> None:
     """Command-line client for kvstore and other etcd v3 servers.
 
     \b
@@ -96,9 +99,10 @@ def main(ctx: click.Context, endpoints: tuple[str, ...], timeout: float, output:
       kv-client put greeting hello
       kv-client get greeting
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379 status
+      kv-client --cacert ca.crt --user web get greeting
       KV_ENDPOINTS=10.0.0.1:2379 kv-client -o json get --prefix user/
     """
-    ctx.obj = Settings(endpoints, timeout, output)
+    ctx.obj = Settings(endpoints, timeout, output, credentials)
 
 
 @main.command()
@@ -325,7 +329,8 @@ def status(ctx: click.Context) -> None:
         ctx.exit(ExitCode.FAILED)
 
 
-for command in (alarm, bench, compaction, elect, export, hashkv, import_, lease, lock, member, move_leader, snapshot):
+_ADMINISTRATION = (alarm, auth, compaction, hashkv, member, move_leader, role, snapshot, user)
+for command in (bench, elect, export, import_, lease, lock, *_ADMINISTRATION):
     main.add_command(command)
 
 

@@ -16,6 +16,7 @@ import click
 
 from kvclient._retry import validate_timeout
 from kvclient._transport import parse_endpoints
+from kvclient.cli.credentials import Credentials
 from kvclient.errors import KvError, UnknownOutcome
 from kvclient.keys import to_printable
 from kvclient.lease import LeaseHolder
@@ -42,13 +43,14 @@ class ExitCode(enum.IntEnum):
 class Settings:
     """The global options. An `output` of None selects the command's default format."""
 
-    endpoints: tuple[str, ...]
+    endpoints: str
     timeout_s: float
     output: str | None
+    credentials: Credentials
 
     def client(self) -> Client:
         """Create a client for one command, skipping the cost of opening a session."""
-        return Client(self.endpoints, timeout=self.timeout_s, pipelined=False)
+        return self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=False)
 
 
 class ErrorHandlingGroup(click.Group):
@@ -92,6 +94,8 @@ class ErrorHandlingGroup(click.Group):
             if sys.stderr.isatty():
                 click.echo(err=True)  # start a new line after the terminal's ^C
             _fail(ExitCode.INTERRUPTED, "interrupted; the outcome of any in-flight write is unknown")
+        except UnicodeError:
+            _fail(ExitCode.USAGE, "names and passwords must be valid UTF-8")
         except BrokenPipeError:
             _silence_stdout()
             sys.exit(ExitCode.BROKEN_PIPE)
@@ -108,12 +112,13 @@ def print_error(text: str) -> None:
     click.echo(f"kv-client: {' '.join(text.split())}", err=True)
 
 
-def parse_endpoints_option(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, ...]:
-    """Parse `--endpoints` (a click callback)."""
+def parse_endpoints_option(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    """Validate `--endpoints` (a click callback)."""
     try:
-        return parse_endpoints(value)
+        parse_endpoints(value)
     except ValueError as error:
         raise click.BadParameter(str(error), ctx=ctx, param=param) from None
+    return value
 
 
 def parse_timeout_option(ctx: click.Context, param: click.Parameter, value: float) -> float:

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 import click
 
-from kvclient.keys import to_printable
+from kvclient.auth import AuthStatus, Permission
+from kvclient.keys import prefix_range, to_printable
 from kvclient.results import (
     Alarm,
     DeleteResult,
@@ -139,6 +140,44 @@ def print_members(results: Sequence[Member], output: str | None) -> None:
 def print_added_member(member: Member, output: str | None) -> None:
     """Print the id of a new member."""
     _print_result(output, {"member": _member_json(member)}, b"%d" % member.member_id)
+
+
+def print_names(kind: str, names: Sequence[str], output: str | None) -> None:
+    """Print one name per line. `kind` is "users" or "roles"."""
+    if output == "json":
+        _print_json({kind: names})
+    else:
+        _print_rows((kind,), [(to_printable(name.encode()),) for name in names], output or "plain")
+
+
+def print_permissions(permissions: Sequence[Permission], output: str | None) -> None:
+    """Print one row per permission."""
+    if output == "json":
+        _print_json({"perm": [_permission_json(permission) for permission in permissions]})
+    else:
+        _print_rows(
+            ("access", "keys"), [(item.access, _describe_keys(item)) for item in permissions], output or "plain"
+        )
+
+
+def _permission_json(permission: Permission) -> dict[str, str]:
+    key, end = (base64.b64encode(raw).decode() for raw in (permission.key, permission.range_end))
+    return {"permType": permission.access.upper(), "key": key, "range_end": end}
+
+
+def _describe_keys(permission: Permission) -> str:
+    key, end = to_printable(permission.key), permission.range_end
+    if not end:
+        return f"key {key}"
+    if end == b"\0":
+        return "all keys" if permission.key <= b"\0" else f"from {key}"
+    return f"prefix {key}" if end == prefix_range(permission.key).range_end else f"range [{key}, {to_printable(end)})"
+
+
+def print_auth_status(status: AuthStatus, output: str | None) -> None:
+    """Print whether authentication is enabled."""
+    plain = b"enabled" if status.enabled else b"disabled"
+    _print_result(output, {"enabled": status.enabled, "authRevision": status.revision}, plain)
 
 
 def print_ok(revision: int | None, output: str | None) -> None:

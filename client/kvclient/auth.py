@@ -1,0 +1,253 @@
+"""Users, roles and permissions through etcd's Auth service. A user has roles, and a role has access to key ranges."""
+
+from dataclasses import dataclass
+from typing import Any, Literal, get_args
+
+from google.protobuf.message import Message
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._bridge import Runner
+from kvclient._calls import Call
+from kvclient._connection import ConnectionManager
+from kvclient.keys import KeyRange, Text, prefix_range, to_bytes
+
+__all__ = ["Access", "AsyncAuth", "Auth", "AuthStatus", "Permission"]
+
+Access = Literal["read", "write", "readwrite"]
+ACCESS_TYPES: tuple[Access, ...] = get_args(Access)  # in the order of etcd's `Permission.Type`
+
+
+@dataclass(frozen=True, slots=True)
+class AuthStatus:
+    """Whether authentication is `enabled`, and a `revision` that increases with each change to users and roles."""
+
+    enabled: bool
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class Permission:
+    """A role's access to a key or a range of keys.
+
+    Attributes:
+        access: "read", "write" or "readwrite".
+        key: The key, or the start of the range.
+        range_end: The exclusive end. As in etcd, empty means only `key`, and a zero byte means no upper bound.
+    """
+
+    access: Access
+    key: bytes
+    range_end: bytes = b""
+
+
+def _key_range(key: Text, range_end: Text, *, prefix: bool) -> KeyRange:
+    if prefix and range_end:
+        raise ValueError("prefix and range_end are mutually exclusive")
+    if prefix:
+        return prefix_range(key)
+    return KeyRange(to_bytes(key) or (b"\0" if range_end else b""), to_bytes(range_end))
+
+
+class AsyncAuth:
+    """The asyncio version of `Auth`, available as `AsyncClient.auth`."""
+
+    def __init__(self, connections: ConnectionManager) -> None:
+        self._connections = connections
+
+    async def enable(self, *, timeout: float | None = None) -> None:
+        """Require authentication. See `Auth.enable`."""
+        await self._call("AuthEnable", rpc.AuthEnableRequest(), timeout)
+
+    async def disable(self, *, timeout: float | None = None) -> None:
+        """Stop requiring authentication. See `Auth.disable`."""
+        await self._call("AuthDisable", rpc.AuthDisableRequest(), timeout)
+
+    async def status(self, *, timeout: float | None = None) -> AuthStatus:
+        """Return whether authentication is enabled. See `Auth.status`."""
+        response = await self._call("AuthStatus", rpc.AuthStatusRequest(), timeout, is_read=True)
+        return AuthStatus(response.enabled, response.authRevision)
+
+    async def add_user(self, user: str, password: str | None, *, timeout: float | None = None) -> None:
+        """Create a user without roles. See `Auth.add_user`."""
+        options = rpc.UserAddOptions(no_password=password is None)
+        await self._call("UserAdd", rpc.AuthUserAddRequest(name=user, password=password, options=options), timeout)
+
+    async def delete_user(self, user: str, *, timeout: float | None = None) -> None:
+        """Delete a user. See `Auth.delete_user`."""
+        await self._call("UserDelete", rpc.AuthUserDeleteRequest(name=user), timeout)
+
+    async def change_password(self, user: str, password: str, *, timeout: float | None = None) -> None:
+        """Set a user's password. See `Auth.change_password`."""
+        await self._call("UserChangePassword", rpc.AuthUserChangePasswordRequest(name=user, password=password), timeout)
+
+    async def users(self, *, timeout: float | None = None) -> tuple[str, ...]:
+        """Return the names of all users. See `Auth.users`."""
+        response = await self._call("UserList", rpc.AuthUserListRequest(), timeout, is_read=True)
+        return tuple(response.users)
+
+    async def user_roles(self, user: str, *, timeout: float | None = None) -> tuple[str, ...]:
+        """Return the names of a user's roles. See `Auth.user_roles`."""
+        response = await self._call("UserGet", rpc.AuthUserGetRequest(name=user), timeout, is_read=True)
+        return tuple(response.roles)
+
+    async def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+        """Give a role to a user. See `Auth.grant_role`."""
+        await self._call("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=user, role=role), timeout)
+
+    async def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+        """Take a role from a user. See `Auth.revoke_role`."""
+        await self._call("UserRevokeRole", rpc.AuthUserRevokeRoleRequest(name=user, role=role), timeout)
+
+    async def add_role(self, role: str, *, timeout: float | None = None) -> None:
+        """Create a role without permissions. See `Auth.add_role`."""
+        await self._call("RoleAdd", rpc.AuthRoleAddRequest(name=role), timeout)
+
+    async def delete_role(self, role: str, *, timeout: float | None = None) -> None:
+        """Delete a role and take it from all users. See `Auth.delete_role`."""
+        await self._call("RoleDelete", rpc.AuthRoleDeleteRequest(role=role), timeout)
+
+    async def roles(self, *, timeout: float | None = None) -> tuple[str, ...]:
+        """Return the names of all roles. See `Auth.roles`."""
+        response = await self._call("RoleList", rpc.AuthRoleListRequest(), timeout, is_read=True)
+        return tuple(response.roles)
+
+    async def role_permissions(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
+        """Return a role's permissions. See `Auth.role_permissions`."""
+        response = await self._call("RoleGet", rpc.AuthRoleGetRequest(role=role), timeout, is_read=True)
+        return tuple(Permission(ACCESS_TYPES[perm.permType], perm.key, perm.range_end) for perm in response.perm)
+
+    async def grant_permission(
+        self,
+        role: str,
+        access: Access,
+        key: Text,
+        *,
+        prefix: bool = False,
+        range_end: Text = b"",
+        timeout: float | None = None,
+    ) -> None:
+        """Give a role access to keys. See `Auth.grant_permission`."""
+        if access not in ACCESS_TYPES:
+            raise ValueError(f"access must be one of {ACCESS_TYPES}, not {access!r}")
+        start, end = _key_range(key, range_end, prefix=prefix)
+        perm = rpc.Permission(permType=access.upper(), key=start, range_end=end)
+        await self._call("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name=role, perm=perm), timeout)
+
+    async def revoke_permission(
+        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: float | None = None
+    ) -> None:
+        """Remove a permission. See `Auth.revoke_permission`."""
+        start, end = _key_range(key, range_end, prefix=prefix)
+        await self._call(
+            "RoleRevokePermission", rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end), timeout
+        )
+
+    async def _call(self, name: str, request: Message, timeout: float | None, *, is_read: bool = False) -> Any:
+        response_class = getattr(rpc, type(request).__name__.replace("Request", "Response"))
+        call = Call(f"/etcdserverpb.Auth/{name}", request, response_class, lambda response: response, is_read=is_read)
+        return await self._connections.run_unary(call, timeout)
+
+
+class Auth:
+    """User and role administration, available as `Client.auth`.
+
+        client.auth.add_role("shop")
+        client.auth.grant_permission("shop", "readwrite", "shop/", prefix=True)
+        client.auth.add_user("web", "secret")
+        client.auth.grant_role("web", "shop")
+
+    Once authentication is enabled, the methods raise `PermissionDenied` unless the client has the role "root" or reads
+    its own user or roles. As in etcd, they raise `FailedPrecondition` if a user, role or permission does not exist,
+    or already does.
+    """
+
+    def __init__(self, auth: AsyncAuth, run: Runner) -> None:
+        self._auth = auth
+        self._run = run
+
+    def enable(self, *, timeout: float | None = None) -> None:
+        """Require authentication. The user "root" must exist and have the role "root"."""
+        self._run(self._auth.enable(timeout=timeout))
+
+    def disable(self, *, timeout: float | None = None) -> None:
+        """Stop requiring authentication. Users and roles are kept."""
+        self._run(self._auth.disable(timeout=timeout))
+
+    def status(self, *, timeout: float | None = None) -> AuthStatus:
+        """Return whether authentication is enabled."""
+        return self._run(self._auth.status(timeout=timeout))
+
+    def add_user(self, user: str, password: str | None, *, timeout: float | None = None) -> None:
+        """Create a user without roles. With a password of None, only a client certificate can identify the user."""
+        self._run(self._auth.add_user(user, password, timeout=timeout))
+
+    def delete_user(self, user: str, *, timeout: float | None = None) -> None:
+        """Delete a user, which also invalidates the user's tokens."""
+        self._run(self._auth.delete_user(user, timeout=timeout))
+
+    def change_password(self, user: str, password: str, *, timeout: float | None = None) -> None:
+        """Set a user's password. Clients that were created with the old one lose access."""
+        self._run(self._auth.change_password(user, password, timeout=timeout))
+
+    def users(self, *, timeout: float | None = None) -> tuple[str, ...]:
+        """Return the names of all users."""
+        return self._run(self._auth.users(timeout=timeout))
+
+    def user_roles(self, user: str, *, timeout: float | None = None) -> tuple[str, ...]:
+        """Return the names of a user's roles."""
+        return self._run(self._auth.user_roles(user, timeout=timeout))
+
+    def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+        """Give a role to a user. The built-in role "root" may do everything."""
+        self._run(self._auth.grant_role(user, role, timeout=timeout))
+
+    def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
+        """Take a role from a user."""
+        self._run(self._auth.revoke_role(user, role, timeout=timeout))
+
+    def add_role(self, role: str, *, timeout: float | None = None) -> None:
+        """Create a role without permissions."""
+        self._run(self._auth.add_role(role, timeout=timeout))
+
+    def delete_role(self, role: str, *, timeout: float | None = None) -> None:
+        """Delete a role and take it from all users."""
+        self._run(self._auth.delete_role(role, timeout=timeout))
+
+    def roles(self, *, timeout: float | None = None) -> tuple[str, ...]:
+        """Return the names of all roles."""
+        return self._run(self._auth.roles(timeout=timeout))
+
+    def role_permissions(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
+        """Return a role's permissions."""
+        return self._run(self._auth.role_permissions(role, timeout=timeout))
+
+    def grant_permission(
+        self,
+        role: str,
+        access: Access,
+        key: Text,
+        *,
+        prefix: bool = False,
+        range_end: Text = b"",
+        timeout: float | None = None,
+    ) -> None:
+        """Give a role access to keys, replacing its access to exactly the same keys.
+
+        Args:
+            role: The role's name.
+            access: "read", "write" or "readwrite".
+            key: The key, the prefix, or the start of the range.
+            prefix: Cover all keys that start with `key`.
+            range_end: Cover the keys in [key, range_end). A single zero byte means no upper bound.
+            timeout: Time limit in seconds.
+
+        Raises:
+            ValueError: If `access` is invalid, or both `prefix` and `range_end` are given.
+        """
+        self._run(self._auth.grant_permission(role, access, key, prefix=prefix, range_end=range_end, timeout=timeout))
+
+    def revoke_permission(
+        self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: float | None = None
+    ) -> None:
+        """Remove a permission. Name its keys exactly as in `grant_permission`."""
+        self._run(self._auth.revoke_permission(role, key, prefix=prefix, range_end=range_end, timeout=timeout))

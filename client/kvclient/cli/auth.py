@@ -1,0 +1,322 @@
+"""The `kv-client user`, `role` and `auth` commands, which take the same arguments as etcdctl's."""
+
+import sys
+from collections.abc import Callable
+
+import click
+
+from kvclient.auth import ACCESS_TYPES, Access
+from kvclient.cli import render
+from kvclient.cli.common import BYTES, Settings
+
+
+def _read_new_password(name: str) -> str:
+    """Prompt for a password, or read the first line of standard input if that is not a terminal."""
+    if sys.stdin is not None and sys.stdin.isatty():
+        return str(click.prompt(f"New password for {name}", hide_input=True, confirmation_prompt=True, err=True))
+    if sys.stdin is None or not (password := sys.stdin.readline().rstrip("\r\n")):
+        raise click.UsageError("expected the new password on standard input")
+    return password
+
+
+def _key_arguments(command: Callable[..., None]) -> Callable[..., None]:
+    command = click.option("--from-key", is_flag=True, help="Cover KEY and all greater keys.")(command)
+    command = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' covers all keys.")(command)
+    return click.argument("key", type=BYTES)(click.argument("end", type=BYTES, required=False)(command))
+
+
+def _range_end(end: bytes | None, *, prefix: bool, from_key: bool) -> bytes:
+    if bool(end) + prefix + from_key > 1:
+        raise click.UsageError("END, --prefix and --from-key are mutually exclusive")
+    return b"\0" if from_key else end or b""
+
+
+@click.group(no_args_is_help=False)
+def user() -> None:
+    """Manage users and their roles.
+
+    \b
+    Examples:
+      kv-client user add web
+      kv-client user grant-role web shop
+    """
+
+
+@user.command(name="add")
+@click.argument("name")
+@click.option("--no-password", is_flag=True, help="Identify the user only by a client certificate's common name.")
+@click.pass_obj
+def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
+    """Create the user NAME.
+
+    The password is prompted for, or read from standard input if that is not a terminal. NAME:PASSWORD also works, but
+    shows the password to other users of this machine.
+
+    \b
+    Examples:
+      kv-client user add web
+      kv-client user add web < password.txt
+      kv-client user add --no-password backup
+    """
+    password = ""
+    if not no_password:  # a common name may contain a colon
+        name, _, password = name.partition(":")
+    with settings.client() as client:
+        client.auth.add_user(name, None if no_password else password or _read_new_password(name))
+    render.print_ok(None, settings.output)
+
+
+@user.command(name="delete")
+@click.argument("name")
+@click.pass_obj
+def delete_user(settings: Settings, name: str) -> None:
+    """Delete the user NAME.
+
+    \b
+    Example:
+      kv-client user delete web
+    """
+    with settings.client() as client:
+        client.auth.delete_user(name)
+    render.print_ok(None, settings.output)
+
+
+@user.command(name="passwd")
+@click.argument("name")
+@click.pass_obj
+def change_password(settings: Settings, name: str) -> None:
+    """Change the password of the user NAME.
+
+    The new password is prompted for, or read from standard input if that is not a terminal.
+
+    \b
+    Example:
+      kv-client user passwd web
+    """
+    with settings.client() as client:
+        client.auth.change_password(name, _read_new_password(name))
+    render.print_ok(None, settings.output)
+
+
+@user.command(name="list")
+@click.pass_obj
+def list_users(settings: Settings) -> None:
+    """List all users.
+
+    \b
+    Example:
+      kv-client user list
+    """
+    with settings.client() as client:
+        render.print_names("users", client.auth.users(), settings.output)
+
+
+@user.command(name="get")
+@click.argument("name")
+@click.pass_obj
+def get_user(settings: Settings, name: str) -> None:
+    """List the roles of the user NAME.
+
+    \b
+    Example:
+      kv-client user get web
+    """
+    with settings.client() as client:
+        render.print_names("roles", client.auth.user_roles(name), settings.output)
+
+
+@user.command(name="grant-role")
+@click.argument("name")
+@click.argument("role")
+@click.pass_obj
+def grant_role(settings: Settings, name: str, role: str) -> None:
+    """Give ROLE to the user NAME.
+
+    \b
+    Example:
+      kv-client user grant-role web shop
+    """
+    with settings.client() as client:
+        client.auth.grant_role(name, role)
+    render.print_ok(None, settings.output)
+
+
+@user.command(name="revoke-role")
+@click.argument("name")
+@click.argument("role")
+@click.pass_obj
+def revoke_role(settings: Settings, name: str, role: str) -> None:
+    """Take ROLE from the user NAME.
+
+    \b
+    Example:
+      kv-client user revoke-role web shop
+    """
+    with settings.client() as client:
+        client.auth.revoke_role(name, role)
+    render.print_ok(None, settings.output)
+
+
+@click.group(no_args_is_help=False)
+def role() -> None:
+    """Manage roles and their access to keys.
+
+    \b
+    Examples:
+      kv-client role add shop
+      kv-client role grant-permission shop readwrite --prefix shop/
+    """
+
+
+@role.command(name="add")
+@click.argument("name")
+@click.pass_obj
+def add_role(settings: Settings, name: str) -> None:
+    """Create the role NAME.
+
+    \b
+    Example:
+      kv-client role add shop
+    """
+    with settings.client() as client:
+        client.auth.add_role(name)
+    render.print_ok(None, settings.output)
+
+
+@role.command(name="delete")
+@click.argument("name")
+@click.pass_obj
+def delete_role(settings: Settings, name: str) -> None:
+    """Delete the role NAME and take it from all users.
+
+    \b
+    Example:
+      kv-client role delete shop
+    """
+    with settings.client() as client:
+        client.auth.delete_role(name)
+    render.print_ok(None, settings.output)
+
+
+@role.command(name="list")
+@click.pass_obj
+def list_roles(settings: Settings) -> None:
+    """List all roles.
+
+    \b
+    Example:
+      kv-client role list
+    """
+    with settings.client() as client:
+        render.print_names("roles", client.auth.roles(), settings.output)
+
+
+@role.command(name="get")
+@click.argument("name")
+@click.pass_obj
+def get_role(settings: Settings, name: str) -> None:
+    """List the permissions of the role NAME.
+
+    \b
+    Example:
+      kv-client role get shop
+    """
+    with settings.client() as client:
+        render.print_permissions(client.auth.role_permissions(name), settings.output)
+
+
+@role.command(name="grant-permission")
+@click.argument("name")
+@click.argument("access", type=click.Choice(ACCESS_TYPES))
+@_key_arguments
+@click.pass_obj
+def grant_permission(
+    settings: Settings, name: str, access: Access, key: bytes, end: bytes | None, *, prefix: bool, from_key: bool
+) -> None:
+    """Give the role NAME access to KEY, or to the keys in [KEY, END).
+
+    \b
+    Examples:
+      kv-client role grant-permission shop read motd
+      kv-client role grant-permission shop readwrite --prefix shop/
+    """
+    range_end = _range_end(end, prefix=prefix, from_key=from_key)
+    with settings.client() as client:
+        client.auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
+    render.print_ok(None, settings.output)
+
+
+@role.command(name="revoke-permission")
+@click.argument("name")
+@_key_arguments
+@click.pass_obj
+def revoke_permission(
+    settings: Settings, name: str, key: bytes, end: bytes | None, *, prefix: bool, from_key: bool
+) -> None:
+    """Remove a permission of the role NAME. Name its keys exactly as they were granted.
+
+    \b
+    Example:
+      kv-client role revoke-permission shop --prefix shop/
+    """
+    range_end = _range_end(end, prefix=prefix, from_key=from_key)
+    with settings.client() as client:
+        client.auth.revoke_permission(name, key, prefix=prefix, range_end=range_end)
+    render.print_ok(None, settings.output)
+
+
+@click.group(no_args_is_help=False)
+def auth() -> None:
+    """Enable, disable or show authentication.
+
+    \b
+    Examples:
+      kv-client user add root
+      kv-client auth enable
+      kv-client --user root auth status
+    """
+
+
+@auth.command(name="enable")
+@click.pass_obj
+def enable(settings: Settings) -> None:
+    """Require authentication. The user root must exist, and is given the role root.
+
+    \b
+    Example:
+      kv-client auth enable
+    """
+    with settings.client() as client:
+        if "root" in client.auth.users() and "root" not in client.auth.user_roles("root"):
+            if "root" not in client.auth.roles():
+                client.auth.add_role("root")
+            client.auth.grant_role("root", "root")
+        client.auth.enable()
+    render.print_ok(None, settings.output)
+
+
+@auth.command(name="disable")
+@click.pass_obj
+def disable(settings: Settings) -> None:
+    """Stop requiring authentication. Users and roles are kept.
+
+    \b
+    Example:
+      kv-client --user root auth disable
+    """
+    with settings.client() as client:
+        client.auth.disable()
+    render.print_ok(None, settings.output)
+
+
+@auth.command(name="status")
+@click.pass_obj
+def status(settings: Settings) -> None:
+    """Print "enabled" or "disabled".
+
+    \b
+    Example:
+      kv-client auth status
+    """
+    with settings.client() as client:
+        render.print_auth_status(client.auth.status(), settings.output)

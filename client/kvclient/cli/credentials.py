@@ -1,0 +1,79 @@
+"""The certificate and password options of every command that connects to a cluster."""
+
+import functools
+import os
+import sys
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar, Unpack
+
+import click
+
+from kvclient.async_client import AsyncClient
+from kvclient.options import ClientOptions, read_password
+from kvclient.sync_client import Client
+
+_AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
+
+_OPTIONS: Final = {
+    "cacert": "CA certificates that verify the servers. Enables TLS.",
+    "cert": "Client certificate. Enables TLS.",
+    "key": "Private key of the client certificate.",
+    "user": "User to log in as. The password comes from NAME:PASSWORD, --password-file, KV_PASSWORD or a prompt.",
+    "password_file": "File whose first line is the password.",
+}
+
+
+@dataclass
+class Credentials:
+    """The values of the options that `credential_options` adds."""
+
+    cacert: str | None = None
+    cert: str | None = None
+    key: str | None = None
+    user: str | None = field(default=None, repr=False)  # may include the password
+    password_file: str | None = None
+
+    def connect(
+        self, client_class: type[_AnyClient], endpoints: str | Iterable[str], **options: Unpack[ClientOptions]
+    ) -> _AnyClient:
+        """Create a client. The first call prompts for the password if necessary.
+
+        Raises:
+            click.UsageError: If an endpoint or a file is invalid, or the password is missing.
+        """
+        options.update({"ca_cert": self.cacert or None, "cert": self.cert or None, "key": self.key or None})
+        try:
+            if self.user:
+                options["user"], options["password"] = self._login
+            return client_class(endpoints, **options)
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+
+    @functools.cached_property
+    def _login(self) -> tuple[str, str]:
+        name, colon, password = (self.user or "").partition(":")
+        if colon:
+            return name, password
+        if self.password_file:
+            return name, read_password(self.password_file)
+        if password := os.environ.get("KV_PASSWORD", ""):
+            return name, password
+        # The prompt uses the terminal itself, so it leaves redirected standard input to the command.
+        if not any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
+            raise click.UsageError(f"no password for the user {name}; use --password-file or set KV_PASSWORD")
+        return name, click.prompt(f"Password for {name}", hide_input=True, err=True)
+
+
+def credential_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add `--cacert`, `--cert`, `--key`, `--user` and `--password-file`, passed to `command` as `credentials`."""
+
+    @functools.wraps(command)
+    def wrapper(*arguments: Any, **options: Any) -> None:
+        credentials = Credentials(**{name: options.pop(name) for name in _OPTIONS})
+        command(*arguments, credentials=credentials, **options)
+
+    for name, help_text in reversed(_OPTIONS.items()):
+        flag, metavar = f"--{name.replace('_', '-')}", "NAME" if name == "user" else "FILE"
+        click.option(flag, envvar=f"KV_{name.upper()}", show_envvar=True, metavar=metavar, help=help_text)(wrapper)
+    return wrapper

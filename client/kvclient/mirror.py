@@ -1,0 +1,341 @@
+"""A mirror: a local, read-only copy of the keys under a prefix, kept current by a watch, like a Kubernetes informer.
+
+A silent watch can mean that nothing changed, or that its server is cut off. To tell which, the mirror periodically
+makes a linearizable read that counts the keys and asks for any that is newer than the copy.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from contextlib import suppress
+from copy import copy
+from typing import Final, Self
+
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient import _calls
+from kvclient._bridge import Runner
+from kvclient._connection import ConnectionManager
+from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, Unavailable
+from kvclient.keys import Text, prefix_range, to_bytes
+from kvclient.lease import clock
+from kvclient.results import Event
+from kvclient.watch import AsyncWatch, WatchCursor
+
+__all__ = ["AsyncMirror", "Mirror", "MirrorSnapshot"]
+
+logger = logging.getLogger(__name__)
+
+CHECK_INTERVAL_S: Final = 5.0
+_RELIST_DELAY_S: Final = (0.1, 1.0)  # random, so that the mirrors of many processes do not all list at once
+_POLL_INTERVAL_S: Final = 0.005
+
+
+class MirrorSnapshot(Mapping[str, bytes]):
+    """The unchanging contents of a `Mirror` at one `revision`."""
+
+    def __init__(self, values: dict[str, bytes], revision: int) -> None:
+        self._values = values
+        self.revision = revision
+
+    def __getitem__(self, key: Text) -> bytes:
+        return self._values[_decode(key) if isinstance(key, bytes) else key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+def _decode(key: bytes) -> str:
+    return key.decode("utf-8", "surrogateescape")
+
+
+class PrefixFollower:
+    """Maintains a mirror's contents on the client's event loop. Other threads may read its attributes.
+
+    Attributes:
+        snapshot: The contents; None until they are first listed.
+        confirmed_at: A time such that `snapshot` has every write that completed earlier.
+        error: The latest failure since `confirmed_at`.
+    """
+
+    def __init__(self, connections: ConnectionManager, prefix: Text, *, interval_s: float, timeout_s: float) -> None:
+        if not 0 < interval_s < math.inf:
+            raise ValueError(f"check_interval must be a positive number of seconds, not {interval_s}")
+        self.snapshot: MirrorSnapshot | None = None
+        self.confirmed_at = -math.inf
+        self.error: KvError | None = None
+        self._connections = connections
+        self._prefix = to_bytes(prefix)
+        self._interval_s = interval_s
+        self._timeout_s = timeout_s
+        self._values: dict[str, bytes] = {}
+        self._revision = 0
+        self._cluster_id = 0
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether the mirror is open but not being updated: it is new, or was inherited through a fork."""
+        return not self._is_closed and (self._task is None or not self._connections.is_running(self._task))
+
+    async def start(self) -> None:
+        """List the keys if this is the first call, and keep them current from now on."""
+        if self.snapshot is None and not self._is_closed:
+            await self._list()
+        self.resume()
+
+    def resume(self) -> None:
+        """Start the background task unless it is running."""
+        if self.needs_start:
+            try:
+                self._task = self._connections.spawn(self._run())
+            except ClientClosed:
+                self._is_closed = True
+
+    async def close(self) -> None:
+        """Stop the background task."""
+        self._is_closed = True
+        if self._task is not None and self._connections.is_running(self._task):
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    async def wait_for(self, revision: int, timeout_s: float | None) -> bool:
+        """Return whether the contents reach `revision` in time. This polls, because an event cannot survive a fork."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._timeout_s if timeout_s is None else timeout_s):
+                await self.start()
+                while self._revision < revision and not self._is_closed:  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_INTERVAL_S)
+        return self._revision >= revision
+
+    async def _run(self) -> None:
+        must_list = False
+        with suppress(asyncio.CancelledError, ClientClosed):  # a stored traceback would keep connections alive
+            while True:
+                try:
+                    if must_list:
+                        await self._list()
+                    await self._follow()
+                except ClientClosed:
+                    raise
+                except KvError as error:  # such as Compacted, or ClusterChanged after a restore
+                    self._record(error)
+                must_list = True
+                await asyncio.sleep(self._connections.context.rng.uniform(*_RELIST_DELAY_S))
+
+    async def _list(self) -> None:
+        started_at, previous = clock(), self.snapshot
+        scan = _calls.Scan(prefix_range(self._prefix), revision=0, keys_only=False)
+        values: dict[str, bytes] = {}
+        revision = cluster_id = 0
+        while scan.call is not None:
+            page = await self._connections.run_unary(scan.call, self._timeout_s, cluster_id=cluster_id)
+            revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
+            values.update((self._name(kv.key), kv.value) for kv in scan.advance(page))
+        if self.snapshot is previous:  # otherwise a concurrent `start` was faster
+            self._cluster_id = cluster_id
+            self._publish(values, revision)
+            self.confirmed_at, self.error = started_at, None
+
+    async def _follow(self) -> None:
+        """Apply the watch's events. Return if it delivers none for a whole interval although keys have changed."""
+        cursor = WatchCursor(prefix_range(self._prefix), start_revision=self._revision + 1, prev_kv=False)
+        watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
+        cursor.cluster_id = self._cluster_id
+        target_revision, target_at = 0, 0.0  # what the store had reached, and when, if the copy is behind
+        async with watch:
+            while True:
+                check_at, is_stalled = clock() + self._interval_s, bool(target_revision)
+                while (wait_s := check_at - clock()) > 0 and (event := await watch.next(timeout=wait_s)):
+                    self._apply([event, *iter(watch.next_nowait, None)])
+                    is_stalled = False
+                    if 0 < target_revision <= self._revision:
+                        self.confirmed_at, self.error, target_revision = target_at, None, 0
+                if is_stalled:
+                    return
+                started_at = clock()
+                try:
+                    is_current, revision = await self._check()
+                except (Unavailable, DeadlineExceeded) as error:  # the watch reconnects by itself
+                    self._record(error)
+                    target_revision = 0
+                    continue
+                if is_current:
+                    self._publish(self._values, revision)
+                    self.confirmed_at, self.error, target_revision = started_at, None, 0
+                elif not target_revision:
+                    target_revision, target_at = revision, started_at
+
+    async def _check(self) -> tuple[bool, int]:
+        """Return whether the copy equals the store, and the store's revision."""
+
+        def parse(response: rpc.RangeResponse) -> tuple[bool, int]:
+            # `count` ignores the revision filter, so it reveals deletions.
+            return not response.kvs and response.count == len(self._values), response.header.revision
+
+        key, end = prefix_range(self._prefix)
+        request = rpc.RangeRequest(key=key, range_end=end, min_mod_revision=self._revision + 1, limit=1, keys_only=True)
+        call = _calls.Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, parse, is_read=True)
+        return await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
+
+    def _apply(self, events: list[Event]) -> None:
+        values = self._values.copy()  # readers must never see half a transaction
+        for event in events:
+            if event.revision <= self._revision:
+                continue  # a check has already moved the copy past it
+            if event.kv is None:
+                values.pop(self._name(event.key), None)
+            else:
+                values[self._name(event.key)] = event.kv.value
+        self._publish(values, max(self._revision, events[-1].revision))
+
+    def _publish(self, values: dict[str, bytes], revision: int) -> None:
+        self._values, self._revision = values, revision
+        self.snapshot = MirrorSnapshot(values, revision)
+
+    def _name(self, key: bytes) -> str:
+        return _decode(key.removeprefix(self._prefix))
+
+    def _record(self, error: KvError) -> None:
+        if type(error) is not type(self.error):
+            logger.info("mirror is out of date; retrying", extra={"prefix": self._prefix, "reason": str(error)})
+        self.error = copy(error)  # without the traceback
+
+
+class _MirrorBase(Mapping[str, bytes]):
+    """The methods that `Mirror` and `AsyncMirror` share."""
+
+    def __init__(self, follower: PrefixFollower) -> None:
+        self._follower = follower
+
+    def snapshot(self) -> MirrorSnapshot:
+        """Return the current contents, for reading several keys at one revision. Nothing is copied."""
+        if self._follower.needs_start:
+            self._start()
+        if self._follower.snapshot is None:
+            raise RuntimeError("the mirror has not been started; use it in a with block")
+        return self._follower.snapshot
+
+    @property
+    def revision(self) -> int:
+        """The store revision that the contents reflect."""
+        return self.snapshot().revision
+
+    @property
+    def staleness(self) -> float:
+        """An upper bound on the age of the contents: they include every write that is this many seconds old.
+
+        It normally stays below twice `check_interval`, and grows while the mirror cannot reach a quorum or is closed.
+        """
+        self.snapshot()
+        confirmed_at = self._follower.confirmed_at
+        return clock() - confirmed_at
+
+    @property
+    def error(self) -> KvError | None:
+        """Why the mirror is failing to update itself, or None. It keeps trying."""
+        return self._follower.error
+
+    def __getitem__(self, key: Text) -> bytes:
+        return self.snapshot()[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.snapshot())
+
+    def __len__(self) -> int:
+        return len(self.snapshot())
+
+    def items(self) -> ItemsView[str, bytes]:
+        """Return the keys and values at one revision."""
+        return self.snapshot().items()
+
+    def values(self) -> ValuesView[bytes]:
+        """Return the values at one revision."""
+        return self.snapshot().values()
+
+    def _start(self) -> None:
+        raise NotImplementedError
+
+
+class AsyncMirror(_MirrorBase):
+    """The asyncio version of `Mirror`. Start it with `async with` or `start`; reads need no `await`."""
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.close()
+
+    async def start(self) -> None:
+        """Load the keys and keep them current."""
+        await self._follower.start()
+
+    async def wait_for(self, revision: int, *, timeout: float | None = None) -> bool:
+        """Wait until the mirror reflects `revision`. See `Mirror.wait_for`."""
+        return await self._follower.wait_for(revision, timeout)
+
+    async def close(self) -> None:
+        """Stop updating. The last contents stay readable."""
+        await self._follower.close()
+
+    def _start(self) -> None:
+        if self._follower.snapshot is not None:
+            with suppress(RuntimeError):  # this thread has no event loop
+                asyncio.get_running_loop()
+                self._follower.resume()
+
+
+class Mirror(_MirrorBase):
+    """A thread-safe, read-only mapping of the keys under a prefix, returned by `Client.mirror`.
+
+        with client.mirror("config/") as config:
+            print(config.get("log-level", b"info"))  # the key config/log-level
+
+    Keys are strings without the prefix, and values are bytes. The mirror loads them when entered or first read, which
+    can raise a `KvError`. Later reads are local and succeed even during an outage; `staleness` tells how far to trust
+    them. Two reads may see different revisions, so use `snapshot` for keys that belong together.
+
+    After a compaction or a restore from backup, the mirror lists the keys again. In a forked child it starts with the
+    parent's contents and resumes updating at the first read. It runs until it or its client is closed.
+    """
+
+    def __init__(self, follower: PrefixFollower, run: Runner) -> None:
+        super().__init__(follower)
+        self._run = run
+
+    def __enter__(self) -> Self:
+        self._start()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()
+
+    def wait_for(self, revision: int, *, timeout: float | None = None) -> bool:
+        """Wait until the mirror reflects `revision`, for example to read your own write.
+
+        Args:
+            revision: The revision of a write. One outside the prefix takes up to `check_interval` to be noticed.
+            timeout: Maximum seconds to wait; None for the mirror's timeout.
+
+        Returns:
+            Whether the revision was reached.
+        """
+        return self._run(self._follower.wait_for(revision, timeout))
+
+    def close(self) -> None:
+        """Stop updating. The last contents stay readable."""
+        with suppress(ClientClosed):
+            self._run(self._follower.close())
+
+    def _start(self) -> None:
+        try:
+            self._run(self._follower.start())
+        except ClientClosed:
+            if self._follower.snapshot is None:
+                raise

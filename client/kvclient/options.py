@@ -1,0 +1,110 @@
+"""Client settings from a URL or from environment variables, for `Client.from_url` and `Client.from_env`."""
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final, TypedDict, cast
+from urllib.parse import parse_qsl, unquote
+
+from kvclient._transport import DEFAULT_ENDPOINT
+
+__all__ = ["ClientOptions"]
+
+
+class ClientOptions(TypedDict, total=False):
+    """The keyword arguments of `Client` and `AsyncClient`."""
+
+    timeout: float
+    pipelined: bool
+    refresh_members: float | None
+    ca_cert: str | os.PathLike[str] | None
+    cert: str | os.PathLike[str] | None
+    key: str | os.PathLike[str] | None
+    user: str | None
+    password: str | None
+
+
+def read_password(path: str) -> str:
+    """Return the first line of a file, or raise ValueError if it cannot be read."""
+    try:
+        return Path(path).read_text(encoding="utf-8").partition("\n")[0]
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ValueError(f"{path} is not UTF-8 text") from None
+
+
+def _parse_bool(text: str) -> bool:
+    if text.lower() not in ("true", "false"):
+        raise ValueError(f"expected true or false, not {text!r}")
+    return text.lower() == "true"
+
+
+# Each maps a name to the option that it sets and the parser of its value. Of two that set one option, the later wins.
+_Sources = dict[str, tuple[str, Callable[[str], Any]]]
+_QUERY_PARAMETERS: Final[_Sources] = {
+    "timeout": ("timeout", float),
+    "pipelined": ("pipelined", _parse_bool),
+    "refresh_members": ("refresh_members", float),
+    "ca_cert": ("ca_cert", str),
+    "cert": ("cert", str),
+    "key": ("key", str),
+    "password_file": ("password", read_password),
+}
+_VARIABLES: Final[_Sources] = {
+    "KV_TIMEOUT": ("timeout", float),
+    "KV_CACERT": ("ca_cert", str),
+    "KV_CERT": ("cert", str),
+    "KV_KEY": ("key", str),
+    "KV_USER": ("user", str),
+    "KV_PASSWORD": ("password", str),
+    "KV_PASSWORD_FILE": ("password", read_password),
+}
+
+
+def parse_environment(overrides: ClientOptions) -> tuple[str, ClientOptions]:
+    """Return the endpoints and options in the environment. See `Client.from_env`."""
+    options = _parse(dict(os.environ), _VARIABLES, overrides)
+    name, colon, password = (options.get("user") or "").partition(":")
+    if colon:
+        options["user"], options["password"] = name, password
+    options.update(overrides)
+    if not options.get("user") and "password" not in overrides:
+        options.pop("password", None)
+    return os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINT, options
+
+
+def parse_url(url: str, overrides: ClientOptions) -> tuple[list[str], ClientOptions]:
+    """Return the endpoints and options in a URL. See `Client.from_url`. Errors never quote the password."""
+    scheme, _, rest = url.partition("://")  # urlsplit rejects a list of hosts that includes an IPv6 address
+    if scheme.lower() not in ("http", "https"):
+        raise ValueError("the URL must start with http:// or https://")
+    location, _, query = rest.partition("?")
+    if "@" in query:
+        raise ValueError("the URL is ambiguous; write ? in the password as %3F, and @ in the query as %40")
+    credentials, _, hosts = location.rpartition("@")
+    addresses = [host.strip().removeprefix(f"{scheme}://").removesuffix("/") for host in hosts.split(",")]
+    if any("/" in address for address in addresses):
+        raise ValueError("the URL must have one scheme and no path; for a key prefix, use client.namespace(prefix)")
+    parameters = dict(parse_qsl(query, keep_blank_values=True))
+    if unknown := parameters.keys() - _QUERY_PARAMETERS.keys():
+        raise ValueError(f"unknown URL parameter {min(unknown)!r}; expected one of {', '.join(_QUERY_PARAMETERS)}")
+    options = _parse(parameters, _QUERY_PARAMETERS, overrides)
+    name, colon, password = credentials.partition(":")
+    if name:
+        options["user"] = unquote(name)
+    if colon:
+        options["password"] = unquote(password)
+    options.update(overrides)
+    return [f"{scheme}://{address}" for address in addresses], options
+
+
+def _parse(values: dict[str, str], sources: _Sources, overrides: ClientOptions) -> ClientOptions:
+    options = {}
+    for name, (option, parse) in sources.items():
+        if values.get(name) and option not in overrides:
+            try:
+                options[option] = parse(values[name])
+            except ValueError as error:
+                raise ValueError(f"{name}: {error}") from None
+    return cast("ClientOptions", options)

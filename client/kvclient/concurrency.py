@@ -5,7 +5,9 @@ when the lease expires. The key with the lowest create revision holds the lock, 
 A waiter watches only its predecessor, so a release wakes one waiter. An election is a lock whose key carries a value.
 """
 
+import asyncio
 import math
+import os
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Self
@@ -43,6 +45,7 @@ __all__ = [
 ]
 
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
+_REQUEST_TIMEOUT_MIN_S = 1.0  # even a very short wait needs time to ask whether the lock is free
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +150,11 @@ class AsyncLock(AsyncLeaseHolder):
         self._value = to_bytes(value)
         self._wait_s = wait_s
         self._create_revision = 0
+        self._is_acquired = False
+        # Threads or tasks that share this object take turns, so that it has one lease at a time.
+        self._mutex = asyncio.Lock()
+        self._mutex_owner: object | None = None
+        self._pid = os.getpid()
 
     @property
     def key(self) -> bytes:
@@ -164,26 +172,89 @@ class AsyncLock(AsyncLeaseHolder):
             raise RuntimeError("the lock has not been acquired; use a with block or call acquire()")
         return self._create_revision
 
-    async def acquire(self) -> None:
-        """Wait until the lock is held. See `Lock.acquire`."""
-        keep_alive = await self._start_lease()
+    @property
+    def is_held(self) -> bool:
+        """Whether the lock is acquired and its lease is still valid according to the local clock."""
+        return self._is_acquired and super().is_held
+
+    def locked(self) -> bool:
+        """Return whether this object has been acquired and not released. See `Lock.locked`."""
+        return self._is_acquired and self._pid == os.getpid()
+
+    async def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+        """Take the lock and return whether that succeeded. See `Lock.acquire`."""
+        return await self._acquire(object(), blocking=blocking, wait_s=timeout)
+
+    async def release(self) -> None:
+        """Free the lock. See `Lock.release`."""
+        if not self._is_acquired:
+            raise RuntimeError("cannot release a lock that has not been acquired")
+        await self._release()
+
+    async def _acquire(self, owner: object, *, blocking: bool, wait_s: float | None) -> bool:
+        """Implement `acquire`. `owner` identifies this call to `_leave_queue`."""
+        if wait_s is None or wait_s == -1:
+            if blocking:
+                await self._join_queue(owner, wait_s=self._wait_s, timeout_s=self._timeout_s)
+                return True
+            wait_s = 0
+        elif not blocking:
+            raise ValueError("cannot specify a timeout for a non-blocking call")
+        elif not wait_s >= 0:
+            raise ValueError(f"timeout must be non-negative or -1, not {wait_s}")
+        timeout_s = min(self._timeout_s, max(wait_s, _REQUEST_TIMEOUT_MIN_S)) if wait_s else self._timeout_s
         try:
+            await self._join_queue(owner, wait_s=wait_s, timeout_s=timeout_s)
+        except NotAcquired:
+            return False
+        return True
+
+    async def _join_queue(self, owner: object, *, wait_s: float | None, timeout_s: float) -> None:
+        """Wait up to `wait_s` to hold the lock, allowing `timeout_s` for each request."""
+        deadline = math.inf if wait_s is None else clock() + wait_s
+        if self._pid != os.getpid():  # a forked child contends with its parent like any other process
+            self._pid, self._mutex, self._keep_alive, self._is_acquired = os.getpid(), asyncio.Lock(), None, False
+        try:
+            async with asyncio.timeout(wait_s):
+                await self._mutex.acquire()
+        except TimeoutError:
+            message = f"not acquired within {wait_s} s; this lock object is in use"
+            raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
+        self._mutex_owner = owner
+        try:
+            keep_alive = await self._start_lease(timeout_s)
             call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
-            create_revision = await run_idempotent(self._connections, call, self._timeout_s)
+            create_revision = await run_idempotent(self._connections, call, timeout_s)
             if keep_alive.is_lost:
                 raise keep_alive.error()
-            await keep_alive.run_while_held(self._wait_until_first(create_revision))
+            await keep_alive.run_while_held(self._wait_until_first(create_revision, deadline, timeout_s))
         except BaseException:
-            await self.release()  # deletes the key, and makes a put that is still in flight fail
+            await self._leave_queue(owner, timeout_s)
             raise
-        self._create_revision = create_revision
+        self._create_revision, self._is_acquired = create_revision, True
 
-    async def _wait_until_first(self, create_revision: int) -> None:
-        deadline = math.inf if self._wait_s is None else clock() + self._wait_s
+    async def _release(self) -> None:
+        if self._is_acquired:
+            await self._leave_queue(self._mutex_owner)
+
+    async def _leave_queue(self, owner: object, timeout_s: float | None = None) -> None:
+        """Revoke the lease of `owner`, which deletes its key and makes a put that is still in flight fail."""
+        if self._mutex_owner is not owner or self._pid != os.getpid():
+            return
+        self._is_acquired = False
+        try:
+            if self._keep_alive is not None:
+                await self._keep_alive.stop(timeout_s or self._timeout_s)
+        finally:
+            if self._mutex_owner is owner:  # an interrupted `Lock.acquire` gets here twice
+                self._mutex_owner = None
+                self._mutex.release()
+
+    async def _wait_until_first(self, create_revision: int, deadline: float, timeout_s: float) -> None:
         while True:
             try:
                 call = _position_call(self._queue, self._stored_key, create_revision)
-                position = await self._connections.run_unary(call, self._timeout_s)
+                position = await self._connections.run_unary(call, timeout_s)
             except (Unavailable, DeadlineExceeded):
                 if clock() >= deadline:
                     raise
@@ -220,6 +291,46 @@ class Lock(LeaseHolder):
     """
 
     _inner: AsyncLock
+
+    def __enter__(self) -> Self:
+        self.acquire()
+        return self
+
+    def acquire(self, blocking: bool = True, timeout: float | None = -1) -> bool:
+        """Take the lock, like `threading.Lock.acquire`. Threads may share one lock object.
+
+        Args:
+            blocking: If False, give up at once if the lock is taken.
+            timeout: Maximum seconds to wait; -1 or None for the `wait` of `Client.lock`, which defaults to no limit.
+
+        Returns:
+            True if the lock is now held, or False if `blocking` or `timeout` ended the wait for another holder.
+
+        Raises:
+            ValueError: If `timeout` is otherwise negative, or is combined with `blocking=False`.
+            NotAcquired: If the `wait` of `Client.lock` ended the wait.
+            LeaseLost: If the lock's lease was lost while waiting.
+            KvError: If a request fails, for example because the cluster is unreachable.
+        """
+        owner = object()
+        try:
+            return self._run(self._inner._acquire(owner, blocking=blocking, wait_s=timeout))  # noqa: SLF001
+        except BaseException:  # after Ctrl-C, leave the queue before the caller closes the client
+            with suppress(ClientClosed):
+                self._run(self._inner._leave_queue(owner))  # noqa: SLF001
+            raise
+
+    def release(self) -> None:
+        """Free the lock; call this even if it was lost. If the cluster is unreachable, the lock is left to expire.
+
+        Raises:
+            RuntimeError: If the lock has not been acquired, or has already been released.
+        """
+        super().release()
+
+    def locked(self) -> bool:
+        """Return whether this object has been acquired and not released. `is_held` also checks its lease."""
+        return self._inner.locked()
 
     @property
     def key(self) -> bytes:

@@ -348,11 +348,7 @@ class AsyncLeaseHolder:
             return False
 
     async def __aenter__(self) -> Self:
-        try:
-            await self.acquire()
-        except BaseException:
-            await self.release()
-            raise
+        await self.acquire()
         keep_alive = self._require_lease()
         scope = keep_alive.enter_scope()
         if keep_alive.is_lost:
@@ -363,19 +359,24 @@ class AsyncLeaseHolder:
         keep_alive = self._require_lease()
         was_lost = keep_alive.is_lost
         was_cancelled = await keep_alive.exit_scope(exc_type)
-        await self.release()
+        await self._release()
         if was_cancelled or (was_lost and exc_type is None):
             raise keep_alive.error() from None
 
-    async def acquire(self) -> None:
+    async def acquire(self) -> bool:
         """Grant the lease and start renewing it. See `Lease.acquire` for errors.
 
         Unlike in `async with`, a later loss does not cancel the task.
         """
-        await self._start_lease()
+        await self._start_lease(self._timeout_s)
+        return True
 
     async def release(self) -> None:
-        """Revoke the lease, which deletes its keys and frees a lock. On failure the lease is left to expire."""
+        """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
+        await self._release()
+
+    async def _release(self) -> None:
+        """Release the resource if it is held. A block may already have done so before it ends."""
         if self._keep_alive is not None:
             await self._keep_alive.stop(self._timeout_s)
 
@@ -384,10 +385,10 @@ class AsyncLeaseHolder:
         keep_alive = self._require_lease()
         return keep_alive.error() if keep_alive.is_lost else None
 
-    async def _start_lease(self) -> KeepAlive:
+    async def _start_lease(self, timeout_s: float) -> KeepAlive:
         assert self._keep_alive is None or not self._keep_alive.is_held, "already acquired"
         self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
-        await keep_alive.start(self._timeout_s)
+        await keep_alive.start(timeout_s)
         return keep_alive
 
     def _require_lease(self) -> KeepAlive:
@@ -438,22 +439,21 @@ class LeaseHolder:
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         loss_error = self._inner.loss_error()
-        self.release()
+        with suppress(ClientClosed):
+            self._run(self._inner._release())  # noqa: SLF001  # same module
         if loss_error is not None and exc_type is None:
             raise loss_error
 
-    def acquire(self) -> None:
-        """Grant the lease and start renewing it. For a lock or leadership, also block until it is held.
+    def acquire(self) -> bool:
+        """Grant the lease, start renewing it and return True.
 
         Raises:
-            NotAcquired: If a lock or leadership did not become free within `wait` seconds.
-            LeaseLost: If the lease was lost while waiting.
             KvError: If a request fails.
         """
-        self._run(self._inner.acquire())
+        return self._run(self._inner.acquire())
 
     def release(self) -> None:
-        """Revoke the lease, which deletes its keys and frees a lock. On failure the lease is left to expire."""
+        """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
         with suppress(ClientClosed):
             self._run(self._inner.release())
 

@@ -177,7 +177,7 @@ def test_unwritable_backup_path_gives_one_line_error(directory: Path, tmp_path: 
         with InProcessCluster(tmp_path / "cluster", nodes=1) as cluster:
             result = admin("backup", cluster.endpoint(1), file)
     assert result.exit_code == 1
-    assert result.output.startswith(f"Error: {tmp_path / 'nowhere'}")
+    assert result.output.lstrip().startswith(f"Error: {tmp_path / 'nowhere'}")  # rich 13 prints an empty line
     assert result.output.endswith(": No such file or directory\n")
 
 

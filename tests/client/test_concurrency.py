@@ -145,3 +145,38 @@ def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, 
                 assert successor.is_held
 
     loop.run(scenario())
+
+
+def test_acquire_and_release_follow_threading(client):
+    held, other = client.lock("job"), client.lock("job")
+    assert held.acquire(blocking=False) is True
+    for lock in (held, other):
+        assert lock.acquire(False) is False
+        assert lock.acquire(timeout=0) is False
+    assert held.acquire(timeout=0.01) is False
+    assert (held.locked(), held.is_held, other.locked(), queue_length(client, "job")) == (True, True, False, 1)
+    for arguments in ((False, 1), (True, -2), (True, float("nan"))):
+        with pytest.raises(ValueError, match="timeout"):
+            other.acquire(*arguments)
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(other.acquire, timeout=60)
+        until_blocking(lambda: queue_length(client, "job") == 2)
+        assert not other.is_held
+        held.release()
+        assert waiter.result() is True
+    with pytest.raises(RuntimeError):
+        held.release()
+
+
+def test_threads_share_one_lock_object(client):
+    lock = client.lock("job")
+
+    def increment(_) -> int:
+        with lock:
+            client.put("n", str(int(client.get("n").value) + 1))
+            return lock.fencing_token
+
+    client.put("n", "0")
+    with ThreadPoolExecutor(4) as pool:
+        assert len(set(pool.map(increment, range(8)))) == 8
+    assert (client.get("n").value, client.leases.all()) == (b"8", ())

@@ -14,6 +14,7 @@ from kvclient import (
     Put,
     RangeResult,
     TxnResult,
+    auth,
     concurrency,
     lease,
     maintenance,
@@ -44,6 +45,9 @@ def public_signatures(cls: type) -> dict[str, str]:
     [
         *((kvclient, name) for name in ("Client", "Transaction", "Watch", "Lease", "Lock", "Election", "Leadership")),
         (concurrency, "LeaderObserver"),
+        (kvclient, "Mirror"),
+        (kvclient, "Namespace"),
+        (auth, "Auth"),
         (lease, "Leases"),
         (maintenance, "Maintenance"),
         (membership, "Membership"),
@@ -58,8 +62,19 @@ def test_sync_and_async_signatures_match(module, name):
     assert public_signatures(getattr(module, name)) == async_signatures
 
 
+def test_namespace_has_every_key_operation_of_the_client():
+    cluster_wide = {"auth", "leases", "maintenance", "members", "membership", "status"}
+    connection = {"close", "endpoints", "from_env", "from_url"}
+    names = public_signatures(kvclient.Namespace).keys()
+    assert names == public_signatures(kvclient.Client).keys() - cluster_wide - connection
+    for name in names:
+        expected = inspect.signature(getattr(kvclient.Client, name)).parameters
+        assert inspect.signature(getattr(kvclient.Namespace, name)).parameters == expected
+
+
 def test_sync_and_async_constructors_match():
     assert inspect.signature(kvclient.Client) == inspect.signature(kvclient.AsyncClient)
+    assert set(inspect.signature(kvclient.Client).parameters) == {"endpoints", *kvclient.ClientOptions.__annotations__}
 
 
 def test_read_only_transaction_is_not_proposed(client, server):

@@ -210,3 +210,14 @@ def test_manually_copied_backup_is_rejected(single_node: LocalCluster) -> None:
     single_node.restart(1)
     until_blocking(lambda: not single_node.is_alive(1))
     assert "kv-admin restore" in single_node.log_tail(1)
+
+
+@pytest.mark.slow
+def test_mirror_rolls_back_with_the_cluster(single_node: LocalCluster) -> None:
+    backup = back_up(single_node)
+    with connect(single_node) as client, client.mirror("") as mirror:
+        assert mirror.wait_for(client.put("lost", "soon").revision)
+        restore_all(single_node, backup)
+        until_blocking(lambda: mirror == {"saved": b"yes"})
+        client.put("new", "yes")
+        until_blocking(lambda: "new" in mirror)

@@ -1,0 +1,88 @@
+"""`kv-client user`, `role` and `auth`, and the certificate and password options."""
+
+import json
+import os
+import pty
+import subprocess
+
+import pytest
+
+from tests.client.cli.runner import COMMAND, CliRunner, error_line
+from tests.e2e.clusters import kv_admin
+from tests.waiting import WAIT_S
+
+
+@pytest.fixture
+def kv(monkeypatch, store) -> CliRunner:
+    return CliRunner(monkeypatch, KV_ENDPOINTS=store, KV_TIMEOUT=str(WAIT_S))
+
+
+def test_users_roles_and_permissions(kv):
+    kv.ok("user", "add", "web", "--no-password")
+    kv.ok("role", "add", "shop")
+    kv.ok("user", "grant-role", "web", "shop")
+    assert (kv.ok("user", "list"), kv.ok("role", "list")) == (b"web\n", b"shop\n")
+    assert json.loads(kv.ok("-o", "json", "user", "get", "web")) == {"roles": ["shop"]}
+    assert "already exists" in error_line(kv("role", "add", "shop").err)
+    for access, keys, shown in (
+        ("read", ["a"], "key a"),
+        ("write", ["a", "c"], "range [a, c)"),
+        ("readwrite", ["--prefix", "a/"], "prefix a/"),
+        ("read", ["--from-key", "a"], "from a"),
+        ("read", ["--prefix", ""], "all keys"),
+        ("read", ["--from-key", ""], "all keys"),
+    ):
+        kv.ok("role", "grant-permission", "shop", access, *keys)
+        assert kv.ok("role", "get", "shop").decode().split() == [access, *shown.split()]
+        kv.ok("role", "revoke-permission", "shop", *keys)
+    kv.ok("user", "revoke-role", "web", "shop")
+    assert kv.ok("user", "get", "web") == b""
+    kv.ok("user", "delete", "web")
+    kv.ok("role", "delete", "shop")
+    assert kv.ok("user", "list") == kv.ok("role", "list") == b""
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        ("--user web get k", "KV_PASSWORD"),
+        ("--user web --password-file /missing get k", "/missing"),
+        ("--cacert /missing bench put", "/missing"),
+        ("user add web", "standard input"),
+        ("user get \udcff", "UTF-8"),
+        ("role grant-permission shop read a b --prefix", "mutually exclusive"),
+    ],
+)
+def test_usage_errors(monkeypatch, arguments, reason):
+    result = CliRunner(monkeypatch)(*arguments.split())
+    assert result.code == 2
+    assert reason in error_line(result.err)
+
+
+@pytest.mark.slow
+def test_every_source_of_a_password(kv, store, tmp_path):
+    kv.ok("user", "add", "root:old")
+    kv.ok("auth", "enable")
+    assert kv("put", "k", "v").code == 3
+    kv.ok("--user", "root:old", "user", "passwd", "root", stdin=b"new\n")
+    assert "authentication failed" in error_line(kv("--user", "root:old", "get", "k").err)
+
+    (tmp_path / "password").write_text("new\n")
+    login = ["--user", "root", "--password-file", str(tmp_path / "password")]
+    kv.ok(*login, "bench", "put", "--duration", "0.01", "--inflight", "1")
+    kv_admin("backup", *login, store, tmp_path / "backup.db")
+
+    keyboard, terminal = pty.openpty()
+    command = [*COMMAND, "--endpoints", store, "--user", "root", "put", "k", "v"]
+    with subprocess.Popen(command, stdin=terminal, stderr=terminal, start_new_session=True) as process:
+        os.close(terminal)
+        prompt = b""
+        while not prompt.endswith(b"root: "):
+            prompt += os.read(keyboard, 100)
+        os.write(keyboard, b"new\n")
+        assert process.wait(WAIT_S) == 0
+    os.close(keyboard)
+
+    kv.environment |= {"KV_USER": "root", "KV_PASSWORD": "new"}
+    kv.ok("auth", "disable")
+    assert kv.ok("--user", "", "get", "k") == b"v\n"

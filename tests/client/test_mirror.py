@@ -1,0 +1,97 @@
+"""A mirror (a local copy of a key prefix) converges after every fault and never understates its staleness."""
+
+import asyncio
+import subprocess
+import sys
+import time
+
+import pytest
+from kvclient import AsyncClient, AsyncWatch, Client, Delete, KvError, Put
+
+from tests.waiting import WAIT_S, until, until_blocking
+
+
+def test_follows_whole_transactions(client):
+    client.txn().then(*(Put(f"c/{number}", "old") for number in range(120))).commit()  # more than one page
+    with client.mirror("c/", check_interval=0.01) as mirror:
+        before = mirror.snapshot()
+        revision = client.txn().then(Delete("c/1", prefix=True), Put(b"c/\xff", "new")).commit().revision
+        while (snapshot := mirror.snapshot()).revision < revision:
+            assert len(snapshot) == 120
+        assert (len(before), len(snapshot), mirror.get(b"\xff"), mirror.get("1")) == (120, 90, b"new", None)
+        assert not mirror.wait_for(revision + 1, timeout=0.03)
+        assert mirror.wait_for(client.put("elsewhere", "").revision)
+    assert mirror.get("2") == b"old"
+
+
+async def test_lists_again_after_compaction(store, monkeypatch):
+    may_watch, start = asyncio.Event(), AsyncWatch.start
+
+    async def start_late(watch):
+        await may_watch.wait()
+        await start(watch)
+
+    monkeypatch.setattr(AsyncWatch, "start", start_late)
+    async with AsyncClient(store) as client:
+        await client.put("old", "")
+        async with client.mirror("", check_interval=3600) as mirror:
+            await client.delete("old")
+            await client.maintenance.compact((await client.put("new", "")).revision)
+            may_watch.set()
+            await until(lambda: list(mirror) == ["new"])
+
+
+@pytest.mark.parametrize(("change", "expected"), [(Put("k", "2"), {"k": b"2"}), (Delete("k"), {})])
+async def test_silent_watch_is_not_mistaken_for_freshness(store, monkeypatch, change, expected):
+    monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))
+    async with AsyncClient(store) as client:
+        await client.put("k", "1")
+        async with client.mirror("", check_interval=0.01) as mirror, asyncio.timeout(WAIT_S):
+            await client.txn().then(change).commit()
+            changed_at = time.monotonic()
+            while mirror != expected:
+                assert time.monotonic() - changed_at <= mirror.staleness
+                await asyncio.sleep(0.005)
+
+
+@pytest.mark.slow
+def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client):
+    kv_client.put("k", "1")
+    with Client(kv_cluster.endpoints) as client:
+        mirror = client.mirror("", check_interval=0.05, timeout=2)
+        assert mirror["k"] == b"1"
+        kv_cluster.partition(1, 2, 3)
+        partitioned_at = time.monotonic()
+        late = client.mirror("", timeout=2)
+        with pytest.raises(KvError):
+            late.get("k")
+        until_blocking(lambda: mirror.error is not None)
+        assert time.monotonic() - partitioned_at <= mirror.staleness
+        assert mirror["k"] == b"1"
+        kv_cluster.heal()
+        kv_client.put("k", "2", timeout=WAIT_S)
+        until_blocking(lambda: mirror["k"] == b"2" and mirror.error is None and mirror.staleness < 1)
+        assert late["k"] == b"2"
+    assert mirror["k"] == b"2"
+
+
+FORKING_PROGRAM = """
+import os, sys, time, kvclient
+client = kvclient.Client(sys.argv[1])
+with client.mirror("c/") as mirror, client.lock("job") as lock:
+    if (child := os.fork()) == 0:
+        assert not lock.locked() and not lock.acquire(blocking=False)
+        client.put("c/k", "from the child")
+    else:
+        assert os.waitpid(child, 0)[1] == 0 and client.get(lock.key)
+    while "k" not in mirror:
+        time.sleep(0.01)
+    if child == 0:
+        os._exit(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+def test_forked_child_updates_its_mirror_and_contends_for_the_parents_lock(kv_cluster):
+    subprocess.run([sys.executable, "-c", FORKING_PROGRAM, kv_cluster.endpoint(1)], check=True, timeout=WAIT_S)

@@ -1,0 +1,69 @@
+"""Creating clients from a URL or from the environment."""
+
+import pytest
+from kvclient import AsyncClient, Client
+from kvclient.options import parse_environment, parse_url
+
+
+async def test_both_clients_connect(server, monkeypatch):
+    monkeypatch.setenv("KV_ENDPOINTS", server.endpoint)
+    url = f"http://{server.endpoint}/?timeout=30"
+    for client, async_client in (
+        (Client.from_env(), AsyncClient.from_url(url)),
+        (Client.from_url(url), AsyncClient.from_env()),
+    ):
+        with client:
+            revision = client.put("k", "v").revision
+        async with async_client:
+            assert (await async_client.get("k")).mod_revision == revision
+
+
+def test_url_with_everything():
+    url = (
+        "https://a%20b:p%3F:@/@one,[::1]:7,https://three:9?ca_cert=/ca.crt&pipelined=false&timeout=2&refresh_members=9"
+    )
+    assert parse_url(url, {"timeout": 3}) == (
+        ["https://one", "https://[::1]:7", "https://three:9"],
+        {
+            "user": "a b",
+            "password": "p?:@/",
+            "ca_cert": "/ca.crt",
+            "pipelined": False,
+            "timeout": 3,
+            "refresh_members": 9,
+        },
+    )
+
+
+@pytest.mark.parametrize(
+    ("url", "reason"),
+    [
+        ("u:secret@host", "http://"),
+        ("http://u:secret@host/app", "namespace"),
+        ("https://u:secret@one,http://two", "one scheme"),
+        ("http://u:secret?x@host", "%3F"),
+        ("http://u:secret@host?timeuot=1", "timeuot"),
+        ("http://u:secret@host?timeout=soon", "timeout"),
+        ("http://u:secret@host?pipelined=maybe", "true or false"),
+        ("http://u:secret@host:99999", "port"),
+        ("http://u@host?password_file=/missing", "cannot read /missing"),
+    ],
+)
+def test_invalid_url_is_explained_without_the_password(url, reason):
+    with pytest.raises(ValueError, match=reason) as error:
+        Client.from_url(url)
+    assert "secret" not in str(error.value)
+
+
+def test_password_precedence(monkeypatch, tmp_path):
+    (tmp_path / "password").write_bytes(b" file \r\n")
+    for name, value, expected in (
+        ("KV_PASSWORD", "variable", None),
+        ("KV_USER", "app", "variable"),
+        ("KV_PASSWORD_FILE", "", "variable"),
+        ("KV_PASSWORD_FILE", str(tmp_path / "password"), " file "),
+        ("KV_USER", "app:in:line", "in:line"),
+    ):
+        monkeypatch.setenv(name, value)
+        assert parse_environment({})[1].get("password") == expected
+    assert parse_environment({"password": "argument"})[1] == {"user": "app", "password": "argument"}

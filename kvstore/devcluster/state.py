@@ -13,6 +13,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,7 +34,8 @@ class Process:
 def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) -> Process:
     """Start `command` in a new session, out of reach of the terminal's Ctrl-C, and append its output to `log`."""
     # Unlike subprocess.Popen, posix_spawn leaves no object that must be waited for, and is safe with threads.
-    pid = os.posix_spawnp(
+    start = partial(
+        os.posix_spawnp,
         command[0],
         list(command),
         dict(environment),
@@ -42,10 +44,13 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str]) 
             (os.POSIX_SPAWN_OPEN, 1, str(log), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600),
             (os.POSIX_SPAWN_DUP2, 1, 2),
         ],
-        setsid=True,
         setsigmask=[],
         setsigdef=[signal.SIGINT, signal.SIGTERM],
     )
+    try:
+        pid = start(setsid=True)
+    except NotImplementedError:  # conda builds Python for an old C library; a process group also escapes Ctrl-C
+        pid = start(setpgroup=0)
     process = find_process(pid)
     assert process is not None, f"child process {pid} disappeared before it was reaped"
     return process

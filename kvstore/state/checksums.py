@@ -18,7 +18,7 @@ def row_checksum(  # noqa: PLR0917 - the columns of a row
 ) -> int:
     """Compute the checksum of a change that HashKV is made of, and that format 8 stored."""
     mixed = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
-    return crc32(value, crc32(key, row ^ version ^ mixed ^ (mixed >> 32)))
+    return crc32(value, crc32(key, (row ^ version ^ mixed ^ (mixed >> 32)) & 0xFFFFFFFF))
 
 
 class ChecksummedTable:

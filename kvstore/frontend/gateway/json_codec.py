@@ -84,7 +84,11 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
 
 
 def _check(value: object, descriptor: Any) -> None:
-    """Raise ValueError for enum names and base64 text that protobuf's parser would silently drop."""
+    """Raise ValueError for enum names and base64 text that protobuf's parser would silently drop.
+
+    Also convert base64 to the URL-safe alphabet. Protobuf uses that decoder, and Python 3.15 deprecates "+" and "/"
+    in it.
+    """
     if not isinstance(value, dict):
         raise ValueError("an object is expected")
     fields = _checked_fields(descriptor)
@@ -97,6 +101,8 @@ def _check(value: object, descriptor: Any) -> None:
                 _check(item, expected)
             elif isinstance(item, str) and not expected.fullmatch(item):
                 raise ValueError(f"{name} cannot be {item[:40]!r}")
+        if expected is _BASE64 and isinstance(field_value, str):
+            value[name] = field_value.replace("+", "-").replace("/", "_")
 
 
 @cache

@@ -56,6 +56,7 @@ nav:
           - guides/keys.md
           - guides/watches.md
           - guides/locks.md
+          - guides/recipes.md
           - guides/testing-applications.md
           - guides/etcd-tools.md
       - Operate a cluster:

@@ -132,7 +132,10 @@ def _format_value(value: Value) -> dict[str, Any]:
 
 def _to_json(content: Any) -> Any:
     if isinstance(content, Message):
-        return {field.name: _to_json(value) for field, value in content.ListFields()}
+        return {
+            field.name: "redacted" if "password" in field.name.lower() and isinstance(value, str) else _to_json(value)
+            for field, value in content.ListFields()
+        }
     if isinstance(content, bytes):
         text = content.decode("utf-8", errors="replace")
         return text if text.isprintable() and "\ufffd" not in text else f"0x{content.hex()}"

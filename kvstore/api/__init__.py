@@ -5,7 +5,7 @@ transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and 
 """
 
 from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus, SessionSink, SnapshotData
-from kvstore.api.base import REQUEST_TIMEOUT_S, Context
+from kvstore.api.base import REQUEST_TIMEOUT_S, Caller, Context
 from kvstore.api.batch import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, BatchHandler
 from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
 from kvstore.api.maintenance import ETCD_API_VERSION
@@ -20,6 +20,7 @@ __all__ = [
     "ApiError",
     "Backend",
     "BatchHandler",
+    "Caller",
     "Context",
     "Handler",
     "HeaderFields",

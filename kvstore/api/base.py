@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import accumulate
-from typing import Final, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeVar
 
+from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import RequestOp, ResponseHeader, TxnRequest
 from kvproto.status import Code
@@ -19,6 +20,9 @@ from kvproto.status import Code
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, write_error
 from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
+from kvstore.state.auth import (
+    ANONYMOUS,
+)
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.results import Rejection, Result
 from kvstore.state.txn import txn_may_be_expensive
@@ -41,6 +45,14 @@ _GC_STEP_ROWS: Final = 1000
 T = TypeVar("T")
 
 
+class Caller(NamedTuple):
+    """What a connection tells about its client."""
+
+    address: str = ""  # host:port
+    common_name: str = ""  # from a verified client certificate
+    is_peer: bool = False  # the certificate is that of a node
+
+
 @dataclass(slots=True)
 class Context:
     """Per-call information that the frontend passes to a handler.
@@ -50,12 +62,20 @@ class Context:
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
         has_capacity: Returns False while too many unsent responses are buffered to build another large one.
+        caller: The client's address and certificate.
+        credential: The number that stands for the authenticated user (see `kvstore.state.auth`).
+        user: That user's name, for the audit log.
+        on_denied: Records a denial that does not end its stream in the audit log. Takes the error message.
     """
 
     timeout_s: float = math.inf
     metadata: Iterable[tuple[str, str | bytes]] = ()
     stopping: "asyncio.Future[None] | None" = None
     has_capacity: Callable[[], bool] = lambda: True
+    caller: Caller = Caller()  # noqa: RUF009 - immutable
+    credential: int = ANONYMOUS
+    user: str = ""
+    on_denied: Callable[[str], None] = lambda _message: None
 
     @property
     def cluster_id(self) -> int:
@@ -286,6 +306,9 @@ class Service:
 
     async def _write_all(self, entries: Sequence[Entry], context: Context) -> Sequence[Result]:
         """Replicate validated entries under one deadline. Every unary write takes this path."""
+        if context.credential:
+            for entry in entries:
+                entry.credential = context.credential
         return await self._with_deadline(self._backend.write_all(entries), context)
 
     async def check_cost(self, entry: Entry, context: Context) -> None:
@@ -308,11 +331,32 @@ class Service:
             return
         await self._read_barrier(context)
         try:
-            await self._read(lambda: store.measure_in_steps(request))
+            await self._read(lambda: self.authorized(request, store.measure_in_steps(request), context))
         except LimitExceeded:
             raise
         except RequestRejected:
             pass
+
+    def authorized(self, request: Message, read: Work[T], context: Context) -> Work[T]:
+        """Run `read` if the state at which it starts permits the caller's `request`, or raise `AccessDenied`."""
+        self._backend.store.auth.check(context.credential, request)
+        return (yield from read)
+
+    async def _authorize(self, check: Callable[[], Work[None] | None], context: Context) -> None:
+        """Run an authorization check, and again after catching up if it fails: this node may have missed a grant.
+
+        Raises:
+            ApiError: If access is denied, or catching up fails.
+        """
+        for is_final in (False, True):
+            try:
+                if (steps := check()) is not None:
+                    await self._run(steps)
+                return
+            except RequestRejected as error:
+                if is_final or self._backend.status().leader is None:
+                    raise ApiError.from_rejection(error) from None
+            await self._read_barrier(context)
 
     async def _read_barrier(self, context: Context) -> None:
         await self._with_deadline(self._backend.read_barrier(), context)

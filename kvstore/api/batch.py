@@ -24,6 +24,9 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests, write_error
 from kvstore.api.lease import grant_entry
 from kvstore.state import PutBatchResult, Rejection, txn_is_readonly
+from kvstore.state.auth import (
+    AccessDenied,
+)
 from kvstore.state.errors import RequestRejected
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import check_put, check_txn, is_plain_put
@@ -120,6 +123,12 @@ class BatchService(Service):
             if not context.has_capacity():
                 yield TooManyRequests()
                 continue
+            if store.auth.is_enabled:
+                try:
+                    store.auth.check_get(context.credential, request.key)
+                except AccessDenied as error:
+                    yield ApiError.from_rejection(error)
+                    continue
             kv.key = request.key
             kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = store.get(request.key)
             yield found.SerializeToString() if kv.version else not_found

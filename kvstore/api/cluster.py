@@ -111,6 +111,9 @@ class ClusterService(Service):
 
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
+        # Membership is not authorized by the state machine, so the check needs up-to-date users and roles.
+        await self._read_barrier(context)
+        await self._authorize(lambda: self._backend.store.auth.check_root(context.credential), context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         if (refusal := outcome.refusal) is None:
             return self._members(outcome.configuration)

@@ -54,6 +54,9 @@ from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
+from kvstore.state.auth import (
+    INTERNAL,
+)
 
 WAITERS_MAX: Final = 1024
 _IMPLICIT_LEASE_TTL_S: Final = 60
@@ -65,7 +68,7 @@ _NOPUT: Final = WatchCreateRequest.NOPUT
 async def _watch_events(
     watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context
 ) -> AsyncGenerator[WatchResponse]:
-    """Create watches and yield their event responses, until a compaction cancels one of them."""
+    """Create watches and yield their event responses, until a compaction or a lost permission cancels one of them."""
 
     async def requests() -> AsyncIterator[WatchRequest]:
         for create in creates:
@@ -75,7 +78,7 @@ async def _watch_events(
         async for encoded in responses:
             response = WatchResponse.FromString(encoded)
             if response.canceled:
-                if response.created:
+                if response.cancel_reason == TooManyRequests().message:
                     raise TooManyRequests
                 return
             if response.events:
@@ -135,6 +138,7 @@ class WaitQueues(Service):
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
         await self._check_call(context)
+        await self._require(_queue_range(name), context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
             raise TooManyRequests
         self._waiters += 1
@@ -144,6 +148,9 @@ class WaitQueues(Service):
             return await self._wait_with_implicit_lease(name, value, context)
         finally:
             self._waiters -= 1
+
+    async def _require(self, request: RangeRequest | PutRequest, context: Context) -> None:
+        await self._authorize(lambda: self._backend.store.auth.check(context.credential, request), context)
 
     async def _wait_with_implicit_lease(
         self, name: bytes, value: bytes, context: Context
@@ -158,7 +165,7 @@ class WaitQueues(Service):
                 raise KeyDeleted(key.key)
         except BaseException:
             with suppress(ApiError):
-                await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context())
+                await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context(credential=INTERNAL))
             raise
         finally:
             renewer.cancel()
@@ -172,7 +179,7 @@ class WaitQueues(Service):
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         # The put may be applied after the call has ended, and only its response says what to delete then.
-        enqueue = asyncio.create_task(self._enqueue(name, lease, value))
+        enqueue = asyncio.create_task(self._enqueue(name, lease, value, Context(credential=context.credential)))
         try:
             entry = await self._with_deadline(asyncio.shield(enqueue), context)
         except BaseException:
@@ -181,6 +188,7 @@ class WaitQueues(Service):
         try:
             while True:
                 header, predecessor = await self._find_predecessor(entry.key, context)
+                await self._require(PutRequest(key=entry.key.key), context)
                 if predecessor is None:
                     return entry.key, header
                 await self._wait_for_delete((predecessor, entry.key.key), after=header.revision, context=context)
@@ -189,10 +197,10 @@ class WaitQueues(Service):
                 await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry))), Context())
             raise
 
-    async def _enqueue(self, name: bytes, lease: int, value: bytes) -> _QueueEntry:
+    async def _enqueue(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
         key = name + f"/{lease:x}".encode()
         put = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
-        response = await self._untimed_kv.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), Context())
+        response = await self._untimed_kv.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), context)
         (kv,) = response.responses[1].response_range.kvs
         return _QueueEntry(
             LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision, kv.version
@@ -234,7 +242,7 @@ class WaitQueues(Service):
                 await self._dequeue(entry)
 
     async def _dequeue(self, entry: _QueueEntry) -> None:
-        """Delete the entry's key unless another call has overwritten it."""
+        """Delete the entry's key unless another call has overwritten it, even if its user has lost access."""
         key = entry.key.key
         unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
@@ -244,7 +252,8 @@ class WaitQueues(Service):
             with suppress(ApiError):  # if the node cannot write at all, the key ends with its lease
                 while True:
                     with suppress(TooManyRequests, LeadershipLost):
-                        await self._backend.write(Entry(txn=TxnRequest(compare=[unchanged], success=[delete])))
+                        request = TxnRequest(compare=[unchanged], success=[delete])
+                        await self._backend.write(Entry(txn=request, credential=INTERNAL))
                         return
                     await asyncio.sleep(_DEQUEUE_RETRY_S)
         finally:

@@ -57,7 +57,7 @@ class KvService(Service):
                 await self._read_barrier(context)
 
             def start() -> Work[T]:
-                return _with_capacity_check(read(request), context)
+                return _with_capacity_check(self.authorized(request, read(request), context), context)
 
             return await self._read(start) if request.range_end else finish(start())
         except RequestRejected as error:
@@ -94,13 +94,12 @@ class KvService(Service):
             if txn_is_readonly(request):
                 if not _is_serializable(request):
                     await self._read_barrier(context)
-                return self._fill_header(
-                    await self._read(
-                        lambda: _with_capacity_check(
-                            self._backend.store.read_txn_in_steps(request, operations_max), context
-                        )
-                    )
-                )
+
+                def start() -> Work[TxnResponse]:
+                    read = self._backend.store.read_txn_in_steps(request, operations_max)
+                    return _with_capacity_check(self.authorized(request, read, context), context)
+
+                return self._fill_header(await self._read(start))
             check_size(request, self._backend.limits.request_bytes_max)
             entry = Entry(txn=request, txn_operations_max=self.logged_txn_limit())
             await self.check_cost(entry, context)

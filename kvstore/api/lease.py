@@ -26,6 +26,9 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
+from kvstore.state.auth import (
+    PermissionDenied,
+)
 from kvstore.state.errors import RequestRejected
 from kvstore.state.work import Work
 
@@ -98,7 +101,16 @@ class LeaseService(Service):
             await batches.aclose()
 
     async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
+        if self._backend.store.auth.is_enabled:
+            await self._authorize(lambda: self._check_leases(lease_ids, context), context)
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
+
+    def _check_leases(self, lease_ids: list[int], context: Context, *, read: bool = False) -> Work[None]:
+        """Raise `AccessDenied` unless the caller may write, or with `read` read, all keys of the leases."""
+        if not self._backend.store.auth.permissions(context.credential).is_root:
+            for lease_id in lease_ids:
+                yield from self._backend.store.check_lease_in_steps(context.credential, lease_id, read=read)
+                yield 1
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
@@ -106,12 +118,15 @@ class LeaseService(Service):
         remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
         await self._read_barrier(context)
         try:
-            return self._fill_header(await self._read(lambda: self._describe(request, remaining_s)))
+            return self._fill_header(await self._read(lambda: self._describe(request, remaining_s, context)))
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
 
-    def _describe(self, request: LeaseTimeToLiveRequest, remaining_s: int) -> Work[LeaseTimeToLiveResponse]:
+    def _describe(
+        self, request: LeaseTimeToLiveRequest, remaining_s: int, context: Context
+    ) -> Work[LeaseTimeToLiveResponse]:
         store = self._backend.store
+        permissions = store.auth.permissions(context.credential)
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         response.header.revision = store.revision
         lease = store.lease(request.ID)
@@ -120,15 +135,20 @@ class LeaseService(Service):
             response.grantedTTL = lease.ttl_s
             if request.keys:
                 response.keys.extend((yield from store.lease_keys_in_steps(request.ID)))
+                if response.keys and not (permissions.is_root or permissions.readable.covers_all(response.keys)):
+                    raise PermissionDenied
         return response
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
-        """List all leases, ordered by id."""
+        """List all leases, ordered by id. As in etcd, the caller needs read permission for all their keys."""
         await self._check_call(context)
         await self._read_barrier(context)
         store = self._backend.store
         response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease.id) for lease in store.leases()])
         response.header.revision = store.revision
+        if store.auth.is_enabled:
+            lease_ids = [lease.ID for lease in response.leases]
+            await self._authorize(lambda: self._check_leases(lease_ids, context, read=True), context)
         return self._fill_header(response)
 
     def _keep_alive_response(self, lease_id: int, ttl_s: int) -> LeaseKeepAliveResponse:

@@ -5,6 +5,10 @@ from dataclasses import replace
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
+from kvstore.api.auth.audit import AuditLog
+from kvstore.api.auth.interceptor import Interceptor
+from kvstore.api.auth.service import AuthService
+from kvstore.api.auth.tokens import TOKEN_TTL_S, Tokens
 from kvstore.api.backend import Backend
 from kvstore.api.batch import BatchService
 from kvstore.api.cluster import ClusterService
@@ -16,17 +20,30 @@ from kvstore.api.method import Handler, Method, Policy, StreamHandler
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
+SESSION_PATH = "/kvstore.session.v1.Session/Stream"
+
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
 
 
-def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVAL_S) -> dict[str, Method]:
-    """Create the etcd v3 services and return their methods by path.
+def all_methods(
+    backend: Backend,
+    *,
+    watch_progress_s: float = PROGRESS_INTERVAL_S,
+    token_ttl_s: int = TOKEN_TTL_S,
+    audit: AuditLog | None = None,
+) -> dict[str, Method]:
+    """Create the etcd v3 services and the session stream, and return their access-controlled methods by path.
 
     Args:
         backend: The node that executes requests.
         watch_progress_s: Interval between progress notifications to idle watches.
+        token_ttl_s: How long an unused auth token stays valid.
+        audit: Receives logins, denials and administrative calls.
     """
+    tokens = Tokens(backend, ttl_s=token_ttl_s)
+    auth = AuthService(backend, tokens)
+    sessions = SessionService(backend)
     kv = KvService(backend)
     batched = BatchService(backend).handlers()
     maintenance = MaintenanceService(backend)
@@ -70,17 +87,32 @@ def etcd_methods(backend: Backend, *, watch_progress_s: float = PROGRESS_INTERVA
         _method("/etcdserverpb.Cluster/MemberRemove", Policy.ROOT, cluster.member_remove),
         _method("/etcdserverpb.Cluster/MemberUpdate", Policy.ROOT, cluster.member_update),
         _method("/etcdserverpb.Cluster/MemberPromote", Policy.ROOT, cluster.member_promote),
+        _method("/etcdserverpb.Auth/AuthEnable", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/AuthDisable", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/AuthStatus", Policy.ROOT, auth.status),
+        _method("/etcdserverpb.Auth/Authenticate", Policy.PUBLIC, auth.authenticate),
+        _method("/etcdserverpb.Auth/UserAdd", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/UserGet", Policy.USER, auth.user_get),
+        _method("/etcdserverpb.Auth/UserList", Policy.ROOT, auth.user_list),
+        _method("/etcdserverpb.Auth/UserDelete", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/UserChangePassword", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/UserGrantRole", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/UserRevokeRole", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/RoleAdd", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/RoleGet", Policy.USER, auth.role_get),
+        _method("/etcdserverpb.Auth/RoleList", Policy.ROOT, auth.role_list),
+        _method("/etcdserverpb.Auth/RoleDelete", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/RoleGrantPermission", Policy.ROOT, auth.change),
+        _method("/etcdserverpb.Auth/RoleRevokePermission", Policy.ROOT, auth.change),
+        Method(SESSION_PATH, None, ClientBatch, ServerBatch, sessions.stream, policy=Policy.USER),
     )
-    return {method.path: replace(method, batch_handler=batched.get(method.path)) for method in methods}
+    protect = Interceptor(backend, tokens, audit or AuditLog()).protect
+    return {method.path: protect(replace(method, batch_handler=batched.get(method.path))) for method in methods}
 
 
-def all_methods(backend: Backend, *, watch_progress_s: float) -> dict[str, Method]:
-    """Return `etcd_methods` plus the session stream."""
-    sessions = SessionService(backend)
-    stream = Method(
-        "/kvstore.session.v1.Session/Stream", None, ClientBatch, ServerBatch, sessions.stream, policy=Policy.USER
-    )
-    return etcd_methods(backend, watch_progress_s=watch_progress_s) | {stream.path: stream}
+def etcd_methods(backend: Backend) -> dict[str, Method]:
+    """Return only the methods that etcd has too."""
+    return {path: method for path, method in all_methods(backend).items() if path != SESSION_PATH}
 
 
 def _method(
@@ -94,5 +126,7 @@ def _method(
     """Describe an etcd method. Its message classes are named after the method unless `message_prefix` is given."""
     _, service, name = path.split("/")
     module, prefix = ETCD_PACKAGES[service.partition(".")[0]], message_prefix or name
+    if service == "etcdserverpb.Auth":
+        prefix = f"Auth{name.removeprefix('Auth')}"
     request_class, response_class = getattr(module, f"{prefix}Request"), getattr(module, f"{prefix}Response")
     return Method(path, handler, request_class, response_class, stream_handler, policy=policy)

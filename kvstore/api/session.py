@@ -5,7 +5,8 @@ Responses accumulate in a single `ServerBatch` until the client is ready for it.
 
 **Ownership.** Session ids are sequential and repeat after a restore, so resuming a session also takes the cluster id
 and a random token. Only the token's hash is replicated: logs and backups do not reveal it. A node's own sessions have
-no token and cannot be resumed.
+no token and cannot be resumed. The token ends in the id of the user who opened the session, and no other user can
+resume it. Writes are authorized after deduplication, so a retry gets its first result even if access was revoked since.
 
 **Flow control.** A client that exceeds `REQUESTS_MAX` or `BYTES_MAX` in flight loses its stream. While the replica is
 overloaded, the stream stops reading and HTTP/2 flow control blocks the client.
@@ -30,6 +31,9 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Context, NoLeaderMonitor, Service
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
+from kvstore.state.auth import (
+    DENIAL_MESSAGES,
+)
 from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import (
@@ -118,7 +122,9 @@ def _field_prefix(number: int, size: int) -> bytes:
     return bytes((*prefix, size))
 
 
-def _fill_error(wire: Error, rejection: Rejection) -> None:
+def _fill_error(wire: Error, rejection: Rejection, context: Context) -> None:
+    if rejection.message in DENIAL_MESSAGES:
+        context.on_denied(rejection.message)
     wire.code = rejection.code
     wire.message = rejection.message
     wire.session_expired = rejection.session_expired
@@ -129,8 +135,14 @@ class _StreamReads:
     """Executes the reads of one stream. `on_complete` receives the number of reads that have just completed."""
 
     def __init__(
-        self, backend: Backend, service: "SessionService", buffer: _ResponseBuffer, on_complete: Callable[[int], None]
+        self,
+        backend: Backend,
+        service: "SessionService",
+        buffer: _ResponseBuffer,
+        context: Context,
+        on_complete: Callable[[int], None],
     ) -> None:
+        self._context = context
         self._backend = backend
         self._service = service
         self._buffer = buffer
@@ -189,8 +201,11 @@ class _StreamReads:
         get, buffer = self._backend.store.get, self._buffer
         results = buffer.batch.get_results
         count = size = 0
+        auth = self._backend.store.auth
         for number, key in gets:
             try:
+                if auth.is_enabled:
+                    auth.check_get(self._context.credential, key)
                 value, create_revision, mod_revision, version, lease = get(key)
             except RequestRejected as error:
                 self._reject([number], Rejection.from_error(error))
@@ -215,7 +230,7 @@ class _StreamReads:
         try:
             match read.WhichOneof("request"):
                 case "range":
-                    parts, range_response = await self._read(lambda: store.range_in_parts(read.range))
+                    parts, range_response = await self._read(read.range, lambda: store.range_in_parts(read.range))
                     if parts:
                         self._buffer.add_encoded_range(read.number, [*parts, range_response.SerializeToString()])
                         self._on_complete(1)
@@ -229,7 +244,7 @@ class _StreamReads:
                     if not txn_is_readonly(read.txn):
                         self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
                         return
-                    txn_response = await self._read(lambda: store.read_txn_in_steps(read.txn, operations_max))
+                    txn_response = await self._read(read.txn, lambda: store.read_txn_in_steps(read.txn, operations_max))
                     response = self._buffer.batch.reads.add()
                     response.txn.CopyFrom(txn_response)
                 case _:
@@ -243,11 +258,13 @@ class _StreamReads:
         self._on_complete(1)
         self._buffer.wake()
 
-    async def _read(self, start: Callable[[], Work[T]]) -> T:
-        """Run a read. It may have to queue, so the buffer's capacity is checked when it actually starts."""
+    async def _read(self, request: Message, start: Callable[[], Work[T]]) -> T:
+        """Run a read. It may have to queue, so permissions and the buffer's capacity are checked when it starts."""
 
         def start_unless_full() -> Work[T | None]:
-            return None if self._buffer.is_full else (yield from start())
+            if self._buffer.is_full:
+                return None
+            return (yield from self._service.authorized(request, start(), self._context))
 
         while (response := await self._service.read(start_unless_full)) is None:
             await self._buffer.wait_for_read_capacity()
@@ -257,7 +274,7 @@ class _StreamReads:
         for number in numbers:
             response = self._buffer.batch.reads.add()
             response.number = number
-            _fill_error(response.error, rejection)
+            _fill_error(response.error, rejection, self._context)
             self._on_complete(1)
         self._buffer.wake()
 
@@ -286,14 +303,14 @@ class SessionService(Service):
         if not first.HasField("open") or first.entries or first.reads or first.HasField("gets"):
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the first batch of a session stream must contain only open")
         if first.open.session:
-            await self._authorize_resume(first.open)
+            await self._authorize_resume(first.open, context)
             session, token = first.open.session, first.open.token
         else:
-            token = secrets.token_bytes(_TOKEN_BYTES)
+            token = secrets.token_bytes(_TOKEN_BYTES) + self._user_id(context)
             session = await self._open_session(token, context)
         if session in self._readers:
             self._readers[session].cancel()
-        stream = _Stream(self._backend, session, self)
+        stream = _Stream(self._backend, session, self, context)
         self._backend.attach(session, stream.on_results)
         stop_watching = self._backend.watch_leadership(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed)
@@ -312,23 +329,31 @@ class SessionService(Service):
             self._backend.detach(session, stream.on_results)
             await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
 
-    async def _authorize_resume(self, request: Open) -> None:
+    async def _authorize_resume(self, request: Open, context: Context) -> None:
         """Raise ApiError unless the request proves that its client owns the session."""
-        if self._owns_session(request):
+        if self._owns_session(request, context):
             return
         # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
         # opening, or from a leftover node of a replaced cluster.
         await self.confirm_reads()
         if request.cluster_id:
             self._check_cluster_id(request.cluster_id)
-        if not self._owns_session(request):
+        self._backend.store.auth.permissions(context.credential)  # a revoked login must not cost the session
+        if not self._owns_session(request, context):
             raise ApiError(
                 Code.NOT_FOUND,
-                f"kvstore: cannot resume session {request.session}: it has expired, or the cluster id or token is "
-                "missing or wrong; open a new session",
+                f"kvstore: cannot resume session {request.session}: it has expired, or the cluster id, token or user "
+                "is missing or wrong; open a new session",
             )
 
-    def _owns_session(self, request: Open) -> bool:
+    def _user_id(self, context: Context) -> bytes:
+        user = self._backend.store.auth.owner(context.credential)
+        return b"" if user is None else user.id.to_bytes(8)
+
+    def _owns_session(self, request: Open, context: Context) -> bool:
+        # A session from before authentication was enabled has no user, and belongs to whoever has its token.
+        if self._backend.store.auth.is_enabled and request.token[_TOKEN_BYTES:] not in (b"", self._user_id(context)):
+            return False
         return request.cluster_id == self._backend.header_fields().cluster_id and secrets.compare_digest(
             _hash_token(request.token), self._backend.store.session_token_hash(request.session)
         )
@@ -368,14 +393,15 @@ class SessionService(Service):
 class _Stream:
     """One open stream: validates requests, tracks those in flight and encodes their results."""
 
-    def __init__(self, backend: Backend, session: int, service: SessionService) -> None:
+    def __init__(self, backend: Backend, session: int, service: SessionService, context: Context) -> None:
+        self._context = context
         self._service = service
         self._backend = backend
         self._session = session
         self._leader_monitor = service.leader_monitor
         self.buffer = _ResponseBuffer()
         self.reads = _StreamReads(
-            backend, service, self.buffer, on_complete=lambda count: self._add_in_flight(-count, 0)
+            backend, service, self.buffer, context, on_complete=lambda count: self._add_in_flight(-count, 0)
         )
         self._in_flight = 0
         self._in_flight_bytes = 0
@@ -480,7 +506,7 @@ class _Stream:
             case TxnResponse():
                 response.txn.CopyFrom(result)
             case Rejection():
-                _fill_error(response.error, result)
+                _fill_error(response.error, result, self._context)
             case _:
                 raise AssertionError(f"unexpected result of a client write: {result}")
 
@@ -528,7 +554,7 @@ class _Stream:
                 check_txn(entry.txn, self._backend.store.limits, operations_max=self._backend.limits.txn_operations_max)
             else:
                 return False
-            await self._service.check_cost(entry, Context())
+            await self._service.check_cost(entry, Context(credential=self._context.credential))
         except LimitExceeded as error:
             self._buffer_result(entry.sequence, Rejection.from_error(error))
             self.buffer.wake()
@@ -592,6 +618,7 @@ class _Stream:
             self._add_in_flight(-pending.requests, -pending.size)
             self._buffer_result(entry.sequence, _rejected_result(pending.requests, Rejection.from_error(error)))
             return False
+        entry.credential = self._context.credential  # never the client's claim
         self._pending[entry.sequence] = pending
         return True
 

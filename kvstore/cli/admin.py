@@ -8,7 +8,7 @@ import sqlite3
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TextIO
 
 import click
 import sqlite_utils
@@ -29,6 +29,7 @@ from kvstore.admin.restore import (
     reset_acceptor_log,
     restore,
 )
+from kvstore.api.auth.recovery import request_root_password
 from kvstore.paxos.membership import format_nodes
 from kvstore.storage.errors import StorageError
 
@@ -221,6 +222,25 @@ def rebuild(*, directory: Path, log: bool) -> None:
         reset_acceptor_log(directory)
     delete_state(directory)
     click.echo(f"deleted the state database in {directory}; start the node while its peers are running to rebuild it")
+
+
+@cli.command("reset-root-password", epilog="\b\nExample:\n  kv-admin reset-root-password kv-data/1")
+@_directory
+@click.option("--password-file", type=click.File(), help="Read the password from this file, or - for standard input.")
+def reset_root_password(*, directory: Path, password_file: TextIO | None) -> None:
+    """Replace a lost root password, given access to the data directory DIR of any one node.
+
+    The node sets the password for the whole cluster at its next start. The other nodes keep running, and
+    authentication stays enabled. Without --password-file, the command prompts for the password.
+    """
+    if not (directory / "state.db").exists():
+        raise AdminError(f"{directory} has no state.db; is it a node's data directory?")
+    if password_file is None:
+        password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
+    elif not (password := password_file.readline().rstrip("\r\n")):
+        raise AdminError("the first line of the password file is empty")
+    request_root_password(directory, password)
+    click.echo(f"restart the node in {directory} to set the new root password")
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin recover kv-data/1 backup.db --accept-data-loss")

@@ -26,10 +26,12 @@ from kvstore.cli.server import (
     METRICS_URLS_HELP,
     RETENTION_HELP,
     WATCH_PROGRESS_HELP,
+    audit_log_option,
     compaction_mode_option,
     request_limit_options,
     run_command,
     run_node,
+    token_ttl_option,
 )
 from kvstore.net import is_wildcard
 from kvstore.server.config import (
@@ -88,6 +90,8 @@ def build_config(
     quota_backend_bytes: int,
     max_request_bytes: int,
     max_txn_ops: int,
+    auth_token_ttl: int,
+    audit_log: Path | None,
     watch_progress_notify_interval: str,
 ) -> ServerConfig:
     """Translate etcd's flags to a `ServerConfig`.
@@ -144,6 +148,8 @@ def build_config(
         listen_metrics_urls=listen_metrics_urls,
         max_request_bytes=max_request_bytes,
         max_txn_ops=max_txn_ops,
+        auth_token_ttl=auth_token_ttl,
+        audit_log=audit_log,
     )
     return replace(
         config,
@@ -208,6 +214,8 @@ def _parse_url(url: str, flag: str) -> Address:
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
 @click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
 @request_limit_options
+@token_ttl_option
+@audit_log_option
 @click.option(
     "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

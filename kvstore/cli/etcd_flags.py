@@ -65,7 +65,6 @@ REFUSED: Final = _reason_by_flag(
         "there is no v2 proxy; connect clients to the members": "proxy",
         "the Host header is not checked; use TLS against DNS rebinding": "host-whitelist",
         "enable authentication, which maps common names to users": "client-cert-allowed-cn",
-        "there is no authentication": "auth-token-ttl",
         "there is no TLS": """
             auto-tls cert-file cipher-suites client-cert-allowed-hostname client-cert-auth client-cert-file
             client-crl-file client-key-file key-file peer-auto-tls peer-cert-allowed-cn peer-cert-allowed-hostname

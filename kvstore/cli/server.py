@@ -14,6 +14,7 @@ import uvloop
 from click.core import ParameterSource
 
 from kvstore import failpoints, platform
+from kvstore.api.auth.tokens import TOKEN_TTL_S
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.config import (
     DEFAULT_RETENTION,
@@ -59,6 +60,20 @@ RETENTION_HELP: Final = (
     "revisions. 0 disables auto-compaction."
 )
 WATCH_PROGRESS_HELP: Final = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
+
+token_ttl_option = click.option(
+    "--auth-token-ttl",
+    type=click.IntRange(1, 10**9),
+    default=TOKEN_TTL_S,
+    metavar="SECONDS",
+    help="How long an auth token stays valid without being used.",
+)
+audit_log_option = click.option(
+    "--audit-log",
+    type=click.Path(path_type=Path, dir_okay=False),
+    show_default="audit.log in the data directory",
+    help="File that records logins, denials and administrative calls, or - for standard error.",
+)
 METRICS_URLS_HELP: Final = "Further URLs that serve only /metrics, /health, /livez, /readyz and /version."
 compaction_mode_option = click.option(
     "--auto-compaction-mode",
@@ -238,6 +253,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     help="Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
 )
 @request_limit_options
+@token_ttl_option
+@audit_log_option
 @click.option(
     "--watch-progress-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

@@ -16,9 +16,10 @@ from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.api import ApiError, Context, Method, StreamHandler, TooManyRequests
+from kvstore.api import ApiError, Caller, Context, Method, StreamHandler, TooManyRequests
 from kvstore.api.errors import Quarantined
 from kvstore.net.http2 import BufferQuota
+from kvstore.net.tls import client_common_name
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.validation import REQUEST_BYTES_MAX
 
@@ -151,6 +152,12 @@ class Dispatcher:
             return Quarantined()
         logger.error("request handler failed", extra={"path": path}, exc_info=error)
         return ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
+
+
+def identify_caller(transport: asyncio.BaseTransport) -> Caller:
+    """Return the address and certificate identity of a connection's client."""
+    host, port, *_ = transport.get_extra_info("peername") or ("", 0)
+    return Caller(f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("is_peer")))
 
 
 def parse_request(method: Method, data: bytes) -> Message:

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple, assert_never
 from google.protobuf.message import Message
 from kvproto.status import Code
 
-from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler
-from kvstore.frontend.admission import Admission, Dispatcher, parse_request
+from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Caller, Context, Method, StreamHandler
+from kvstore.frontend.admission import Admission, Dispatcher, identify_caller, parse_request
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     CallReceived,
@@ -111,10 +111,10 @@ class _StreamCall(StreamWriter):
         assert self.method is not None, f"{self.head.path} has no handler"
         return parse_request(self.method, message)
 
-    async def run(self, handle: StreamHandler, stopping: "asyncio.Future[None]") -> None:
+    async def run(self, handle: StreamHandler, stopping: "asyncio.Future[None]", caller: Caller) -> None:
         """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
         timeout_s = self.head.timeout_s
-        responses = handle(self, Context(timeout_s, self.head.metadata, stopping))
+        responses = handle(self, Context(timeout_s, self.head.metadata, stopping, caller=caller))
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
                 await self.send(response if isinstance(response, (bytes, list)) else response.SerializeToString())
@@ -175,6 +175,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Wait until the connection and its handlers have ended, aborting them after `timeout_s`."""
         await super().wait_closed(timeout_s=timeout_s)
         await self._tasks.wait_cancelled()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Identify the client and start HTTP/2."""
+        self._caller = identify_caller(transport)
+        super().connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes and start the handlers of new calls."""
@@ -300,7 +305,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._tasks.start(stream_id, self._run_single(stream_id, method, head, request, size))
 
     def _context(self, head: RequestHead) -> Context:
-        return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_capacity)
+        return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_capacity, self._caller)
 
     async def _run_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
         try:
@@ -364,7 +369,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
         try:
             with self._admission.track_stream(method):
-                await stream.run(self._admission.stream_handler(method), self._dispatcher.stopping)
+                await stream.run(self._admission.stream_handler(method), self._dispatcher.stopping, self._caller)
             self._calls.end(stream_id)
         except TimeoutError:
             self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")

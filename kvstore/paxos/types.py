@@ -32,6 +32,8 @@ reached it.
 """
 VERSION_MIN: Final = 3
 """The version of a cluster that was created before versions were replicated."""
+VERSION_AUTH: Final = 4
+"""The version that introduced users, roles and tokens."""
 VERSION_ENTRY_OPTIONS: Final = 4
 """The version from which a log entry may set `txn_operations_max` and `allows_member_zero`."""
 

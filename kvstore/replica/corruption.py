@@ -20,6 +20,9 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.types import NodeId, Slot, node_number
 from kvstore.replica.messages import StateDigest
+from kvstore.state.auth import (
+    INTERNAL,
+)
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.state_hash import HASH_VERSION
 from kvstore.state.store import Store
@@ -90,7 +93,7 @@ def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
 def corrupt_alarm_entry(node_id: NodeId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
-    return Entry(alarm=AlarmRequest(action=action, memberID=node_number(node_id), alarm=CORRUPT))
+    return Entry(credential=INTERNAL, alarm=AlarmRequest(action=action, memberID=node_number(node_id), alarm=CORRUPT))
 
 
 class CorruptionCheck:

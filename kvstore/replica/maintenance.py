@@ -16,6 +16,9 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionR
 
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.log_truncation import LogRetention
+from kvstore.state.auth import (
+    INTERNAL,
+)
 from kvstore.state.store import Store
 
 _SAMPLES_PER_AGE: Final = 8  # samples that a `CounterSampler` takes per `age_s`
@@ -131,7 +134,9 @@ class QuotaMonitor:
         if AlarmMember(memberID=self._node_id, alarm=NOSPACE) in store.alarms():
             return None
         self._next_check_at = now + _ALARM_RETRY_S
-        return Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node_id, alarm=NOSPACE))
+        return Entry(
+            credential=INTERNAL, alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node_id, alarm=NOSPACE)
+        )
 
 
 class BatchCommitter:
@@ -217,7 +222,7 @@ class MaintenanceScheduler:
             yield Entry(expire_sessions=ExpireSessions(unused_since_slot=slot))
         revision = self._compactor.poll(now, revision=store.revision, compacted_revision=store.compacted_revision)
         if revision is not None:
-            yield Entry(compaction=CompactionRequest(revision=revision))
+            yield Entry(credential=INTERNAL, compaction=CompactionRequest(revision=revision))
 
     def on_leadership_lost(self) -> None:
         """Reset the timers that run only on the leader."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from kvstore.api.auth.tokens import TOKEN_TTL_S
 from kvstore.api.watch import PROGRESS_INTERVAL_S
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig
@@ -144,6 +145,8 @@ class ServerConfig:
     quota_bytes: int | None = None  # size limit of the state database
     index_quota_bytes: int | None = None  # memory limit of the key index
     disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
+    auth_token_ttl_s: int = TOKEN_TTL_S
+    audit_log: Path | None = None  # by default in the data directory
     watch_progress_s: float = PROGRESS_INTERVAL_S
     listen_metrics: tuple[Address, ...] = ()
     request_bytes_max: int = REQUEST_BYTES_MAX
@@ -183,6 +186,8 @@ class ServerConfig:
         max_request_bytes: int = REQUEST_BYTES_MAX,
         max_txn_ops: int = TXN_OPERATIONS_MAX,
         disk_free_min_mib: int = DISK_FREE_MIN_MIB,
+        auth_token_ttl: int = TOKEN_TTL_S,
+        audit_log: Path | None = None,
         watch_progress_interval: str = WATCH_PROGRESS_INTERVAL,
     ) -> "ServerConfig":
         """Validate the values of the `kv-server` flags of the same names, and fill in defaults.
@@ -224,6 +229,8 @@ class ServerConfig:
                 f"--log-retention-slots ({log_retention_slots}) must be at least {LOG_RETENTION_SLOTS_MIN}, "
                 f"and --log-retention-mib ({log_retention_mib}) at least 1"
             )
+        if audit_log is not None and audit_log != Path("-"):
+            _check_audit_log(audit_log)
         watch_progress_s = parse_duration(watch_progress_interval, flag="--watch-progress-interval")
         if watch_progress_s < WATCH_PROGRESS_MIN_S:
             raise ConfigError(f"--watch-progress-interval ({watch_progress_interval}) must be at least 100ms")
@@ -253,8 +260,17 @@ class ServerConfig:
             auto_compaction=parse_retention(
                 auto_compaction_mode, auto_compaction_retention or DEFAULT_RETENTION[auto_compaction_mode]
             ),
+            auth_token_ttl_s=auth_token_ttl,
+            audit_log=audit_log,
             watch_progress_s=watch_progress_s,
         )
+
+
+def _check_audit_log(path: Path) -> None:
+    try:
+        path.open("a").close()
+    except OSError as error:
+        raise ConfigError(f"--audit-log: cannot write {path}: {error.strerror}") from None
 
 
 def _check_join_flags(node_id: int | None, *, has_peers: bool, has_join: bool, learner: bool, replace: bool) -> None:

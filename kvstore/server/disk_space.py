@@ -19,6 +19,9 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
 from kvstore import platform
 from kvstore.api import ApiError
 from kvstore.server.node import Node
+from kvstore.state.auth import (
+    INTERNAL,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +88,9 @@ class DiskSpaceMonitor:
 
     async def _update_alarm(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
         try:
-            await node.write(Entry(alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE)))
+            await node.write(
+                Entry(credential=INTERNAL, alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE))
+            )
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():

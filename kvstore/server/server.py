@@ -31,6 +31,8 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 from prometheus_client import CollectorRegistry, ProcessCollector
 
 from kvstore.api import ApiError, NodeLimits, all_methods
+from kvstore.api.auth.audit import AuditLog
+from kvstore.api.auth.recovery import apply_root_password
 from kvstore.bootstrap import (
     SnapshotNeeded,
     mark_log_rolled_back,
@@ -237,7 +239,11 @@ class Server:
             log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=node.replace_state
         )
         self._run_until_stop(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
-        methods = all_methods(node, watch_progress_s=config.watch_progress_s)
+        audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
+        self._cleanup.callback(audit.close)
+        methods = all_methods(
+            node, watch_progress_s=config.watch_progress_s, token_ttl_s=config.auth_token_ttl_s, audit=audit
+        )
         self._metrics.register(NodeMetrics(node, log))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
         node.watch_leadership(lambda: frontend.set_serving(replica.status().leader is not None))
@@ -254,6 +260,7 @@ class Server:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
         frontend.resume(methods)
         self._start_maintenance(node, log, store, space)
+        self._run_until_stop(apply_root_password(config.data_dir, node, audit), name="root password")
         self._run_until_stop(_warn_while_unreachable(config, transport), name="reachability")
         # Tools that launch a node wait for this exact text.
         logger.info("ready to serve client requests on %s", config.listen_client)

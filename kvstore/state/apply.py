@@ -1,4 +1,4 @@
-"""Execution of log entries: deduplication by session, then dispatch by command type.
+"""Execution of log entries: deduplication by session, authorization, then dispatch by command type.
 
 A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
 newer release and stops the replica, because skipping it would make the replicas diverge.
@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError, Message
 from kvproto.command_pb2 import CommandBatch, Entry, ExpireLeases, Origin, PutBatch
 from kvproto.etcd.rpc_pb2 import (
     AlarmResponse,
+    AuthStatusResponse,
     CompactionResponse,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -22,6 +23,9 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
+from kvstore.state.auth import (
+    Auth,
+)
 from kvstore.state.budget import Budget
 from kvstore.state.cluster import Alarms, Members
 from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand
@@ -64,7 +68,9 @@ class Executor:
         limits: Limits,
         *,
         budget: Budget,
+        auth: Auth,
     ) -> None:
+        self._auth = auth
         self._revisions = revisions
         self._members = members
         self._alarms = alarms
@@ -102,7 +108,7 @@ class Executor:
         keys, values = list(entry.put_batch.keys), list(entry.put_batch.values)
         assert len(keys) == len(values) > 0, f"slot {slot}: put batch has {len(keys)} keys and {len(values)} values"
         session, sequence, unanswered_from = entry.session, entry.sequence, entry.unanswered_from
-        cannot_fail = all(keys) and not self._alarms.active
+        cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
         if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, unanswered_from):
             revisions = self._revisions.put_batch(keys, values)
             self._sessions.record_puts(session, sequence, revisions)
@@ -110,7 +116,7 @@ class Executor:
             return PutBatchResult(revisions)
         results = []
         for index, (key, value) in enumerate(zip(keys, values, strict=True)):
-            put = Entry(put=PutRequest(key=key, value=value))
+            put = Entry(put=PutRequest(key=key, value=value), credential=entry.credential)
             result = yield from self._apply(slot, put, session, sequence + index, 0 if index else unanswered_from)
             results.append(result)
         return PutBatchResult(
@@ -120,6 +126,8 @@ class Executor:
 
     def _execute(self, slot: int, entry: Entry) -> Work[CommandResult]:
         try:
+            if self._auth.is_enabled:
+                yield from self._auth.authorize(entry)
             if self._alarms.active:
                 self._alarms.check(entry)
             if not entry.HasField("put"):
@@ -156,6 +164,9 @@ class Executor:
             case "alarm":
                 alarms = self._alarms.apply(entry.alarm, allows_member_zero=entry.allows_member_zero)
                 return AlarmResponse(header=self._header(), alarms=alarms)
+            case "auth":
+                self._auth.apply(entry.auth, entry.credential)
+                return AuthStatusResponse(header=self._header())
             case "publish_member":
                 return self._members.publish(entry.publish_member)
             case "open_session":

@@ -1,7 +1,8 @@
 """Conversion of a backup into the initial state of a new cluster.
 
-Keys and leases are kept; members, sessions and alarms are dropped. Slot numbers continue from the old cluster, so all
-nodes must restore the same backup. They compare its description, the *origin*, during cluster bootstrap.
+Keys, leases, users and roles are kept; members, sessions, auth tokens and alarms are dropped. Slot numbers continue
+from the old cluster, so all nodes must restore the same backup. They compare its description, the *origin*, during
+cluster bootstrap.
 
 Clients may have seen revisions that the backup lacks, so by default the new cluster skips ahead and marks its history
 compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead, the first revision is
@@ -12,6 +13,9 @@ the default bump happens at the first start, in `finish_restore`.
 
 import sqlite3
 
+from kvstore.state.auth import (
+    TOKEN_ROWS,
+)
 from kvstore.state.checksums import META, RESPONSES
 from kvstore.state.cluster import MEMBER_SET
 from kvstore.state.schema import clear_installed, read_progress, write_progress
@@ -37,7 +41,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
     connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{TOKEN_HASH_PREFIX}*", _BUMP_PENDING))
-    connection.execute("DELETE FROM meta WHERE name = ?", (MEMBER_SET,))
+    connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (TOKEN_ROWS, MEMBER_SET))
     progress = read_progress(connection)
     # Never start at slot 0: a node would then rebuild its state from the log alone, and lose the revision bump.
     applied_end = max(progress.applied_end, 1)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from kvproto.etcd.rpc_pb2 import (
     AlarmResponse,
+    AuthStatusResponse,
     CompactionResponse,
     DeleteRangeResponse,
     LeaseGrantResponse,
@@ -95,6 +96,7 @@ Response = (
     | TxnResponse
     | CompactionResponse
     | AlarmResponse
+    | AuthStatusResponse
     | LeaseGrantResponse
     | LeaseRevokeResponse
     | LeasesExpired

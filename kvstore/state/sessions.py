@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 from kvproto.command_pb2 import ExpireLeases
 from kvproto.etcd.rpc_pb2 import (
     AlarmResponse,
+    AuthStatusResponse,
     CompactionResponse,
     DeleteRangeResponse,
     KeyValue,
@@ -76,6 +77,7 @@ _MESSAGE_TYPES: dict[str, Any] = {
     "put": PutResponse,
     "delete_range": DeleteRangeResponse,
     "txn": TxnResponse,
+    "auth": AuthStatusResponse,
     "alarm": AlarmResponse,
     "compaction": CompactionResponse,
     "lease_grant": LeaseGrantResponse,

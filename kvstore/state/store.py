@@ -28,6 +28,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.apply import Executor
+from kvstore.state.auth import (
+    Auth,
+)
 from kvstore.state.budget import Budget
 from kvstore.state.checksums import CONFIGURATIONS
 from kvstore.state.cluster import Alarms, Members, MemberSet
@@ -126,8 +129,16 @@ class Store:
         )
         self._members = Members(self._connection, self._hash)
         self._alarms = Alarms(self._connection, self._hash, self._members)
+        self.auth = Auth(self._connection, self._hash, self._revisions)
+        """Users, roles and tokens. Installing a snapshot replaces the object, so do not keep it."""
         self._executor = Executor(
-            self._revisions, self._members, self._alarms, self._sessions, self.limits, budget=self._budget
+            self._revisions,
+            self._members,
+            self._alarms,
+            self._sessions,
+            self.limits,
+            budget=self._budget,
+            auth=self.auth,
         )
         self._mark_committed()
 
@@ -626,6 +637,14 @@ class Store:
             StateReplaced: If a snapshot replaces the database meanwhile.
         """
         return (yield from self._read(self._revisions.lease_keys(lease_id)))
+
+    def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
+        """Run `Auth.check_lease` as a read.
+
+        Raises:
+            RequestRejected: If access is denied, or a snapshot replaces the database meanwhile.
+        """
+        return self._read(self.auth.check_lease(credential, lease_id, read=read))
 
     def take_lease_changes(self) -> list[Lease]:
         """Return the leases that the last iteration granted or, with `ttl_s` 0, removed. The leader tracks these."""

@@ -17,6 +17,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from kvstore.state.auth import (
+    read_auth_rows,
+)
 from kvstore.state.checksums import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, row_checksum
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.rows import check_rows
@@ -194,6 +197,8 @@ class Verification:
             try:
                 self._scans = self._scans or _plan(connection, with_history=self._with_history)
                 self._after = self._scans[0].step(connection, self._after, rows_max)
+                if self._after is None and self._scans[0].table == "meta":
+                    read_auth_rows(connection)
             finally:
                 connection.execute("ROLLBACK")
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:

@@ -12,7 +12,7 @@ from kvproto.session_pb2 import Leader
 
 from kvstore.api import ApiError, Context, HeaderFields, NodeLimits, NodeStatus, SessionSink
 from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
-from kvstore.paxos.types import Configuration
+from kvstore.paxos.types import VERSION, Configuration
 from kvstore.state import Rejection, Result, SessionOpened, Store
 
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))
@@ -26,7 +26,9 @@ def header(revision: int = 1) -> ResponseHeader:
 def members(*voters: int, learners: tuple[int, ...] = ()) -> Configuration:
     """Return a configuration of started members, with the peer ports 2380, 2390 and so on."""
     addresses = {n: f"127.0.0.1:{2370 + 10 * n}" for n in voters + learners}
-    return Configuration(1, voters, learners, addresses, storage_ids={n: bytes([n]) * 16 for n in addresses})
+    return Configuration(
+        1, voters, learners, addresses, storage_ids={n: bytes([n]) * 16 for n in addresses}, version=VERSION
+    )
 
 
 class FakeSnapshot:

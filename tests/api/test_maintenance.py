@@ -98,8 +98,8 @@ async def test_linearizable_member_list_waits_for_barrier():
 @pytest.mark.parametrize("path", ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Cluster/MemberList"])
 def test_require_leader_fails_without_leader(path):
     replica = FakeReplica()
-    replica.has_leader = False
     method = etcd_methods(replica)[path]
+    replica.has_leader = False
 
     with pytest.raises(ApiError) as caught:
         asyncio.run(method.handler(method.request_class(), REQUIRE_LEADER))

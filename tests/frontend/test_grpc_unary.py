@@ -41,7 +41,7 @@ async def test_unary_round_trips():
         assert (await server.call("Cluster/MemberList", MemberListRequest())).members[0].ID == 1
 
 
-@pytest.mark.parametrize("path", ["/etcdserverpb.KV/Lend", "/etcdserverpb.Auth/AuthEnable", "/other.Service/Any"])
+@pytest.mark.parametrize("path", ["/etcdserverpb.KV/Lend", "/other.Service/Any"])
 async def test_unknown_method_is_unimplemented(path):
     async with serve() as server:
         code, _ = await rpc_error(server.call_raw(path, b""))

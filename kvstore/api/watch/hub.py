@@ -31,6 +31,7 @@ from kvstore.api.watch.events import Event, HistoryCache, PartialRevision, Selec
 from kvstore.api.watch.intervals import IntervalTree
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
+from kvstore.state.permissions import KeySet
 from kvstore.state.revisions import Pin
 from kvstore.state.rows import Change
 from kvstore.state.validation import interval
@@ -170,13 +171,13 @@ class Stream:
         start = request.start_revision
         keys = interval(request.key or b"\0", request.range_end)
         if start < 0:
-            self._reject_create(Compacted.message)
+            self.reject_create(Compacted.message)
         elif keys.end is not None and keys.end <= keys.start:
-            self._reject_create(_EMPTY_RANGE)
+            self.reject_create(_EMPTY_RANGE)
         elif request.watch_id in self._watches and request.watch_id:
-            self._reject_create(_DUPLICATE_ID)
+            self.reject_create(_DUPLICATE_ID)
         elif self._hub.is_full:
-            self._reject_create(TooManyRequests().message)
+            self.reject_create(TooManyRequests().message)
         else:
             watch_id = request.watch_id or self._allocate_id()
             self._send_control(WatchResponse(watch_id=watch_id, created=True))
@@ -210,6 +211,16 @@ class Stream:
         if watch is not None:
             self._remove(watch)
             self._send_control(WatchResponse(watch_id=watch_id, canceled=True))
+
+    def cancel_outside(self, permitted: KeySet, reason: str) -> int:
+        """Cancel the watches whose range is not within `permitted`, and return their number."""
+        before = len(self._watches)
+        for watch in list(self._watches.values()):
+            start, end = watch.feed.selection.keys
+            if not permitted.covers(start, end or b"\0"):
+                self._remove(watch)
+                self._send_control(WatchResponse(watch_id=watch.id, canceled=True, cancel_reason=reason))
+        return before - len(self._watches)
 
     def request_progress(self) -> None:
         """Send a progress response once all watches of this stream have reached the store's current revision."""
@@ -327,7 +338,8 @@ class Stream:
         self._next_id += 1
         return self._next_id - 1
 
-    def _reject_create(self, reason: str) -> None:
+    def reject_create(self, reason: str) -> None:
+        """Answer a request to create a watch with a refusal."""
         self._send_control(WatchResponse(watch_id=_NO_WATCH, created=True, canceled=True, cancel_reason=reason))
 
     def _send_control(self, response: WatchResponse, *, revision: int | None = None) -> None:

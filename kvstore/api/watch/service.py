@@ -11,17 +11,22 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final
 
-from kvproto.etcd.rpc_pb2 import WatchRequest
+from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.watch.hub import Hub
+from kvstore.state.auth import (
+    AccessDenied,
+    PermissionDenied,
+)
 
 PROGRESS_INTERVAL_S: Final = 600.0
 PAUSE_S: Final = 0.0125
 _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
+_DENIED: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
 _REQUESTS_PER_YIELD: Final = 4
 
 
@@ -56,6 +61,7 @@ class WatchService(Service):
         self._step_handle: asyncio.Handle | None = None
         self._had_writes = False  # since the last step
         self._cpu_clock = cpu_clock
+        self._auth_version = (False, 0)  # the auth state against which all watches were last checked
         backend.watch_applied(self._on_applied)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[bytes]:
@@ -65,7 +71,7 @@ class WatchService(Service):
             self._progress_timer = asyncio.get_running_loop().call_later(
                 self._progress_interval_s, self._notify_progress
             )
-        call = _WatchCall(self, self._hub)
+        call = _WatchCall(self, self._hub, context)
         self._calls[call] = None
         reader = asyncio.ensure_future(call.read(requests, context.stopping))
         reader.add_done_callback(call.on_reader_done)
@@ -87,7 +93,32 @@ class WatchService(Service):
         if self._step_handle is None and self._hub.has_work:
             self._step_handle = asyncio.get_running_loop().call_soon(self._step)
 
+    async def may_watch(self, request: WatchCreateRequest, context: Context) -> bool:
+        """Return whether the caller may read the watched range. Raise `ApiError` if its login is no longer valid."""
+        try:
+            await self._authorize(lambda: self._backend.store.auth.check(context.credential, request), context)
+        except ApiError as error:
+            if error.code is not Code.PERMISSION_DENIED:
+                raise
+            context.on_denied(error.message)
+            return False
+        return True
+
+    def _enforce_revocations(self) -> None:
+        """End the watches that are no longer permitted. This must precede every delivery of events."""
+        auth = self._backend.store.auth
+        if (version := (auth.is_enabled, auth.revision)) == self._auth_version:
+            return
+        self._auth_version = version
+        for call in self._calls:
+            try:
+                if call.stream.cancel_outside(auth.permissions(call.context.credential).readable, _DENIED):
+                    call.context.on_denied(PermissionDenied.message)
+            except AccessDenied as error:
+                call.fail(ApiError.from_rejection(error))
+
     def _on_applied(self) -> None:
+        self._enforce_revocations()
         self._had_writes = True
         self._hub.ingest()
         self.wake()
@@ -95,6 +126,7 @@ class WatchService(Service):
     def _step(self) -> None:
         cpu_start_s = self._cpu_clock()
         try:
+            self._enforce_revocations()  # a step can run while a log entry is only partly applied
             self._hub.step()
         except Exception as error:  # corruption or a bug: end all streams, so that clients resume elsewhere
             self._hub = Hub(self._backend)
@@ -132,7 +164,8 @@ class WatchService(Service):
 class _WatchCall:
     """Adapts the callbacks of a hub `Stream` to the async iterators of one Watch RPC."""
 
-    def __init__(self, service: WatchService, hub: Hub) -> None:
+    def __init__(self, service: WatchService, hub: Hub, context: Context) -> None:
+        self.context = context
         self._service = service
         self.stream = hub.open(self._deliver)
         self._waiter: asyncio.Future[list[bytes] | None] | None = None
@@ -146,7 +179,10 @@ class _WatchCall:
         async for request in requests:
             match request.WhichOneof("request_union"):
                 case "create_request":
-                    stream.create(request.create_request)
+                    if await self._service.may_watch(request.create_request, self.context):
+                        stream.create(request.create_request)
+                    else:
+                        stream.reject_create(_DENIED)
                 case "cancel_request":
                     stream.cancel(request.cancel_request.watch_id)
                 case "progress_request":

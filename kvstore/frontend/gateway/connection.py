@@ -17,8 +17,8 @@ import h11
 from google.protobuf.message import Message
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, Method
-from kvstore.frontend.admission import Admission, Dispatcher
+from kvstore.api import ApiError, Caller, Context, Method
+from kvstore.frontend.admission import Admission, Dispatcher, identify_caller
 from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_stream_error, http_status
 from kvstore.frontend.gateway.probes import HttpResponse, Probes
 from kvstore.net.http2 import BufferQuota
@@ -52,6 +52,23 @@ _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
     "etcdserverpb.Maintenance/HashKV": ("/maintenance/hashkv",),
     "etcdserverpb.Maintenance/Snapshot": ("/maintenance/snapshot",),
     "etcdserverpb.Maintenance/MoveLeader": ("/maintenance/transfer-leadership",),
+    "etcdserverpb.Auth/AuthEnable": ("/auth/enable",),
+    "etcdserverpb.Auth/AuthDisable": ("/auth/disable",),
+    "etcdserverpb.Auth/AuthStatus": ("/auth/status",),
+    "etcdserverpb.Auth/Authenticate": ("/auth/authenticate",),
+    "etcdserverpb.Auth/UserAdd": ("/auth/user/add",),
+    "etcdserverpb.Auth/UserGet": ("/auth/user/get",),
+    "etcdserverpb.Auth/UserList": ("/auth/user/list",),
+    "etcdserverpb.Auth/UserDelete": ("/auth/user/delete",),
+    "etcdserverpb.Auth/UserChangePassword": ("/auth/user/changepw",),
+    "etcdserverpb.Auth/UserGrantRole": ("/auth/user/grant",),
+    "etcdserverpb.Auth/UserRevokeRole": ("/auth/user/revoke",),
+    "etcdserverpb.Auth/RoleAdd": ("/auth/role/add",),
+    "etcdserverpb.Auth/RoleGet": ("/auth/role/get",),
+    "etcdserverpb.Auth/RoleList": ("/auth/role/list",),
+    "etcdserverpb.Auth/RoleDelete": ("/auth/role/delete",),
+    "etcdserverpb.Auth/RoleGrantPermission": ("/auth/role/grant",),
+    "etcdserverpb.Auth/RoleRevokePermission": ("/auth/role/revoke",),
     "v3lockpb.Lock/Lock": ("/lock/lock",),
     "v3lockpb.Lock/Unlock": ("/lock/unlock",),
     "v3electionpb.Election/Campaign": ("/election/campaign",),
@@ -143,6 +160,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport."""
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
+        self._caller = identify_caller(transport)
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, or abort the connection if they exceed its buffer limit."""
@@ -257,10 +275,14 @@ class HttpConnection(asyncio.Protocol):
                 self._send_response(_POST_ONLY)
             elif method.handler is not None:
                 self._send_response(
-                    await self._handle_unary(method, body, _context(request, self._dispatcher, self._converter))
+                    await self._handle_unary(
+                        method, body, _context(request, self._dispatcher, self._converter, self._caller)
+                    )
                 )
             else:
-                await self._handle_stream(method, body, _context(request, self._dispatcher, self._converter))
+                await self._handle_stream(
+                    method, body, _context(request, self._dispatcher, self._converter, self._caller)
+                )
             await self._can_write.wait()
         except Exception:
             logger.exception("HTTP request failed", extra={"path": target[:200]})
@@ -354,11 +376,11 @@ async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:
         yield request
 
 
-def _context(request: h11.Request, dispatcher: Dispatcher, converter: Converter) -> Context:
+def _context(request: h11.Request, dispatcher: Dispatcher, converter: Converter, caller: Caller) -> Context:
     """Build a call context. As in etcd's gateway, `Grpc-Metadata-*` and `Authorization` headers become metadata."""
     metadata = []
     for name, value in request.headers:
         key = name.decode("ascii").removeprefix("grpc-metadata-")
         if key == "authorization" or key != name.decode("ascii"):
             metadata.append((key, value.decode("latin-1")))
-    return Context(metadata=metadata, stopping=dispatcher.stopping, has_capacity=converter.has_capacity)
+    return Context(metadata=metadata, stopping=dispatcher.stopping, has_capacity=converter.has_capacity, caller=caller)

@@ -17,6 +17,9 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
 from kvstore.api.errors import Quarantined
+from kvstore.state.auth import (
+    INTERNAL,
+)
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first path segments of all GET routes. They need no authentication, so they must reveal no keys or values."""
@@ -129,7 +132,7 @@ class Probes:
         method = self._find_method(f"/etcdserverpb.{name}")
         assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is unary"
-        return await method.handler(request, Context(_PROBE_TIMEOUT_S))
+        return await method.handler(request, Context(_PROBE_TIMEOUT_S, credential=INTERNAL))
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:

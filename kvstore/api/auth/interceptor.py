@@ -1,0 +1,167 @@
+"""The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
+
+It sets `Context.credential`, the number that stands for the caller (see `kvstore.state.auth`). Permissions for keys are
+checked later, against the very state that a request reads or changes.
+"""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import Message
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.session_pb2 import ClientBatch
+
+from kvstore.api.auth.audit import AuditLog, Event
+from kvstore.api.auth.tokens import Tokens, find_token
+from kvstore.api.backend import Backend
+from kvstore.api.base import Context, Service
+from kvstore.api.batch import BatchResponses
+from kvstore.api.errors import ApiError
+from kvstore.api.method import Method, Policy
+from kvstore.state.auth import ANONYMOUS, DENIAL_MESSAGES, INTERNAL, AccessDenied, InvalidToken, PermissionDenied
+
+
+class Interceptor(Service):
+    """Wraps the handlers of methods, whichever protocol they are served over."""
+
+    def __init__(self, backend: Backend, tokens: Tokens, audit: AuditLog) -> None:
+        super().__init__(backend)
+        self._tokens = tokens
+        self._audit = audit
+
+    def protect(self, method: Method) -> Method:
+        """Return `method` with handlers that enforce its policy."""
+        batch = method.batch_handler
+        return replace(
+            method,
+            handler=None if method.handler is None else partial(self._unary, method),
+            stream_handler=None if method.stream_handler is None else partial(self._stream, method),
+            batch_handler=None if batch is None else replace(batch, handle=partial(self._batch, method)),
+        )
+
+    async def _unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
+        assert method.handler is not None
+        policy = method.policy
+        if type(request) is rpc.AlarmRequest and request.action != rpc.AlarmRequest.GET:
+            policy = Policy.ROOT
+        is_audited = False
+        try:
+            await self._admit(policy, context)
+            is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
+            response = await method.handler(request, context)
+        except BaseException as error:
+            if is_audited or _is_denial(error):
+                self._record(method, context, _outcome(error), request)
+            raise
+        if is_audited:
+            self._record(method, context, "ok", request)
+        return response
+
+    async def _batch(self, method: Method, requests: Sequence[Message], context: Context) -> BatchResponses:
+        assert method.batch_handler is not None
+        try:
+            await self._admit(method.policy, context)
+            responses = await method.batch_handler.handle(requests, context)
+        except ApiError as error:
+            responses = iter([error] * len(requests))
+
+        def audited() -> BatchResponses:
+            for request, response in zip(requests, responses, strict=True):
+                if type(response) is not bytes and _is_denial(response):
+                    self._record(method, context, _outcome(response), request)
+                yield response
+
+        return audited() if self._backend.store.auth.is_enabled else responses
+
+    async def _stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
+        assert method.stream_handler is not None
+        context = replace(context, on_denied=lambda reason: self._record(method, context, reason))
+        needs_root = method.policy is Policy.ROOT
+        try:
+            await self._admit(method.policy, context)
+            if needs_root:
+                self._record(method, context, "started")
+            responses = method.stream_handler(self._checked(requests, context), context)
+            async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
+                async for response in responses:
+                    if needs_root:
+                        self._backend.store.auth.check_root(context.credential)
+                    yield response
+        except (ApiError, AccessDenied) as error:
+            if _is_denial(error):
+                context.on_denied(error.message)
+            if isinstance(error, AccessDenied):
+                raise ApiError.from_rejection(error) from None
+            raise
+
+    async def _checked(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
+        """Yield a stream's requests for as long as its credential is valid.
+
+        Only a session stream ends when its token expires. etcd's clients would not reopen a watch stream.
+        """
+        token = find_token(context)
+        async for request in requests:
+            if (auth := self._backend.store.auth).is_enabled:
+                auth.permissions(context.credential)
+                if token and self._tokens.use(token) is None and type(request) is ClientBatch:
+                    raise InvalidToken
+            yield request
+
+    async def _admit(self, policy: Policy, context: Context) -> None:
+        """Set the context's credential, and raise `ApiError` unless it satisfies the policy."""
+        if policy is Policy.PUBLIC or context.credential == INTERNAL:
+            return
+        if policy is Policy.USER_OR_PEER and context.caller.is_peer:
+            return
+        token = find_token(context)
+        try:
+            self._identify(policy, token, context)
+            if context.credential or not token:
+                return
+        except AccessDenied:
+            pass
+        if self._tokens.is_ahead(token):
+            await self._check_call(context)
+            await self._read_barrier(context)
+        await self._authorize(lambda: self._identify(policy, token, context), context)
+
+    def _identify(self, policy: Policy, token: str, context: Context) -> None:
+        """Do `_admit` on the local state, raising `AccessDenied`. As in etcd, a token overrides a certificate."""
+        auth = self._backend.store.auth
+        if token:
+            user = auth.owner(credential := self._tokens.use(token) or ANONYMOUS)
+        else:
+            user = auth.users.get(context.caller.common_name)
+            credential = ANONYMOUS if user is None else user.id
+        context.credential, context.user = credential, "" if user is None else user.name
+        if not auth.is_enabled:
+            return
+        if user is None and (token or context.caller.common_name):
+            raise InvalidToken if token else PermissionDenied
+        if not auth.permissions(credential).is_root and policy is Policy.ROOT:
+            raise PermissionDenied
+
+    def _record(self, method: Method, context: Context, outcome: str, request: Message | None = None) -> None:
+        event: Event = "denied" if outcome in DENIAL_MESSAGES else "admin"
+        user = context.user
+        if isinstance(request, rpc.AuthenticateRequest):
+            auth = self._backend.store.auth
+            if not auth.is_enabled:
+                return
+            event = "login" if outcome == "ok" else "login_failed"
+            user = request.name if request.name in auth.users else ""  # an unknown name may be a misplaced password
+            request = None
+        caller = context.caller
+        source = {"user": user, "address": caller.address, "certificate": caller.common_name}
+        self._audit.record(event, request, method=method.name, outcome=outcome, **source)
+
+
+def _is_denial(error: object) -> bool:
+    return _outcome(error) in DENIAL_MESSAGES
+
+
+def _outcome(error: object) -> str:
+    return error.message if isinstance(error, ApiError | AccessDenied) else "unknown"

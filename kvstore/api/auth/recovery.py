@@ -1,0 +1,65 @@
+"""Recovery from a lost root password, for an operator who can write to one node's data directory.
+
+Editing that node's database would make it diverge from the others. Instead, `kv-admin reset-root-password` leaves the
+hash of a new password in a file, and the node replicates the change when it next starts.
+"""
+
+import asyncio
+import logging
+import os
+from pathlib import Path
+from typing import Final
+
+from argon2 import extract_parameters
+from kvproto.command_pb2 import AuthCommand, Entry
+
+from kvstore.api.auth.audit import AuditLog
+from kvstore.api.auth.passwords import hash_password
+from kvstore.api.backend import Backend
+from kvstore.api.errors import ApiError
+from kvstore.state.auth import INTERNAL, ROOT
+
+logger = logging.getLogger(__name__)
+
+_FILE_NAME: Final = "reset-root-password"
+_RETRY_S: Final = 0.5
+
+
+def request_root_password(data_dir: Path, password: str) -> None:
+    """Make the node set root's password at its next start.
+
+    Raises:
+        OSError: If the directory is not writable.
+    """
+    scratch = data_dir / f"{_FILE_NAME}.tmp"
+    scratch.write_text(hash_password(password))
+    if os.geteuid() == 0:  # the node usually runs under another account
+        os.chown(scratch, data_dir.stat().st_uid, -1)
+    scratch.replace(data_dir / _FILE_NAME)
+
+
+async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog) -> None:
+    """Replicate the password that `request_root_password` left, if any, retrying until there is a quorum."""
+    path = data_dir / _FILE_NAME
+    try:
+        extract_parameters(password_hash := path.read_text())
+    except FileNotFoundError:
+        return
+    except (OSError, ValueError) as error:
+        logger.error("cannot read the new root password; run kv-admin again", extra={"path": path, "reason": error})
+        return
+    while True:
+        try:
+            await backend.read_barrier()
+            if ROOT in backend.store.auth.users:
+                await backend.write(Entry(auth=AuthCommand(reset_root_password=password_hash), credential=INTERNAL))
+                audit.record("admin", method="ResetRootPassword", outcome="ok")
+                logger.warning("reset the root password")
+            else:
+                logger.warning("no root password to reset: there is no root user, and authentication is disabled")
+            break
+        except ApiError:
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise  # a cancelled write reports its outcome in place of the cancellation
+            await asyncio.sleep(_RETRY_S)
+    path.unlink(missing_ok=True)

@@ -1,0 +1,136 @@
+"""etcd's Auth service: logins, and the administration of users and roles.
+
+Changes go through the log, with passwords replaced by their hashes. Queries are linearizable reads. Handlers raise
+`ApiError`.
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any, Final
+
+from google.protobuf.message import Message
+from kvproto.command_pb2 import AuthCommand, Entry
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.status import Code
+
+from kvstore.api.auth.passwords import Passwords
+from kvstore.api.auth.tokens import Tokens
+from kvstore.api.backend import Backend
+from kvstore.api.base import Context, Service
+from kvstore.api.errors import ApiError
+from kvstore.paxos.types import VERSION_AUTH
+from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken
+from kvstore.state.errors import RequestRejected, RequestTooLarge
+from kvstore.state.permissions import ROOT_GRANT
+
+REQUEST_BYTES_MAX: Final = 16 << 10
+
+_COMMAND_FIELDS: Final = {field.message_type: field.name for field in AuthCommand.DESCRIPTOR.fields}
+_LOGIN_FAILED: Final = Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
+
+
+class AuthService(Service):
+    """Handlers of `etcdserverpb.Auth`."""
+
+    def __init__(self, backend: Backend, tokens: Tokens) -> None:
+        super().__init__(backend)
+        self._tokens = tokens
+        self._passwords = Passwords()
+
+    async def authenticate(self, request: rpc.AuthenticateRequest, context: Context) -> rpc.AuthenticateResponse:
+        """Exchange a user name and password for a token."""
+        _check_size(request)
+        async with self._current(context) as auth:
+            if not auth.is_enabled:
+                raise AuthRejected("authentication is not enabled")
+            user = auth.users.get(request.name)
+        password_hash = None if user is None else user.password_hash
+        verification = self._passwords.verify(password_hash, request.password, context.caller.address)
+        if not await self._with_deadline(verification, context) or user is None:
+            raise ApiError(*_LOGIN_FAILED)
+        try:
+            token = await self._tokens.issue(replace(context, credential=user.password_id))
+        except ApiError as error:
+            if error.message == InvalidToken.message:  # the password has changed meanwhile
+                raise ApiError(*_LOGIN_FAILED) from None
+            raise
+        return rpc.AuthenticateResponse(header=self._header(), token=token)
+
+    async def change(self, request: Any, context: Context) -> Message:
+        """Serve any method that changes users or roles, or that enables or disables authentication."""
+        await self._check_call(context)
+        _check_size(request)
+        if (version := self._backend.configuration().version) < VERSION_AUTH:
+            text = f"kvstore: auth needs cluster version {VERSION_AUTH}, not {version}; upgrade and start all members"
+            raise ApiError(Code.FAILED_PRECONDITION, text)
+        if isinstance(request, rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest):
+            await self._hash_password(request, context)
+        command = AuthCommand(**{_COMMAND_FIELDS[request.DESCRIPTOR]: request})
+        applied = await self._write(Entry(auth=command), rpc.AuthStatusResponse, context)
+        response: Message = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))(header=applied.header)
+        return response
+
+    async def _hash_password(
+        self, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest, context: Context
+    ) -> None:
+        """Replace the password by its hash. As in etcd, changing it to an empty one makes every login fail."""
+        if request.hashedPassword:
+            raise ApiError(Code.INVALID_ARGUMENT, "kvstore: hashedPassword is not supported; send the password")
+        password, request.password = request.password, ""
+        if not request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else password:
+            hashing = self._passwords.hash(password, context.caller.address)
+            request.hashedPassword = await self._with_deadline(hashing, context)
+
+    async def status(self, _request: rpc.AuthStatusRequest, context: Context) -> rpc.AuthStatusResponse:
+        """Report whether authentication is enabled."""
+        async with self._current(context) as auth:
+            return rpc.AuthStatusResponse(header=self._header(), enabled=auth.is_enabled, authRevision=auth.revision)
+
+    async def user_get(self, request: rpc.AuthUserGetRequest, context: Context) -> rpc.AuthUserGetResponse:
+        """Return a user's roles, to root or to that user."""
+        async with self._current(context) as auth:
+            if (caller := auth.owner(context.credential)) is None or caller.name != request.name:
+                auth.check_root(context.credential)
+            return rpc.AuthUserGetResponse(header=self._header(), roles=auth.user(request.name).roles)
+
+    async def user_list(self, _request: rpc.AuthUserListRequest, context: Context) -> rpc.AuthUserListResponse:
+        """List the users by name."""
+        async with self._current(context) as auth:
+            auth.check_root(context.credential)
+            return rpc.AuthUserListResponse(header=self._header(), users=sorted(auth.users))
+
+    async def role_get(self, request: rpc.AuthRoleGetRequest, context: Context) -> rpc.AuthRoleGetResponse:
+        """Return a role's permissions, to root or to a user that has the role."""
+        async with self._current(context) as auth:
+            if (caller := auth.owner(context.credential)) is None or request.role not in caller.roles:
+                auth.check_root(context.credential)
+            grants = auth.role(request.role)
+        response = rpc.AuthRoleGetResponse(header=self._header())
+        for key, range_end, kind in [ROOT_GRANT] if request.role == ROOT else grants:
+            response.perm.add(key=key, range_end=range_end, permType=kind)
+        return response
+
+    async def role_list(self, _request: rpc.AuthRoleListRequest, context: Context) -> rpc.AuthRoleListResponse:
+        """List the roles by name."""
+        async with self._current(context) as auth:
+            auth.check_root(context.credential)
+            return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(auth.roles))
+
+    @asynccontextmanager
+    async def _current(self, context: Context) -> AsyncIterator[Auth]:
+        """Yield the up-to-date auth state, and convert its errors to `ApiError`."""
+        await self._check_call(context)
+        await self._read_barrier(context)
+        try:
+            yield self._backend.store.auth
+        except RequestRejected as error:
+            raise ApiError.from_rejection(error) from None
+
+    def _header(self) -> rpc.ResponseHeader:
+        return rpc.ResponseHeader(revision=self._backend.store.revision, **self._backend.header_fields()._asdict())
+
+
+def _check_size(request: Message) -> None:
+    if request.ByteSize() > REQUEST_BYTES_MAX:
+        raise ApiError.from_rejection(RequestTooLarge())

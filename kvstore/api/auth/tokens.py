@@ -1,0 +1,80 @@
+"""Auth tokens: random strings whose hashes are replicated, so that they work on every node and across restarts.
+
+Like etcd's simple tokens, they expire only when unused. Expiry is a Unix time, which a node extends through the log
+when less than the TTL is left. A token ends in the log position at which it was issued, which tells a node that does
+not know the token whether it is merely behind.
+
+A *credential* is the number that identifies a user in the log; see `kvstore.state.auth`.
+"""
+
+import asyncio
+import hashlib
+import math
+import re
+import secrets
+import time
+from contextlib import suppress
+from typing import Final
+
+from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
+from kvproto.etcd.rpc_pb2 import AuthStatusResponse
+
+from kvstore.api.backend import Backend
+from kvstore.api.base import Context, Service
+from kvstore.api.errors import ApiError
+
+TOKEN_TTL_S: Final = 300
+
+_FORMAT: Final = re.compile(r"[0-9a-f]{32}\.([0-9]{1,20})")
+
+
+class Tokens(Service):
+    """Issues and validates tokens. A token expires between `ttl_s` and twice that long after its last use."""
+
+    def __init__(self, backend: Backend, *, ttl_s: int) -> None:
+        super().__init__(backend)
+        self._ttl_s = ttl_s
+        self._renewals: dict[str, asyncio.Task[None]] = {}
+
+    async def issue(self, context: Context) -> str:
+        """Replicate a new token for the context's credential and return it, or raise `ApiError`."""
+        secret = secrets.token_hex(16)
+        await self._store(_digest(secret), context)
+        return f"{secret}.{self._backend.store.applied_end}"
+
+    def use(self, token: str) -> int | None:
+        """Return the token's credential and keep the token alive, or return None if it is not valid on this node."""
+        digest = _digest(token.partition(".")[0])
+        found = self._backend.store.auth.tokens.get(digest)
+        if found is None or (remaining_s := found.expires_at_s - time.time()) <= 0:
+            return None
+        if remaining_s < self._ttl_s and digest not in self._renewals:
+            self._renewals[digest] = asyncio.create_task(self._renew(digest, found.credential))
+        return found.credential
+
+    def is_ahead(self, token: str) -> bool:
+        """Return whether the token claims to be newer than this node's state."""
+        match = _FORMAT.fullmatch(token)
+        return match is not None and int(match[1]) > self._backend.store.applied_end
+
+    async def _renew(self, digest: str, credential: int) -> None:
+        with suppress(ApiError):  # the next use tries again
+            await self._store(digest, Context(credential=credential))
+        del self._renewals[digest]
+
+    async def _store(self, digest: str, context: Context) -> None:
+        now_s = math.floor(time.time())
+        token = StoreToken(token_hash=bytes.fromhex(digest), now_s=now_s, expires_at_s=now_s + 2 * self._ttl_s)
+        await self._write(Entry(auth=AuthCommand(store_token=token)), AuthStatusResponse, context)
+
+
+def find_token(context: Context) -> str:
+    """Return the token in a call's metadata, or an empty string."""
+    for key, value in context.metadata:
+        if key in {"token", "authorization"} and value:
+            return str(value).removeprefix("Bearer ")
+    return ""
+
+
+def _digest(secret: str) -> str:
+    return hashlib.sha256(secret.encode(errors="replace")).hexdigest()

@@ -1,0 +1,408 @@
+"""The replicated users, roles and tokens, and the authorization of log entries.
+
+A *credential* is a number that says who sent a request and how they proved it. Each user has two: one for client
+certificates, which is also the user's id, and one for the current password. Numbers are never reused, so changing a
+password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old one.
+
+Writes are authorized when they are applied. A node that has not heard of a revocation therefore cannot let one through.
+
+All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
+change of a row enters the state hash. Passwords and tokens are stored only as hashes.
+"""
+
+import json
+import sqlite3
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from google.protobuf.message import Message
+from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.status import Code
+
+from kvstore.state.checksums import META
+from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
+from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten
+from kvstore.state.revisions import Revisions
+from kvstore.state.state_hash import StateHash
+from kvstore.state.work import Work
+
+ANONYMOUS: Final = 0
+INTERNAL: Final = 1
+"""The credential of a node that acts on its own behalf. No client can obtain it."""
+
+ROOT: Final = "root"
+"""The name of the role that may do everything, and of the user that must have it."""
+
+TOKENS_MAX: Final = 10_000
+ACCOUNT_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
+TOKEN_ROWS: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
+
+_CACHE_MAX: Final = 4096
+_HOUSEKEEPING: Final = frozenset({"publish_member", "open_session", "expire_sessions", "expire_leases"})
+"""Commands that only nodes construct, and that therefore carry no credential."""
+
+
+class AuthRejected(RequestRejected):
+    """One of etcd's auth errors. Clients compare its code and text."""
+
+    def __init__(self, text: str, code: Code = Code.FAILED_PRECONDITION) -> None:
+        self.code, self.message = code, f"etcdserver: {text}"
+        super().__init__()
+
+
+class AccessDenied(RequestRejected):
+    """Base of the errors that an authorization check raises."""
+
+
+class NotAuthenticated(AccessDenied):
+    """The request has neither a token nor a client certificate."""
+
+    message = "etcdserver: user name is empty"
+
+
+class InvalidToken(AccessDenied):
+    """The token is unknown, expired or revoked. Clients react by authenticating again."""
+
+    code = Code.UNAUTHENTICATED
+    message = "etcdserver: invalid auth token"
+
+
+class PermissionDenied(AccessDenied):
+    """The user lacks a permission."""
+
+    code = Code.PERMISSION_DENIED
+    message = "etcdserver: permission denied"
+
+
+DENIAL_MESSAGES: Final = frozenset({NotAuthenticated.message, InvalidToken.message, PermissionDenied.message})
+
+
+class User(NamedTuple):
+    """A user. `id` and `password_id` are its credentials."""
+
+    name: str
+    id: int
+    password_id: int
+    password_hash: str | None  # None if the user was created without a password
+    roles: list[str]  # sorted
+
+
+class Token(NamedTuple):
+    """What a token stands for, and until which Unix time."""
+
+    credential: int
+    expires_at_s: int
+
+
+class Auth:
+    """The auth state. Its attributes are read-only for other classes.
+
+    Attributes:
+        is_enabled: Whether requests are authorized.
+        revision: Counts the changes of users and roles, as etcd's auth revision does.
+        users: The users by name.
+        roles: The permissions of each role, sorted by key.
+        tokens: The tokens by their hexadecimal SHA-256.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, revisions: Revisions) -> None:
+        self._connection = connection
+        self._hash = state_hash
+        self._revisions = revisions
+        rows = read_auth_rows(connection)
+        status = rows["status"].get("", {})
+        self.is_enabled: bool = status.get("enabled", False)
+        self.revision: int = status.get("revision", 1)
+        self._last_credential: int = status.get("last_credential", INTERNAL)
+        self.users = {name: User(**fields) for name, fields in rows["user"].items()}
+        self.roles: dict[str, list[Grant]] = {
+            name: [(bytes.fromhex(key), bytes.fromhex(end), kind) for key, end, kind in grants]
+            for name, grants in rows["role"].items()
+        }
+        self.tokens = {digest: Token(*fields) for digest, fields in rows["token"].items()}
+        self._reset_caches()
+
+    def _reset_caches(self) -> None:
+        self._owners = {number: user for user in self.users.values() for number in (user.id, user.password_id)}
+        self._permissions: dict[int, Permissions] = {}
+        # Permissions known to cover all keys of a lease. Otherwise attaching n keys would take n² checks.
+        self._lease_writers: dict[int, Permissions] = {}
+
+    # Authorization
+
+    def owner(self, credential: int) -> User | None:
+        """Return the user that a credential belongs to, unless it was revoked."""
+        return self._owners.get(credential)
+
+    def permissions(self, credential: int) -> Permissions:
+        """Return what a credential permits now, which is everything while authentication is disabled.
+
+        Raises:
+            AccessDenied: If the credential is anonymous or revoked.
+        """
+        if not self.is_enabled or credential == INTERNAL:
+            return UNRESTRICTED
+        if (permissions := self._permissions.get(credential)) is None:
+            if (user := self._owners.get(credential)) is None:
+                raise NotAuthenticated if credential == ANONYMOUS else InvalidToken
+            if ROOT in user.roles:
+                permissions = UNRESTRICTED
+            else:
+                permissions = Permissions([grant for role in user.roles for grant in self.roles[role]])
+            if len(self._permissions) >= _CACHE_MAX:
+                self._permissions.clear()
+            self._permissions[credential] = permissions
+        return permissions
+
+    def check(self, credential: int, request: Message) -> None:
+        """Raise `AccessDenied` unless the credential permits the keys that `request` names."""
+        if self.is_enabled and not self.permissions(credential).allows(request):
+            raise PermissionDenied
+
+    def check_get(self, credential: int, key: bytes) -> None:
+        """Raise `AccessDenied` unless the credential permits reading `key`."""
+        if not self.permissions(credential).readable.covers(key):
+            raise PermissionDenied
+
+    def check_root(self, credential: int) -> None:
+        """Raise `AccessDenied` unless the credential has the root role."""
+        if not self.permissions(credential).is_root:
+            raise PermissionDenied
+
+    def check_lease(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
+        """Raise `AccessDenied` unless the credential may write, or with `read` read, every key of a lease."""
+        permissions = self.permissions(credential)
+        if permissions.is_root or (not read and self._lease_writers.get(lease_id) is permissions):
+            return
+        permitted = permissions.readable if read else permissions.writable
+        for key, _, cost in self._revisions.heads_of_lease(lease_id):
+            if not permitted.covers(key):
+                raise PermissionDenied
+            yield cost
+
+    def may_put(self, credential: int, keys: Sequence[bytes]) -> bool:
+        """Return whether the credential permits puts without options to all `keys`."""
+        try:
+            permissions = self.permissions(credential)
+        except AccessDenied:
+            return False
+        return permissions.is_root or permissions.writable.covers_all(keys)
+
+    def authorize(self, entry: Entry) -> Work[None]:
+        """Raise `AccessDenied` unless the entry, which is about to be applied, is permitted."""
+        command = entry.WhichOneof("command")
+        if command is None or command in _HOUSEKEEPING:
+            return  # an unknown command stops the replica
+        permissions, request = self.permissions(entry.credential), getattr(entry, command)
+        if command == "auth" and request.HasField("store_token"):
+            return
+        leases = {request.ID} if command == "lease_revoke" else set()
+        for count, part in enumerate(flatten(request) if command == "txn" else (request,), start=1):
+            if not permissions.allows(part):
+                raise PermissionDenied
+            if type(part) is rpc.PutRequest and part.lease:
+                leases.add(part.lease)
+            if not count % 8:
+                yield 1
+        for lease_id in sorted(leases):
+            yield from self.check_lease(entry.credential, lease_id)
+            if len(self._lease_writers) >= _CACHE_MAX:
+                self._lease_writers.clear()
+            self._lease_writers[lease_id] = permissions
+
+    # Users and roles
+
+    def user(self, name: str) -> User:
+        """Return a user, or raise `AuthRejected`."""
+        if name not in self.users:
+            raise AuthRejected("user name not found")
+        return self.users[name]
+
+    def role(self, name: str) -> list[Grant]:
+        """Return a role's permissions, or raise `AuthRejected`."""
+        if name not in self.roles:
+            raise AuthRejected("role name not found")
+        return self.roles[name]
+
+    def apply(self, command: AuthCommand, credential: int) -> None:
+        """Execute an authorized command that was sent with `credential`.
+
+        Raises:
+            RequestRejected: If the command is invalid in the current state. Nothing has changed then.
+        """
+        change = command.WhichOneof("change")
+        match change:
+            case None:
+                raise UnknownCommand("the log contains an unknown auth command: upgrade this node")
+            case "store_token":
+                self._store_token(command.store_token, credential)
+                return
+            case "enable":
+                self._enable()
+            case "disable":
+                self.revision += self.is_enabled
+                self.is_enabled = False
+            case "reset_root_password":
+                self._set_password(self.user(ROOT), command.reset_root_password)
+                self.revision += 1
+            case "user_grant_role" if command.user_grant_role.role in self.user(command.user_grant_role.user).roles:
+                return
+            case _:
+                (self._change_user if change.startswith("user") else self._change_role)(getattr(command, change))
+                self.revision += 1
+        self._reset_caches()
+        valid = self._owners if self.is_enabled else {}
+        self._drop_tokens([digest for digest, token in self.tokens.items() if token.credential not in valid])
+        self._write_status()
+
+    def _enable(self) -> None:
+        if ROOT not in self.users:
+            raise AuthRejected("root user does not exist")
+        if ROOT not in self.users[ROOT].roles:
+            raise AuthRejected("root user does not have root role")
+        self.is_enabled = True
+
+    def _change_user(self, request: Message) -> None:
+        match request:
+            case rpc.AuthUserAddRequest(name=name):
+                if not name:
+                    raise AuthRejected("user name is empty", Code.INVALID_ARGUMENT)
+                if name in self.users:
+                    raise AuthRejected("user name already exists")
+                self._check_space()
+                self._last_credential += 1
+                user = User(name, self._last_credential, 0, None, [])
+                self._set_password(user, None if request.options.no_password else request.hashedPassword)
+            case rpc.AuthUserDeleteRequest(name=name):
+                self._protect_root(name)
+                del self.users[self.user(name).name]
+                self._write("user", name, None)
+            case rpc.AuthUserChangePasswordRequest(name=name):
+                if (user := self.user(name)).password_hash is not None:
+                    self._set_password(user, request.hashedPassword)
+            case rpc.AuthUserGrantRoleRequest(user=name, role=role):
+                user = self.user(name)
+                if role != ROOT:  # it works without having been added
+                    self.role(role)
+                self._check_space()
+                self._put_user(user._replace(roles=sorted([*user.roles, role])))
+            case rpc.AuthUserRevokeRoleRequest(name=name, role=role):
+                self._protect_root(name, role)
+                self._revoke_role(self.user(name), role)
+
+    def _change_role(self, request: Message) -> None:
+        match request:
+            case rpc.AuthRoleAddRequest(name=name):
+                if not name:
+                    raise AuthRejected("role name is empty", Code.INVALID_ARGUMENT)
+                if name in self.roles:
+                    raise AuthRejected("role name already exists")
+                self._check_space()
+                self._put_role(name, [])
+            case rpc.AuthRoleDeleteRequest(role=name):
+                self._protect_root(name)
+                self.role(name)
+                for user in sorted(user for user in self.users.values() if name in user.roles):
+                    self._revoke_role(user, name)
+                del self.roles[name]
+                self._write("role", name, None)
+            case rpc.AuthRoleGrantPermissionRequest(name=name):
+                grant = _parse_grant(request)
+                others = [other for other in self.role(name) if other[:2] != grant[:2]]
+                self._check_space()
+                self._put_role(name, sorted([*others, grant], key=lambda other: other[0]))
+            case rpc.AuthRoleRevokePermissionRequest(role=name):
+                others = [other for other in self.role(name) if other[:2] != (request.key, request.range_end)]
+                if others == self.roles[name]:
+                    raise AuthRejected("permission is not granted to the role")
+                self._put_role(name, others)
+
+    def _protect_root(self, *names: str) -> None:
+        if self.is_enabled and all(name == ROOT for name in names):
+            raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
+
+    def _check_space(self) -> None:
+        query = "SELECT total(length(name) + length(value)) FROM meta WHERE name GLOB ? OR name GLOB ?"
+        if self._connection.execute(query, ("auth/user/*", "auth/role/*")).fetchone()[0] >= ACCOUNT_BYTES_MAX:
+            raise LimitExceeded(f"users and roles have reached the limit of {ACCOUNT_BYTES_MAX} bytes", "delete some")
+
+    def _set_password(self, user: User, password_hash: str | None) -> None:
+        self._last_credential += 1
+        self._put_user(user._replace(password_id=self._last_credential, password_hash=password_hash))
+
+    def _revoke_role(self, user: User, role: str) -> None:
+        if role not in user.roles:
+            raise AuthRejected("role is not granted to the user")
+        self._put_user(user._replace(roles=[other for other in user.roles if other != role]))
+
+    # Tokens
+
+    def _store_token(self, command: StoreToken, credential: int) -> None:
+        if not self.is_enabled:
+            raise AuthRejected("authentication is not enabled")
+        tokens, now_s, new = self.tokens, command.now_s, command.token_hash.hex()
+        self._drop_tokens([digest for digest, token in tokens.items() if token.expires_at_s <= now_s])
+        if len(tokens) >= TOKENS_MAX and new not in tokens:
+            # Evict from the user with the most tokens, so that logging in over and over locks out nobody else.
+            counts = Counter(token.credential for token in tokens.values())
+            largest = max(sorted(counts), key=counts.__getitem__)
+            _, oldest = min((token, digest) for digest, token in tokens.items() if token.credential == largest)
+            self._drop_tokens([oldest])
+        tokens[new] = Token(credential, command.expires_at_s)
+        self._write("token", new, tokens[new])
+
+    def _drop_tokens(self, digests: list[str]) -> None:
+        for digest in sorted(digests):
+            del self.tokens[digest]
+            self._write("token", digest, None)
+
+    # Storage
+
+    def _put_user(self, user: User) -> None:
+        self.users[user.name] = user
+        self._write("user", user.name, user._asdict())
+
+    def _put_role(self, name: str, grants: list[Grant]) -> None:
+        self.roles[name] = grants
+        self._write("role", name, [(key.hex(), end.hex(), kind) for key, end, kind in grants])
+
+    def _write_status(self) -> None:
+        status = {"enabled": self.is_enabled, "revision": self.revision, "last_credential": self._last_credential}
+        self._write("status", "", status | {"users": len(self.users), "roles": len(self.roles)})
+
+    def _write(self, kind: str, name: str, value: object) -> None:
+        """Replace a row, or delete it if `value` is None."""
+        row = f"auth/{kind}/{json.dumps(name)}", json.dumps(value)
+        self._hash.add_event("auth", *row)
+        if value is None:
+            self._connection.execute("DELETE FROM meta WHERE name = ?", row[:1])
+        else:
+            META.write(self._connection, [row])
+
+
+def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
+    if not request.HasField("perm"):
+        raise AuthRejected("permission not given", Code.INVALID_ARGUMENT)
+    key, end, kind = request.perm.key, request.perm.range_end, request.perm.permType
+    if not key or b"\0" < end <= key or kind not in rpc.Permission.Type.values():
+        raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
+    return key, end, kind
+
+
+def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
+    """Read and verify the auth rows, and return their values by kind and name.
+
+    Raises:
+        StateCorrupt: If a row is damaged or missing. A lost status row must not pass for disabled authentication.
+    """
+    rows: dict[str, dict[str, Any]] = {"status": {}, "user": {}, "role": {}, "token": {}}
+    for path, value in META.read(connection, "NOT INDEXED"):  # a damaged index could hide all of them
+        if path.startswith("auth/"):
+            _, kind, name = path.split("/", 2)
+            rows[kind][json.loads(name)] = json.loads(value)
+    for kind in ("user", "role"):
+        if len(rows[kind]) != (expected := rows["status"].get("", {}).get(f"{kind}s", 0)):
+            raise StateCorrupt(f"found {len(rows[kind])} {kind}s, but the auth status row counts {expected}")
+    return rows

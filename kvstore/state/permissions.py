@@ -1,0 +1,90 @@
+"""What a user may do: the one place that maps a request to the permissions it needs (the Default deny invariant).
+
+The rules are etcd's. A range must be permitted as a whole, whichever keys exist in it. A transaction needs the
+permissions of its comparisons and of both branches, and `prev_kv` makes a write a read too.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+from google.protobuf.message import Message
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvstore.state.validation import Interval, interval
+
+Grant = tuple[bytes, bytes, int]
+"""The key, range end and `Permission.Type` of one permission."""
+
+ROOT_GRANT: Final[Grant] = (b"", b"\0", rpc.Permission.READWRITE)
+
+
+class KeySet:
+    """A union of key intervals."""
+
+    def __init__(self, intervals: Iterable[Interval]) -> None:
+        self._starts: list[bytes] = []
+        self._ends: list[bytes | None] = []
+        for start, end in sorted(intervals, key=lambda keys: keys.start):
+            if self._ends:
+                last_end = self._ends[-1]
+                if last_end is None:
+                    break
+                if start <= last_end:
+                    self._ends[-1] = None if end is None else max(end, last_end)
+                    continue
+            self._starts.append(start)
+            self._ends.append(end)
+
+    def covers(self, key: bytes, range_end: bytes = b"") -> bool:
+        """Return whether the set contains `key` and, given a request's `range_end`, the whole range."""
+        index = bisect_right(self._starts, key)
+        if not index:
+            return False
+        end = self._ends[index - 1]
+        return end is None or (key < end and range_end <= end and range_end != b"\0")
+
+    def covers_all(self, keys: Sequence[bytes]) -> bool:
+        """Return whether the set contains all `keys`, of which there is at least one."""
+        return self.covers(min(keys), max(keys) + b"\0") or all(map(self.covers, keys))
+
+
+class Permissions:
+    """The combined permissions of a user's roles. Immutable."""
+
+    def __init__(self, grants: Sequence[Grant], *, is_root: bool = False) -> None:
+        self.is_root = is_root
+        self.readable = KeySet(interval(key, end) for key, end, kind in grants if kind != rpc.Permission.WRITE)
+        self.writable = KeySet(interval(key, end) for key, end, kind in grants if kind != rpc.Permission.READ)
+
+    def allows(self, request: Message) -> bool:
+        """Return whether the keys that `request` names are permitted. A request not listed here needs the root role."""
+        if self.is_root:
+            return True
+        readable, writable = self.readable.covers, self.writable.covers
+        match request:
+            case rpc.PutRequest():
+                return writable(request.key) and (not request.prev_kv or readable(request.key))
+            case rpc.RangeRequest() | rpc.Compare() | rpc.WatchCreateRequest():
+                return readable(request.key or b"\0", request.range_end)
+            case rpc.DeleteRangeRequest():
+                keys = request.key, request.range_end
+                return writable(*keys) and (not request.prev_kv or readable(*keys))
+            case rpc.TxnRequest():
+                return all(map(self.allows, flatten(request)))
+            case _:
+                return isinstance(request, rpc.LeaseGrantRequest | rpc.LeaseRevokeRequest)
+
+
+UNRESTRICTED: Final = Permissions([ROOT_GRANT], is_root=True)
+
+
+def flatten(txn: rpc.TxnRequest) -> Iterator[Message]:
+    """Yield the comparisons and operations of both branches, including those of nested transactions."""
+    yield from txn.compare
+    for operation in (*txn.success, *txn.failure):
+        kind = operation.WhichOneof("request")
+        if kind == "request_txn":
+            yield from flatten(operation.request_txn)
+        elif kind is not None:
+            yield getattr(operation, kind)

@@ -75,14 +75,14 @@ async def _watch_events(
             yield WatchRequest(create_request=create)
 
     async with aclosing(watches.watch(requests(), context)) as responses:
-        async for encoded in responses:
-            response = WatchResponse.FromString(encoded)
-            if response.canceled:
-                if response.cancel_reason == TooManyRequests().message:
-                    raise TooManyRequests
-                return
-            if response.events:
-                yield response
+        async for batch in responses:
+            for response in map(WatchResponse.FromString, batch):
+                if response.canceled:
+                    if response.cancel_reason == TooManyRequests().message:
+                        raise TooManyRequests
+                    return
+                if response.events:
+                    yield response
 
 
 class KeyDeleted(ApiError):

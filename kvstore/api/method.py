@@ -10,8 +10,13 @@ from google.protobuf.message import Message
 from kvstore.api.base import Context
 from kvstore.api.batch import BatchHandler
 
-StreamHandler = Callable[[AsyncIterator[Any], Context], AsyncIterator[Message | bytes | list[bytes]]]
-"""Consumes requests and yields responses, as messages or already encoded. Fails by raising `ApiError`."""
+StreamHandler = Callable[
+    [AsyncIterator[Any], Context], AsyncIterator[Message | bytes | list[bytes] | tuple[bytes, ...]]
+]
+"""Consumes requests and yields responses, or fails by raising `ApiError`.
+
+A response is a message, its encoding, or a list of the parts of its encoding. A tuple holds several encoded responses.
+"""
 
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""

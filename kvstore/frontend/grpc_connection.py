@@ -117,7 +117,7 @@ class _StreamCall(StreamWriter):
         responses = handle(self, Context(timeout_s, self.head.metadata, stopping, caller=caller))
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
-                await self.send(response if isinstance(response, (bytes, list)) else response.SerializeToString())
+                await self.send(response.SerializeToString() if isinstance(response, Message) else response)
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():

@@ -36,8 +36,8 @@ class StreamWriter:
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_result(None)
 
-    async def send(self, message: bytes | list[bytes]) -> None:
-        """Queue a message, then wait until the stream is writable."""
+    async def send(self, message: bytes | list[bytes] | tuple[bytes, ...]) -> None:
+        """Queue a message, a list of its parts or a tuple of messages, then wait until the stream is writable."""
         self._writable &= self._calls.send(self._stream_id, message)
         self._flush_soon()
         if not self._writable:

@@ -64,6 +64,21 @@ async def test_stream_ends_after_half_close():
         assert (echo.completed, echo.cancelled) == (1, 0)
 
 
+@pytest.mark.parametrize("sizes", [[0], [1, 0, 300] * 200, [BYTES_MAX, 0, 1, BYTES_MAX]])
+async def test_tuple_of_responses_arrives_as_separate_messages(sizes):
+    expected = [RangeResponse(kvs=[{"value": bytes(size)}] if size else []) for size in sizes]
+
+    class Burst(Echo):
+        async def handle(self, requests, context):
+            yield tuple(response.SerializeToString() for response in expected)
+            yield RangeResponse(count=1)
+
+    async with serve(more_methods=(Burst().method,)) as server:
+        call = start_echo(server)
+        await call.write(RangeRequest())
+        assert [response async for response in call] == [*expected, RangeResponse(count=1)]
+
+
 async def test_responses_larger_than_flow_control_window():
     echo = Echo()
     async with serve(more_methods=(echo.method,)) as server:

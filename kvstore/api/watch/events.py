@@ -1,18 +1,23 @@
 """Building blocks of the hub that matches changes to watches: limits, filters, event encoding, history cache.
 
-Each event is encoded once, as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated
-messages, so a response is built by joining an encoded header and any number of encoded events.
+An event is encoded as a `WatchResponse` that contains nothing else, by wrapping the encoded `KeyValue` that the store
+keeps (its *record*). Protobuf parsers merge concatenated messages, so a response is built by joining an encoded header
+and any number of encoded events.
 """
 
+from bisect import bisect_left
 from collections import deque
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from kvstore.api.backend import StateBackend
-from kvstore.state import Store
 from kvstore.state.records import as_field_3, varint
 from kvstore.state.rows import Change
 from kvstore.state.validation import Interval
+
+_EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events
+_TYPE_DELETE: Final = b"\x08\x01"  # Event.type; PUT is the default and is omitted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,7 +27,7 @@ class WatchLimits:
     watches_max: int = 100_000
     unread_max: int = 1024
     """Unsent control responses (created, canceled, progress) at which a stream stops reading requests."""
-    response_bytes_max: int = 64 << 10
+    response_bytes_max: int = 512 << 10
     """Soft limit on a response: it ends with the revision that reaches this size."""
     fragment_bytes_max: int = 2 << 20
     """Fragment size for watches that enable fragmentation. A fragment always holds at least one event."""
@@ -38,7 +43,7 @@ class WatchLimits:
     """Number of cached history pages."""
     step_matches_max: int = 1000
     """Events matched, and watches scheduled, in one step of the hub."""
-    step_responses_max: int = 64
+    step_responses_max: int = 256
 
 
 class Selection(NamedTuple):
@@ -49,37 +54,22 @@ class Selection(NamedTuple):
     deletes: bool = True
     prev_kv: bool = False
 
-    def matches(self, change: Change) -> bool:
-        """Return whether `change` is in the key range and passes the filters."""
-        start, end = self.keys
-        if change.key < start or (end is not None and change.key >= end):
-            return False
-        return self.puts if change.version else self.deletes
+    def filter(self, changes: list[Change]) -> list[Change]:
+        """Return the changes that are in the key range and pass the filters."""
+        (start, end), puts, deletes, _ = self
+        return [
+            change
+            for change in changes
+            if start <= change.key and (end is None or change.key < end) and (puts if change.version else deletes)
+        ]
 
 
-class Event:
-    """A change with its cached encodings, with and without the previous value."""
-
-    __slots__ = ("_plain", "_with_previous", "change")
-
-    def __init__(self, change: Change) -> None:
-        self.change = change
-        self._plain: bytes | None = None
-        self._with_previous: bytes | None = None
-
-    def encode(self, store: Store, *, prev_kv: bool) -> bytes:
-        """Return an encoded `WatchResponse` that contains only this event."""
-        if prev_kv and self.change.previous:
-            if self._with_previous is None:
-                self._with_previous = self._encode(store.previous_record(self.change))
-            return self._with_previous
-        if self._plain is None:
-            self._plain = self._encode(b"")
-        return self._plain
-
-    def _encode(self, previous: bytes) -> bytes:
-        event = (b"" if self.change.version else b"\x08\x01") + self.change.record + (previous and as_field_3(previous))
-        return b"\x5a" + varint(len(event)) + event
+def encode_event(change: Change, previous_record: bytes) -> bytes:
+    """Return an encoded `WatchResponse` with one event. It has no `prev_kv` if `previous_record` is empty."""
+    event = change.record if change.version else _TYPE_DELETE + change.record
+    if previous_record:
+        event += as_field_3(previous_record)
+    return _EVENTS_TAG + varint(len(event)) + event
 
 
 @dataclass(slots=True)
@@ -90,10 +80,12 @@ class PartialRevision:
     encoded: list[bytes] = field(default_factory=list)
     size_bytes: int = 0
 
-    def take(self) -> list[bytes]:
-        """Remove and return the events."""
-        encoded, self.encoded, self.size_bytes = self.encoded, [], 0
-        return encoded
+    def take(self, count: int) -> list[bytes]:
+        """Remove and return the first `count` events."""
+        taken = self.encoded[:count]
+        del self.encoded[:count]
+        self.size_bytes -= sum(map(len, taken))
+        return taken
 
 
 class Page(NamedTuple):
@@ -101,7 +93,7 @@ class Page(NamedTuple):
 
     start: tuple[int, int]
     end: tuple[int, int]
-    events: list[Event]
+    changes: list[Change]
 
 
 class HistoryCache:
@@ -111,24 +103,17 @@ class HistoryCache:
         self._backend = backend
         self._limits = limits
         self._pages: deque[Page] = deque(maxlen=limits.pages_max)
-        self._encoded_bytes = 0
-
-    def charge(self, size_bytes: int) -> None:
-        """Account for encoded previous values, which cached events keep, and empty the cache if they add up."""
-        self._encoded_bytes += size_bytes
-        if self._encoded_bytes > self._limits.feed_bytes_max:
-            self._pages.clear()
-            self._encoded_bytes = 0
 
     def page(self, revision: int, row: int) -> Page:
-        """Return a page that contains the given position, which must have been applied.
+        """Return a page that starts at the given position, which must have been applied.
 
         Raises:
             Compacted: If the position is compacted and not cached.
         """
         for page in self._pages:
             if page.start <= (revision, row) < page.end:
-                return page
+                first = bisect_left(page.changes, (revision, row), key=attrgetter("revision", "row"))
+                return Page((revision, row), page.end, page.changes[first:])
         changes = self._backend.store.changes(
             from_revision=revision,
             from_row=row,
@@ -137,8 +122,6 @@ class HistoryCache:
         )
         if not changes:  # the store's initial revision has no changes
             return Page((revision, row), (revision + 1, 0), [])
-        page = Page(
-            (revision, row), self._backend.store.position_after(changes[-1]), [Event(change) for change in changes]
-        )
+        page = Page((revision, row), self._backend.store.position_after(changes[-1]), changes)
         self._pages.append(page)
         return page

@@ -27,7 +27,7 @@ from kvproto.etcd.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchRespon
 
 from kvstore.api.backend import StateBackend
 from kvstore.api.errors import TooManyRequests
-from kvstore.api.watch.events import Event, HistoryCache, PartialRevision, Selection, WatchLimits
+from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, WatchLimits, encode_event
 from kvstore.api.watch.intervals import IntervalTree
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
@@ -38,10 +38,11 @@ from kvstore.state.validation import interval
 from kvstore.state.work import BYTES_PER_UNIT
 
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
-_BYTES_PER_RESPONSE: Final = 128 << 10  # assembling this much counts as one more response
+_BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
 _INGEST_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
-_PAGE_COST: Final = 8  # scanning a history page takes about as long as building this many responses
+_PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
+_ROWS_PER_RESPONSE: Final = 4
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
@@ -107,7 +108,8 @@ class Feed:
         woken = list(self.waiting)
         self.waiting.clear()
         for watch in woken:
-            watch.next_revision = max(watch.next_revision, revision)
+            if watch.next_revision < revision:  # noqa: PLR1730 - several times faster than max()
+                watch.next_revision = revision
         return woken
 
     def trim(self, *, before: int) -> None:
@@ -242,17 +244,30 @@ class Stream:
     def schedule(self, watch: Watch) -> None:
         """Queue a watch that may have events or a progress notification to send."""
         self._due.append(watch)
-        self._enqueue_if_ready()
+        if not self._is_queued:
+            self._enqueue_if_ready()
 
     def serve(self) -> None:
         """Deliver the next responses, or queue the stream again if this step's budget produced none."""
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
-        size = 0
-        while self._due and size < self._limits.response_bytes_max and self._hub.has_budget:
-            encoded = self._next_responses(self._due.popleft())
-            responses += encoded
-            size += sum(map(len, encoded))
+        hub, due, size = self._hub, self._due, 0
+        while due and size < self._limits.response_bytes_max and hub.budget > 0:
+            watch = due.popleft()
+            if watch.is_closed:
+                continue
+            shared = hub.shared_responses.get((watch.feed, watch.next_revision))
+            if shared is None or watch.partial.next_row:
+                encoded = self._next_responses(watch)
+                responses += encoded
+                size += sum(map(len, encoded))
+                continue
+            responses.append(shared + watch.encoded_id)
+            size += len(shared)
+            hub.budget -= 1
+            watch.next_revision = hub.revision + 1
+            watch.is_idle = watch.progress_due = False
+            watch.feed.waiting[watch] = None
         if responses:
             self._hub.charge(size_bytes=size)
             self._is_ready = False
@@ -271,9 +286,7 @@ class Stream:
 
     def _next_responses(self, watch: Watch) -> list[bytes]:
         """Advance a watch and return its next response, if any. The list has several items only for fragments."""
-        if watch.is_closed:
-            return []
-        feed = watch.feed
+        feed, start = watch.feed, watch.next_revision
         if watch in feed.waiting:  # scheduled only for a progress notification
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
         if watch.next_revision == feed.oversized_revision or watch.partial.size_bytes > self._limits.revision_bytes_max:
@@ -306,10 +319,13 @@ class Stream:
         elif not watch.progress_due or not self._is_synced(watch):
             return []
         watch.progress_due = False
-        prefix = self._hub.encode_header(next_revision - 1) + watch.encoded_id
-        if watch.fragment and sum(map(len, encoded)) > self._limits.fragment_bytes_max:
-            return _fragments(prefix, encoded, bytes_max=self._limits.fragment_bytes_max)
-        return [b"".join((prefix, *encoded))]
+        header = self._hub.encode_header(next_revision - 1)
+        if sum(map(len, encoded)) <= self._limits.fragment_bytes_max:
+            if encoded and feed.watch_count > 1 and watch in feed.waiting:
+                self._hub.shared_responses[feed, start] = b"".join((header, *encoded))
+        elif watch.fragment:
+            return _fragments(header + watch.encoded_id, encoded, bytes_max=self._limits.fragment_bytes_max)
+        return [b"".join((header, watch.encoded_id, *encoded))]
 
     def _cancel_oversized(self, watch: Watch) -> bytes:
         self._remove(watch)
@@ -395,7 +411,9 @@ class Hub:
         self._queue: deque[Stream] = deque()
         self._progress_requests: dict[Stream, int] = {}
         self._history = HistoryCache(backend, limits)
-        self._cost = 0
+        self.budget = 0  # how many more responses the current step may build
+        # Within a step: the response, without a watch id, that brings a watch of a feed from a revision up to date.
+        self.shared_responses: dict[tuple[Feed, int], bytes] = {}
         self._cached_header = (0, b"")
         # Feeds are trimmed by generation: when the young one reaches half of the limit, the old one is dropped.
         self._young_feeds: dict[Feed, None] = {}
@@ -426,7 +444,7 @@ class Hub:
 
     def step(self) -> bool:
         """Do a bounded amount of matching and delivery. Return whether work remains."""
-        self._cost = 0
+        self.budget = self.limits.step_responses_max
         self._cached_header = (0, b"")
         if self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
             self._read()
@@ -437,8 +455,9 @@ class Hub:
             watch = self._woken.popleft()
             if not watch.is_closed:
                 watch.stream.schedule(watch)
-        while self._queue and self.has_budget:
+        while self._queue and self.budget > 0:
             self._queue.popleft().serve()
+        self.shared_responses.clear()
         if self._progress_requests:
             self._send_requested_progress()
         return self.has_work
@@ -468,14 +487,9 @@ class Hub:
         """Whether the node has reached its limit on watches."""
         return self._watch_count >= self.limits.watches_max
 
-    @property
-    def has_budget(self) -> bool:
-        """Whether the current step may build more responses."""
-        return self._cost < self.limits.step_responses_max
-
     def charge(self, *, size_bytes: int) -> None:
         """Count the assembly of large responses against this step."""
-        self._cost += size_bytes // _BYTES_PER_RESPONSE
+        self.budget -= size_bytes // _BYTES_PER_RESPONSE
 
     def enqueue(self, stream: Stream) -> None:
         """Queue a stream to be served by `step`."""
@@ -536,39 +550,30 @@ class Hub:
         Raises:
             Compacted: If `revision` is no longer available.
         """
-        self._cost += _PAGE_COST
-        start = (revision, partial.next_row)
-        page = self._history.page(*start)
-        end = page.end
-        encoded: list[bytes] = []
-        size = 0
-        for event in page.events:
-            change = event.change
-            if not selection.matches(change) or (change.revision, change.row) < start:
-                continue
+        _, end, changes = self._history.page(revision, partial.next_row)
+        encoded, store, prev_kv = partial.encoded, self.store, selection.prev_kv
+        size = complete = 0  # complete: the number of events before `revision`
+        for change in selection.filter(changes):
             if change.revision != revision:
-                revision = change.revision
-                encoded += partial.take()
-                if encoded and size >= bytes_max:
+                revision, complete = change.revision, len(encoded)
+                if complete and size >= bytes_max:
                     end = (revision, 0)
                     break
             elif size >= _STEP_BYTES_MAX:  # previous values can be far larger than the page
                 end = (revision, change.row)
                 break
-            partial.encoded.append(event.encode(self.store, prev_kv=selection.prev_kv))
-            size += len(partial.encoded[-1])
-            partial.size_bytes += len(partial.encoded[-1])
-        if selection.prev_kv:
-            self._history.charge(size)
+            event = encode_event(change, store.previous_record(change) if prev_kv else b"")
+            encoded.append(event)
+            size += len(event)
+        self.budget -= _PAGE_COST + len(changes) // _ROWS_PER_RESPONSE
         self.charge(size_bytes=size)
+        partial.size_bytes += size
         next_revision, partial.next_row = end
-        if next_revision != revision:
-            encoded += partial.take()
-        return encoded, next_revision
+        return partial.take(complete if next_revision == revision else len(encoded)), next_revision
 
     def encode_header(self, revision: int) -> bytes:
         """Return an encoded `WatchResponse` with only a header, and charge one response to this step."""
-        self._cost += 1
+        self.budget -= 1
         if self._cached_header[0] != revision:
             cluster_id, member_id, raft_term = self._backend.header_fields()
             header = ResponseHeader(cluster_id=cluster_id, member_id=member_id, raft_term=raft_term, revision=revision)
@@ -614,13 +619,13 @@ class Hub:
                 revision = change.revision
             inbox.popleft()
             matches += 1
-            if not (found := containing(change.key)):
-                continue
-            event = Event(change)
-            for feeds in found:
+            encodings = [b"", b""]  # without and with the previous value, shared by all feeds
+            for feeds in containing(change.key):
                 for selection, feed in feeds.items():
                     if (selection.puts if change.version else selection.deletes) and revision >= feed.start_revision:
-                        encoded = event.encode(store, prev_kv=selection.prev_kv)
+                        if not (encoded := encodings[selection.prev_kv]):
+                            previous = store.previous_record(change) if selection.prev_kv else b""
+                            encoded = encodings[selection.prev_kv] = encode_event(change, previous)
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
                         touched.setdefault(feed, revision)
                         matches += 1 + len(encoded) // BYTES_PER_UNIT

@@ -1,9 +1,7 @@
 """etcd's Watch service: connects gRPC streams to the hub, which matches changes to watches in steps.
 
-After each step the service pauses for as long as the step used the CPU, so watches take at most half of the event
-loop. That would still slow down writers when one event wakes thousands of watches. While writes are arriving, a step
-that exhausts its budget is therefore followed by at least `PAUSE_S`. The last of 10,000 watches then receives an event
-about two seconds late.
+Other requests are served between steps. If writes arrive while the hub is busy with earlier ones, the service also
+pauses after each step for as long as the step used the CPU, so that watches take about half of the event loop at most.
 """
 
 import asyncio
@@ -24,17 +22,10 @@ from kvstore.state.auth import (
 )
 
 PROGRESS_INTERVAL_S: Final = 600.0
-PAUSE_S: Final = 0.0125
+_CONTENTION_S: Final = 0.1  # how long steps are followed by pauses after such a write
 _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
 _DENIED: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
 _REQUESTS_PER_YIELD: Final = 4
-
-
-def step_delay_s(*, step_cpu_s: float, budget_spent: bool, had_writes: bool) -> float:
-    """Return the pause after a step. `had_writes` is whether anything was applied since the previous step."""
-    if budget_spent and had_writes:
-        return max(step_cpu_s, PAUSE_S)
-    return step_cpu_s if step_cpu_s >= _DELAY_MIN_S else 0.0
 
 
 class WatchService(Service):
@@ -59,13 +50,13 @@ class WatchService(Service):
         self._progress_interval_s = progress_interval_s
         self._progress_timer: asyncio.TimerHandle | None = None
         self._step_handle: asyncio.Handle | None = None
-        self._had_writes = False  # since the last step
+        self._contended_until = 0.0
         self._cpu_clock = cpu_clock
         self._auth_version = (False, 0)  # the auth state against which all watches were last checked
         backend.watch_applied(self._on_applied)
 
-    async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[bytes]:
-        """Yield encoded `WatchResponse` messages. After a half-close, the stream continues while it has watches."""
+    async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
+        """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
         await self._check_call(context)
         if self._progress_timer is None:
             self._progress_timer = asyncio.get_running_loop().call_later(
@@ -78,8 +69,7 @@ class WatchService(Service):
         unsubscribe = self._on_no_leader(lambda: call.fail(NoLeader())) if context.requires_leader else None
         try:
             while (responses := await call.next_responses()) is not None:
-                for response in responses:
-                    yield response
+                yield tuple(responses)
         finally:
             del self._calls[call]
             call.stream.close()
@@ -119,7 +109,8 @@ class WatchService(Service):
 
     def _on_applied(self) -> None:
         self._enforce_revocations()
-        self._had_writes = True
+        if self._step_handle is not None:
+            self._contended_until = asyncio.get_running_loop().time() + _CONTENTION_S
         self._hub.ingest()
         self.wake()
 
@@ -136,14 +127,9 @@ class WatchService(Service):
         self._step_handle = asyncio.get_running_loop().call_soon(self._pause, cpu_start_s)
 
     def _pause(self, cpu_start_s: float) -> None:
-        delay_s = step_delay_s(
-            step_cpu_s=self._cpu_clock() - cpu_start_s,
-            budget_spent=not self._hub.has_budget,
-            had_writes=self._had_writes,
-        )
-        self._had_writes = False
-        if delay_s:
-            self._step_handle = asyncio.get_running_loop().call_later(delay_s, self._resume)
+        loop, step_cpu_s = asyncio.get_running_loop(), self._cpu_clock() - cpu_start_s
+        if step_cpu_s >= _DELAY_MIN_S and loop.time() < self._contended_until:
+            self._step_handle = loop.call_later(step_cpu_s, self._resume)
         else:
             self._resume()
 

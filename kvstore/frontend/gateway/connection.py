@@ -331,13 +331,10 @@ class HttpConnection(asyncio.Protocol):
             with self._admission.track_stream(method):
                 async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
                     async for item in responses:
-                        response = method.response_class.FromString(item) if isinstance(item, bytes) else item
                         if not head_sent:
                             head_sent = True
                             self._send(_head(200, _JSON))
-                        text = await self._converter.encode_message(response)
-                        self._send(h11.Data(data=b'{"result":%b}\n' % text))
-                        await self._can_write.wait()
+                        await self._send_results(method, item if isinstance(item, tuple) else (item,))
         except Exception as error:
             api_error = self._dispatcher.record_failure(error, method)
             if not head_sent:
@@ -347,6 +344,13 @@ class HttpConnection(asyncio.Protocol):
         if not head_sent:
             self._send(_head(200, _JSON))
         self._send(h11.EndOfMessage())
+
+    async def _send_results(self, method: Method, items: tuple[Message | bytes | list[bytes], ...]) -> None:
+        for item in items:
+            response = method.response_class.FromString(item) if isinstance(item, bytes) else item
+            text = await self._converter.encode_message(response)
+            self._send(h11.Data(data=b'{"result":%b}\n' % text))
+            await self._can_write.wait()
 
     def _send_response(self, response: HttpResponse) -> None:
         head = _head(response.status, response.content_type, len(response.body))

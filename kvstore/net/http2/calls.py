@@ -86,8 +86,8 @@ class Calls:
             self._sender.send(stream_id, stream, message)
             self.end(stream_id)
 
-    def send(self, stream_id: int, message: bytes | list[bytes]) -> bool:
-        """Send one message of a stream. Return False if flow control blocks it; then wait for `Drained`."""
+    def send(self, stream_id: int, message: bytes | list[bytes] | tuple[bytes, ...]) -> bool:
+        """Send a message or a tuple of them. Return False if flow control blocks it; then wait for `Drained`."""
         stream = self.open.get(stream_id)
         return stream is None or self._sender.send(stream_id, stream, message)
 

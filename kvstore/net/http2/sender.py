@@ -106,11 +106,15 @@ class Sender:
         )
         return True
 
-    def send(self, stream_id: int, stream: Stream, message: bytes | list[bytes]) -> bool:
-        """Send a message, given whole or in parts. Return False if flow control left some of it queued."""
+    def send(self, stream_id: int, stream: Stream, message: bytes | list[bytes] | tuple[bytes, ...]) -> bool:
+        """Send a message, a list of its parts or a tuple of messages. Return False if flow control left some queued."""
         if not stream.headers_sent:
             stream.headers_sent = True
             self._put_headers(stream_id, RESPONSE_HEADERS, END_HEADERS)
+        if isinstance(message, tuple):
+            parts = [part for item in message for part in (len(item).to_bytes(PREFIX_BYTES, "big"), item) if part]
+            is_large = sum(map(len, message)) > _WRITE_BYTES
+            return self._enqueue(stream_id, stream, parts if is_large else [b"".join(parts)])  # joined to share frames
         if isinstance(message, list) or len(message) > _WRITE_BYTES:
             parts = message if isinstance(message, list) else [message]
             return self._enqueue(stream_id, stream, [b"\0" + sum(map(len, parts)).to_bytes(4, "big"), *parts])

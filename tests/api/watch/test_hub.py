@@ -147,6 +147,20 @@ def test_events_of_one_slot_share_a_response():
     assert (list(map(format_event, response.events)), response.header.revision) == (["2 a=1", "4 a=2"], 5)
 
 
+def test_equal_watches_keep_their_own_ids_and_positions():
+    harness = HubHarness()
+    client = harness.client()
+    for start_revision in (2, 2, 3, 3, 2):
+        client.watch(b"a", start_revision=start_revision)
+    harness.write(put(b"a"), put(b"a"))
+    harness.settle()
+    harness.write_and_settle(put(b"a"))
+
+    responses = client.take()
+    revisions = [[e.kv.mod_revision for r in responses if r.watch_id == i for e in r.events] for i in range(5)]
+    assert revisions == [[2, 3, 4], [2, 3, 4], [3, 4], [3, 4], [2, 3, 4]]
+
+
 def test_new_watch_skips_earlier_unmatched_events():
     harness = HubHarness()
     first = harness.client()
@@ -231,7 +245,7 @@ def test_progress_request_covers_all_watches():
 
 
 def test_progress_response_waits_for_unsynced_watch():
-    harness = HubHarness()
+    harness = HubHarness(response_bytes_max=64_000)
     harness.write_and_settle(*(put(b"a", b"%d" % i * 30_000) for i in range(10)))
     client = harness.client()
     client.is_reading = False
@@ -261,7 +275,7 @@ def test_progress_request_without_watches():
 
 
 def test_replayed_response_has_revision_of_its_last_event():
-    harness = HubHarness()
+    harness = HubHarness(response_bytes_max=64_000)
     harness.write_and_settle(*(put(b"a", b"%d" % i * 40_000) for i in range(6)))
     client = harness.client()
     client.watch(b"a", start_revision=2)

@@ -1,6 +1,7 @@
 """The Watch RPC handler: stream lifecycle, pacing and backpressure."""
 
 import asyncio
+import itertools
 import math
 from collections.abc import AsyncIterator
 
@@ -18,7 +19,6 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api.watch import WatchService
 from kvstore.api.watch.events import WatchLimits
-from kvstore.api.watch.service import PAUSE_S, step_delay_s
 from kvstore.state.errors import StateCorrupt
 from tests.api.fake_replica import FakeReplica
 from tests.api.watch.harness import format_event
@@ -34,6 +34,7 @@ class Call:
     def __init__(self, service: WatchService, context: Context) -> None:
         self._requests: asyncio.Queue[WatchRequest | None] = asyncio.Queue()
         self._responses = service.watch(self._incoming(), context)
+        self._unread: list[bytes] = []
 
     def create(self, key: bytes, **options) -> None:
         self.send(create_request=WatchCreateRequest(key=key, **options))
@@ -45,7 +46,8 @@ class Call:
         self._requests.put_nowait(None)
 
     async def receive(self) -> WatchResponse:
-        return WatchResponse.FromString(await anext(self._responses))
+        self._unread = self._unread or list(await anext(self._responses))
+        return WatchResponse.FromString(self._unread.pop(0))
 
     async def at_eof(self) -> bool:
         return await anext(self._responses, None) is None
@@ -92,7 +94,8 @@ async def test_create_event_progress_and_cancel():
 
 
 async def test_fan_out_pauses_during_writes():
-    node = Node(cpu_clock=lambda: 0.0)
+    readings, step_cpu_s = itertools.count(), 0.05
+    node = Node(cpu_clock=lambda: next(readings) * step_cpu_s)
     call = node.call()
     watches = 4 * WatchLimits().step_responses_max
     for _ in range(watches):
@@ -110,8 +113,19 @@ async def test_fan_out_pauses_during_writes():
     start = asyncio.get_running_loop().time()
     for _ in range(watches):
         assert (await call.receive()).events
-    assert asyncio.get_running_loop().time() - start >= 2 * PAUSE_S
+    assert asyncio.get_running_loop().time() - start >= 2 * step_cpu_s
     writer.cancel()
+    await call.close()
+
+
+async def test_fan_out_does_not_pause_without_further_writes():
+    node = Node(cpu_clock=itertools.count(step=3600).__next__)  # a pause would take an hour
+    node.put(b"a")
+    call, watches = node.call(), 2 * WatchLimits().step_responses_max
+    for _ in range(watches):
+        call.create(b"a", start_revision=1)
+    async with asyncio.timeout(30):
+        assert sum([len((await call.receive()).events) for _ in range(2 * watches)]) == watches
     await call.close()
 
 
@@ -226,18 +240,3 @@ async def test_malformed_request_ends_stream():
 
     with pytest.raises(ApiError, match="unmarshalling"):
         await anext(Node().service.watch(broken(), Context()))
-
-
-@pytest.mark.parametrize(
-    ("cpu_s", "budget_spent", "had_writes", "delay_s"),
-    [
-        (0.0001, False, True, 0.0),  # below the timer resolution
-        (0.002, False, True, 0.002),
-        (0.002, True, False, 0.002),
-        (0.0001, True, True, PAUSE_S),
-        (0.002, True, True, PAUSE_S),
-        (3 * PAUSE_S, True, True, 3 * PAUSE_S),
-    ],
-)
-def test_step_delay(cpu_s: float, budget_spent: bool, had_writes: bool, delay_s: float) -> None:
-    assert step_delay_s(step_cpu_s=cpu_s, budget_spent=budget_spent, had_writes=had_writes) == delay_s

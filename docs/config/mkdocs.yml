@@ -64,6 +64,7 @@ nav:
           - guides/membership.md
           - guides/replace-node.md
           - guides/quorum-loss.md
+          - guides/migrate-from-etcd.md
           - guides/upgrade.md
           - guides/monitoring.md
           - guides/backup.md

@@ -142,7 +142,7 @@ def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], T]
             _verify_rows(copy)
         except StateCorrupt as error:
             raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
-        _write_backup(copy, backup)
+        write_backup(copy, backup)
     return result
 
 
@@ -181,15 +181,14 @@ def _verify_rows(state: Path) -> None:
             pass
 
 
-def _write_backup(state: Path, backup: Path) -> None:
-    digest = hashlib.sha256()
-    with state.open("rb") as copy, backup.open("xb") as target:
-        while chunk := copy.read(_CHUNK_BYTES):
-            digest.update(chunk)
-            target.write(chunk)
-        target.write(digest.digest())
-        target.flush()
-        platform.fsync(target.fileno())
+def write_backup(state: Path, backup: Path) -> None:
+    """Turn a closed, temporary database into the file `backup` on the same file system, atomically."""
+    with state.open("r+b") as file:
+        file.write(hashlib.file_digest(file, "sha256").digest())
+        file.flush()
+        platform.fsync(file.fileno())
+    state.rename(backup)
+    sync_directory(backup.parent)
 
 
 def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:

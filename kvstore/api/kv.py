@@ -9,8 +9,9 @@ Over gRPC, most small requests are served by `kvstore.api.batch` instead, with t
 A *read barrier* waits until the local state has reached the leader's read index. Handlers raise `ApiError`.
 """
 
-from collections.abc import Callable, Iterator
-from typing import TypeVar
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
+from typing import Final, TypeVar
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
@@ -22,16 +23,21 @@ from kvproto.etcd.rpc_pb2 import (
     PutResponse,
     RangeRequest,
     RangeResponse,
+    RangeStreamResponse,
     TxnRequest,
     TxnResponse,
 )
+from kvproto.status import Code
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests
 from kvstore.state import txn_is_readonly
 from kvstore.state.errors import RequestRejected
+from kvstore.state.ranges import is_filtered
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 from kvstore.state.work import Work, finish
+
+_STREAM_PAGE_BYTES: Final = 1 << 20
 
 T = TypeVar("T")
 
@@ -48,6 +54,39 @@ class KvService(Service):
         parts, response = await self._range(self._backend.store.range_in_parts, request, context)
         self._fill_header(response)
         return [*parts, response.SerializeToString()] if parts else response
+
+    async def range_stream(
+        self, requests: AsyncIterator[RangeRequest], context: Context
+    ) -> AsyncIterator[RangeStreamResponse]:
+        """Read a range of any size at one revision, a page at a time, as etcd 3.7's `KV.RangeStream` does.
+
+        A slow client does not hold back compaction: the stream fails once its revision is compacted.
+        """
+        request = await anext(requests, RangeRequest())
+        if request.sort_target != RangeRequest.KEY or request.sort_order == RangeRequest.DESCEND:
+            raise ApiError(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
+        if is_filtered(request):
+            raise ApiError(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")
+        if request.count_only:
+            yield RangeStreamResponse(range_response=await self.range(request, context))
+            return
+        read_page = partial(self._backend.store.range_page, bytes_max=_STREAM_PAGE_BYTES)
+        page = await self._range(read_page, request, context)
+        revision, count = page.header.revision, page.count
+        request.revision = request.revision if request.revision > 0 else revision
+        request.serializable = True  # this node has that revision now
+        while page.more:
+            request.key = page.kvs[-1].key + b"\0"
+            if request.limit == page.count:
+                request.count_only = True
+                count += (await self.range(request, context)).count
+                break
+            request.limit = max(0, request.limit - page.count)
+            yield RangeStreamResponse(range_response=RangeResponse(kvs=page.kvs))
+            page = await self._range(read_page, request, context)
+            count += page.count
+        page.header.revision, page.count = revision, count
+        yield RangeStreamResponse(range_response=self._fill_header(page))
 
     async def _range(self, read: Callable[[RangeRequest], Work[T]], request: RangeRequest, context: Context) -> T:
         await self._check_call(context)

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import shutil
+import signal
 import sqlite3
 from dataclasses import asdict
 from functools import partial
@@ -20,6 +21,7 @@ from rich.progress import Progress
 from rich.table import Table
 
 from kvstore.admin.check import check_log, check_state, copy_log
+from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump
 from kvstore.admin.quorum_loss import Salvage, force_new_cluster, salvage
 from kvstore.admin.restore import (
@@ -171,6 +173,42 @@ def backup(*, endpoint: str, backup: Path, credentials: Credentials) -> None:
     click.echo(f"saved {size_bytes} bytes to {backup}")
 
 
+@cli.command(
+    "import-etcd",
+    epilog="\b\nExamples:\n  kv-admin import-etcd 10.0.0.1:2379 etcd.db\n"
+    "  kv-admin import-etcd https://10.0.0.1:2379 etcd.db --cacert ca.crt --cert client.crt --key client.key",
+)
+@click.argument("endpoint", metavar="ENDPOINT")
+@_backup
+@click.option("--timeout", type=click.FloatRange(min=0.1), default=15.0, help="Seconds to wait for each request.")
+@_output
+@credential_options
+def import_etcd_command(
+    *, endpoint: str, backup: Path, timeout: float, output: Literal["text", "json"], credentials: Credentials
+) -> None:
+    """Copy a running etcd into the backup FILE.
+
+    The backup has all keys at one revision, with their revisions, versions and leases, and is compared with etcd
+    before FILE appears. etcd is only read, and may be in use. With authentication enabled, this needs the role root.
+    """
+    with credentials.connect(Client, endpoint, timeout=timeout, pipelined=False) as client, _progress() as progress:
+        task = progress.add_task("connecting", total=None)
+        summary = import_etcd(
+            client,
+            backup,
+            progress=lambda stage, done, total: progress.update(task, description=stage, completed=done, total=total),
+        )
+    if output == "json":
+        click.echo(json.dumps(asdict(summary) | {"not_imported": NOT_IMPORTED}))
+        return
+    click.echo(f"saved {summary.keys} keys and {summary.leases} leases at revision {summary.revision} to {backup}")
+    click.echo("\n  - ".join(("every key matches etcd's. Not imported:", *NOT_IMPORTED)))
+    if summary.source_changed:
+        click.echo("warning: etcd is being written to; to lose nothing, stop its clients and import again", err=True)
+    keep_revision = "" if summary.source_changed else " --bump-revision 0"
+    click.echo(f"next, stop etcd and run for each node: kv-admin restore {backup} --data-dir DIR{keep_revision}")
+
+
 @cli.command("restore", epilog="\b\nExample:\n  kv-admin restore backup.db --data-dir restored/1")
 @_backup
 @click.option("--data-dir", metavar="DIR", type=_DIRECTORY, required=True, help="New or empty data directory.")
@@ -200,7 +238,11 @@ def restore_command(*, backup: Path, data_dir: Path, bump_revision: int | None, 
     elif bump_revision:
         click.echo(f"bumped the revision to {summary.revision + bump_revision} and marked history compacted")
     else:
-        click.echo("warning: without a bump, etcd clients can miss watch events and fencing tokens can fall", err=True)
+        click.echo(
+            "warning: without a bump, etcd clients can miss watch events and fencing tokens can fall, "
+            "unless nothing was written after the backup",
+            err=True,
+        )
     click.echo(
         f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.origin}; "
         "restore the same backup for every other node, then start them"
@@ -313,6 +355,7 @@ def _progress() -> Progress:
 def main() -> None:
     """Run `kv-admin`."""
     os.umask(0o077)  # backups and data directories hold every key
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
     cli(prog_name="kv-admin")
 
 

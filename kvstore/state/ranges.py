@@ -75,8 +75,8 @@ class RangeScan:
     def run(self, *, with_count: bool = True) -> Work[None]:
         """Read the range. Without `with_count`, the response counts only its own pairs."""
         request, revisions = self._request, self._revisions
-        is_filtered = _is_filtered(request)
-        if not (request.range_end or is_filtered) and self._rows_end == revisions.rows.end:
+        has_filters = is_filtered(request)
+        if not (request.range_end or has_filters) and self._rows_end == revisions.rows.end:
             self._read_key()
             yield 1 + self.response_bytes // BYTES_PER_UNIT
             return
@@ -84,7 +84,7 @@ class RangeScan:
         keys = interval(request.key, request.range_end)
         if not request.count_only:
             yield from self._read_by_key(keys) if request.sort_target == RangeRequest.KEY else self._read_sorted(keys)
-        if with_count and (request.count_only or is_filtered or self._more):
+        if with_count and (request.count_only or has_filters or self._more):
             self._count = yield from revisions.count(keys, self._rows_end)
 
     def fill(self, response: RangeResponse, *, with_pairs: bool = True) -> RangeResponse:
@@ -151,7 +151,7 @@ class RangeScan:
     ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
         """Run `Revisions.page` and apply the request's filters."""
         keys, heads, rest = yield from self._revisions.page(span, self._rows_end, size, descending=descending)
-        if _is_filtered(self._request):
+        if is_filtered(self._request):
             matches = match_filters(self._request, heads)
             keys, heads = list(compress(keys, matches)), list(compress(heads, matches))
             yield len(matches) // 16
@@ -206,7 +206,8 @@ def match_filters(request: RangeRequest, heads: Sequence[bytes]) -> list[bool]:
     ]
 
 
-def _is_filtered(request: RangeRequest) -> bool:
+def is_filtered(request: RangeRequest) -> bool:
+    """Return whether the request selects keys by their create or mod revision."""
     return bool(
         request.min_mod_revision
         or request.max_mod_revision

@@ -1,13 +1,14 @@
 """The KV service: proposals, read barriers, validation and timeouts."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseHeader
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context
+from kvstore.api import ApiError, Context, NodeLimits
 from kvstore.api.kv import KvService
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
@@ -220,3 +221,12 @@ def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s):
 
     assert api_error(call) == (Code.UNAVAILABLE, "etcdserver: request timed out")
     assert replica.waiting == 0
+
+
+def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
+    replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
+    replica.limits = NodeLimits(txn_operations_max=200)
+    replica.members = replace(replica.members, version=3)
+    assert "too many operations" in api_error(KvService(replica).txn(request, Context()))[1]
+    replica.members = replace(replica.members, version=4)
+    assert asyncio.run(KvService(replica).txn(request, Context())).succeeded

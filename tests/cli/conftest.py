@@ -30,6 +30,7 @@ def run_main(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Callab
         assert set(tmp_path.iterdir()) == files
         return exit_info.value.code or (configs.pop() if configs else 0)
 
+    monkeypatch.setattr(os, "environ", dict(os.environ))  # `kvstore-etcd` adds variables
     for name in [name for name in os.environ if name.startswith(("KV_", "ETCD_"))]:
         monkeypatch.delenv(name)
     for module in (etcd, server):

@@ -1,8 +1,10 @@
 """`kvstore-etcd` translates etcd's flags and rejects those that are unsafe to ignore."""
 
+from pathlib import Path
+
 import pytest
 
-from kvstore.cli.etcd import main
+from kvstore.cli.etcd import command, main
 from kvstore.server.config import Address
 
 
@@ -66,3 +68,58 @@ def test_both_wildcards_share_one_socket_and_are_not_advertised(run_main):
     flags = (f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}")
     config = run_main(main, *flags, "--initial-advertise-peer-urls=http://db1:2380")
     assert (config.extra_listen_client, config.advertise_client) == ((), "http://db1:2379")
+
+
+def test_every_etcd_flag_is_declared_once_and_has_its_variable():
+    declared = [(flag, parameter.name) for parameter in command.params for flag in parameter.opts]
+    for flag in Path(__file__).with_name("etcd_flags.txt").read_text().partition("\n")[2].split():
+        name = flag.removeprefix("experimental-")
+        assert declared.count((f"--{name}", name.replace("-", "_"))) == 1, flag
+
+
+def test_variables_take_effect_or_are_reported(run_main, capfd):
+    config = run_main(
+        main,
+        *("--max-txn-ops=1000", "--proxy=off", "--force-new-cluster=false", "--experimental-initial-corrupt-check"),
+        ETCD_MAX_REQUEST_BYTES="9000000",
+        ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL="5s",
+        ETCD_SNAPSHOT_COUNT="5",
+        ETCD_MISSPELT="1",
+        ETCD_VERSION="3.5.0",  # set by many container images
+    )
+    assert (config.txn_operations_max, config.request_bytes_max, config.watch_progress_s) == (1000, 9000000, 5)
+    assert (config.auto_compaction.seconds, config.auto_compaction.revisions) == (None, None)
+    log = capfd.readouterr().err
+    assert all(name in log for name in ("initial-corrupt-check", "snapshot-count", "ETCD_MISSPELT"))
+    assert run_main(main, ETCD_FORCE_NEW_CLUSTER="true") == 2
+    assert "kv-admin force-new-cluster" in capfd.readouterr().err
+
+
+def test_config_file_replaces_flags_and_variables(run_main, tmp_path, capfd):
+    (tmp_path / "etcd.yaml").write_text("""
+        name: a
+        data-dir:
+        max-txn-ops: 500
+        auto-compaction-retention: 1
+        experimental-watch-progress-notify-interval: 5000000000
+        log-outputs: [stderr]
+        proxy: off
+        peer-transport-security: {cert-file: , client-cert-auth: false, auto-tls: false}
+    """)
+    config = run_main(main, "--name=b", ETCD_CONFIG_FILE="etcd.yaml", ETCD_DATA_DIR="other")
+    assert (config.name, str(config.data_dir), config.txn_operations_max) == ("a", "a.etcd", 500)
+    assert (config.auto_compaction.seconds, config.watch_progress_s) == (3600, 5)
+    assert "flags=name,data-dir" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("text", ["[", "- a", "max-txn-ops: many", "socket-options: 1", "discovery-srv: example.com"])
+def test_invalid_config_file(run_main, tmp_path, capfd, text):
+    (tmp_path / "etcd.yaml").write_text(text)
+    assert run_main(main, "--config-file=etcd.yaml") == 2
+    assert len(capfd.readouterr().err.splitlines()) == 1
+
+
+def test_data_directory_of_etcd_does_not_start_an_empty_cluster(run_main, tmp_path, capfd):
+    (tmp_path / "default.etcd/member").mkdir(parents=True)
+    assert run_main(main) == 2
+    assert "import-etcd" in capfd.readouterr().err

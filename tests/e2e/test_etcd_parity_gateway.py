@@ -3,6 +3,7 @@
 import base64
 import http.client
 import json
+from urllib.request import urlopen
 
 import pytest
 
@@ -11,7 +12,7 @@ from tests.client.etcd import etcd
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
-SERVER_SPECIFIC_FIELDS = {"cluster_id", "member_id", "raft_term", "hash"}
+SERVER_SPECIFIC_FIELDS = {"cluster_id", "member_id", "raft_term", "hash", "error"}  # newer etcd builds omit "error"
 
 
 def b64(text: str) -> str:
@@ -58,7 +59,23 @@ REQUESTS = [
     ("kv/compaction", {"revision": 3}),
     ("kv/compaction", {"revision": 3}),
     ("kv/compaction", {"revision": 999}),
+    ("maintenance/downgrade", {"version": "3.1"}),
+    ("maintenance/downgrade", {"action": "ENABLE", "version": "x"}),
+    ("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"}),
+    ("maintenance/alarm", {}),
+    ("kv/put", {"key": A}),
+    ("maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE"}),
+    ("maintenance/alarm", {}),
     ("kv/range", {"key": A, "revision": 2}),
+]
+PROBES = [
+    "health",
+    "livez",
+    "livez?verbose",
+    "livez/serializable_read",
+    "readyz?verbose",
+    "readyz?verbose&exclude=linearizable_read&exclude=data_corruption&exclude=unknown",
+    "readyz/data_corruption?verbose",
 ]
 
 
@@ -66,6 +83,13 @@ def test_json_responses_match_etcd() -> None:
     with etcd() as reference, InProcessCluster(nodes=1) as cluster:
         for path, body in REQUESTS:  # later requests depend on earlier ones
             assert _post(cluster.endpoints[0], path, body) == _post(reference.endpoint, path, body), f"{path} {body}"
+        for path in PROBES:
+            assert _get_lines(cluster.endpoints[0], path) == _get_lines(reference.endpoint, path), path
+
+
+def _get_lines(endpoint: str, path: str) -> set[bytes]:
+    with urlopen(f"http://{endpoint}/{path}") as response:
+        return set(response) - {b"[+]non_learner ok\n"}  # this check is new in etcd 3.6
 
 
 def _post(endpoint: str, path: str, body: object) -> tuple[int, object]:

@@ -120,7 +120,9 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
 
         environment = add_member(one, "a", two)
         assert environment["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
-        assert f"unstarted, , http://{two.peer}, , false" in Etcdctl(one.client)("member", "list")
+        # `etcdctl member list` is linearizable, and etcd has no quorum now.
+        unstarted = [(m.peerURLs, m.clientURLs, m.isLearner) for m in one.member("List").members if not m.name]
+        assert unstarted == [([f"http://{two.peer}"], [], False)]
         wait_started(start(program, two, **environment), "a", "b")
         assert two.get() == "value"
 

@@ -136,6 +136,23 @@ async def wait_for_same_events(ours: Server, theirs: Server) -> None:
         assert (ours.events, ours.compacted) == (theirs.events, theirs.compacted)
 
 
+async def check_requested_progress(endpoint: str) -> None:
+    """Kubernetes serves a list from its cache once a progress response has reached the current revision."""
+    server = Server(endpoint)
+    start = await server.revision() + 1
+    for key in (b"watched", b"watched", b"other"):
+        await server.write(put(key))
+    await server.send(rpc.WatchRequest(create_request={"key": b"watched", "start_revision": start}))
+    while server.control_responses[-1].watch_id != -1:  # etcd drops the request while a watch is catching up
+        await server.call.write(rpc.WatchRequest(progress_request={}).SerializeToString())
+        await asyncio.sleep(0.02)
+    assert server.control_responses[-1] == rpc.WatchResponse(header={"revision": start + 2}, watch_id=-1)
+    assert len(server.events[0]) == 2
+    await server.close()
+
+
 def test_watch_responses_match_etcd(tmp_path: Path) -> None:
     with etcd() as their_server, run_cluster(tmp_path / "one", nodes=1) as our_server:
         asyncio.run(compare([their_server.endpoint, our_server.endpoint(1)], seeds=2))
+        for endpoint in (their_server.endpoint, our_server.endpoint(1)):
+            asyncio.run(check_requested_progress(endpoint))

@@ -1,4 +1,4 @@
-"""etcdctl 3.4 prints the same output for every node as it does for etcd."""
+"""etcdctl prints the same output for every node as it does for etcd."""
 
 import json
 

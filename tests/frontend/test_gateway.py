@@ -30,7 +30,7 @@ def b64(data: bytes) -> str:
 async def test_every_etcd_method_has_a_route():
     methods = etcd_methods(FakeReplica())
     reachable = set(ROUTES.values())
-    assert set(methods) - reachable <= {"/etcdserverpb.KV/RangeStream"}  # has no route in etcd either
+    assert set(methods) - reachable == {"/etcdserverpb.KV/RangeStream"}  # has no route in etcd either
 
 
 @pytest.mark.parametrize("prefix", PREFIXES)

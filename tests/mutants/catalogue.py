@@ -13,6 +13,7 @@ from tests.mutants import (
     read_leases,
     replication,
     restore,
+    upgrades,
     watches,
 )
 from tests.mutants.mutant import Mutant
@@ -27,6 +28,7 @@ _MODULES = (
     leases_and_locks,
     membership,
     restore,
+    upgrades,
 )
 MUTANTS: Final[tuple[Mutant, ...]] = tuple(mutant for module in _MODULES for mutant in module.MUTANTS)
 

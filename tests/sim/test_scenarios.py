@@ -3,10 +3,12 @@
 from itertools import combinations
 
 import pytest
-from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import AlarmMember, PutResponse, RangeResponse
 
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.sim import World
+from kvstore.sim.engine.events import Call
 from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import any_follower, catch_up, elect, read, send, start_world, wait, write
 
@@ -153,3 +155,25 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     assert process.disk.first_slot == end
     catch_up(world)
     world.check_histories()
+
+
+def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
+    """An entry without the newer fields, as an earlier release logged it, keeps its outcome."""
+    world = start_world()
+    elect(world)
+    node, replies = any_follower(world), []
+    txn = {"success": [{"request_put": {"key": b"k"}}, *[{"request_range": {"key": b"k"}}] * 199]}
+    alarm = {"action": "ACTIVATE", "alarm": "NOSPACE"}
+    steps = (
+        (Entry(txn=txn), 1, []),
+        (Entry(txn=txn, txn_operations_max=200), 2, []),
+        (Entry(alarm=alarm), 2, []),
+        (Entry(alarm=alarm, allows_member_zero=True), 2, [AlarmMember(alarm="NOSPACE")]),
+    )
+    for number, (entry, revision, alarms) in enumerate(steps, start=1):
+        replies.clear()
+        world.processes[node].call(Call(number, "client", node, entry, replies.append))
+        wait(world, lambda: bool(replies))
+        catch_up(world)
+        for process in world.processes.values():
+            assert (process.store.revision, process.store.alarms()) == (revision, alarms)

@@ -1,0 +1,193 @@
+"""Conversion of a running etcd into a kvstore backup, using only etcd's client API.
+
+Reading every page at one old revision would fail as soon as etcd compacts it, which Kubernetes does every five minutes.
+Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The keys
+collect in a temporary SQLite file, so memory does not grow with their number.
+
+A second pass compares that copy with etcd in the same way. The backup is built from the copy, and then read back.
+"""
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from kvclient import Client, Compacted, KeyValue, RangeResult, Watch
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvstore.admin.restore import AdminError, write_backup
+from kvstore.state import Store, open_state
+from kvstore.state.errors import StateUnusable
+from kvstore.state.leases import TTL_MIN_S, Lease
+
+NOT_IMPORTED: Final = (
+    "history: older revisions count as compacted",
+    "writes that etcd accepts after the imported revision",
+    "users, roles and passwords: the new cluster starts with authentication off",
+    "the remaining time of leases: each starts again with its full TTL",
+    "members, alarms and the cluster id",
+)
+
+Progress = Callable[[str, int, int], None]
+"""Receives the name of the current stage, the number of items done, and their total."""
+
+_ATTEMPTS: Final = 5
+_EVENT_TIMEOUT_S: Final = 60.0
+_PAGE_BYTES: Final = 4 << 20
+_PAGE_KEYS_MAX: Final = 256  # etcd cannot limit a page by size, so this bounds memory when values suddenly grow
+_FIRST_KEY: Final = b"\0"
+_COLUMNS: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")
+_SCHEMA: Final = """
+    PRAGMA journal_mode = OFF;
+    PRAGMA synchronous = OFF;
+    CREATE TABLE pairs (key PRIMARY KEY, value, create_revision, mod_revision, version, lease);
+    CREATE INDEX by_revision ON pairs (mod_revision, key);
+"""
+_PUT: Final = "INSERT OR REPLACE INTO pairs VALUES (?, ?, ?, ?, ?, ?)"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImportSummary:
+    """What a backup of etcd holds. `source_changed` is whether etcd's keys changed while the import ran."""
+
+    revision: int
+    keys: int
+    leases: int
+    source_changed: bool
+
+
+def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_: None) -> ImportSummary:
+    """Write etcd's keys and leases at one revision to a new backup file. After a failure the file does not exist.
+
+    Args:
+        source: A client of etcd that may read all keys.
+        backup: The file to create. Its directory temporarily needs twice the size of the data.
+        progress: Called as the work advances.
+
+    Returns:
+        A summary of the backup.
+
+    Raises:
+        AdminError: If `backup` exists or cannot be written, or the copy differs from etcd.
+        KvError: If etcd is unreachable or refuses a request.
+    """
+    if backup.exists():
+        raise AdminError(f"{backup} already exists; choose another file")
+    first_revision = _current_revision(source)
+    try:
+        with (
+            TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch,
+            closing(sqlite3.connect(Path(scratch) / "copy.db")) as copy,
+        ):
+            copy.executescript(_SCHEMA)
+            revision = _copy_keys(source, copy, progress)
+            leases = _read_leases(source, copy, progress)
+            state = Path(scratch) / "state.db"
+            keys = _build_state(state, copy, leases, revision, progress)
+            source_changed = _current_revision(source) != first_revision
+            write_backup(state, backup)
+    except OSError as error:
+        raise AdminError(f"cannot write {backup}: {error.strerror or error}") from error
+    except (sqlite3.Error, StateUnusable) as error:
+        raise AdminError(f"cannot write {backup}: {error}") from error
+    return ImportSummary(revision=revision, keys=keys, leases=len(leases), source_changed=source_changed)
+
+
+def _current_revision(source: Client) -> int:
+    return source.range(_FIRST_KEY, None, count_only=True).revision
+
+
+def _copy_keys(source: Client, copy: sqlite3.Connection, progress: Progress) -> int:
+    """Make `copy` equal to etcd's keys at some revision, verify that, and return the revision."""
+    for _ in range(_ATTEMPTS):
+        copy.execute("DELETE FROM pairs")
+        try:
+            with source.watch(b"", prefix=True) as watch:
+                for _, page in _pages(source, "copying", progress):
+                    _apply_events(watch, copy, until=page.revision)
+                    copy.executemany(_PUT, map(_row, page))
+                for start, page in _pages(source, "comparing with etcd", progress):
+                    _apply_events(watch, copy, until=page.revision)
+                    _compare_page(copy, start, page)
+                return page.revision
+        except Compacted:
+            continue  # the watch fell behind, and the events that it lacks are gone
+    raise AdminError(f"etcd compacted changes before they were copied, {_ATTEMPTS} times; stop its writers and retry")
+
+
+def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[bytes, RangeResult]]:
+    """Read all keys in pages, each at the newest revision. Yield the key that each page starts from, and the page."""
+    start, limit, done = _FIRST_KEY, 1, 0
+    while True:
+        page = source.range(start, None, limit=limit)
+        yield start, page
+        progress(stage, done + len(page.kvs), done + page.count)
+        if not page.more:
+            return
+        done += len(page.kvs)
+        start = page.kvs[-1].key + b"\0"
+        largest_bytes = max(len(pair.key) + len(pair.value) for pair in page)
+        limit = min(2 * limit, _PAGE_KEYS_MAX, 1 + _PAGE_BYTES // largest_bytes)
+
+
+def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None:
+    """Apply all changes up to the revision `until`. Every revision has an event, so this goes no further."""
+    while watch.revision < until:
+        event = watch.next(timeout=_EVENT_TIMEOUT_S)
+        if event is None or event.revision > until:
+            raise AdminError(f"etcd did not send the changes of revision {until}; check its health and retry")
+        if event.kv is None:
+            copy.execute("DELETE FROM pairs WHERE key = ?", (event.key,))
+        else:
+            copy.execute(_PUT, _row(event.kv))
+
+
+def _compare_page(copy: sqlite3.Connection, start: bytes, page: RangeResult) -> None:
+    limit = len(page.kvs) if page.more else len(page.kvs) + 1  # the copy must not continue after the last page
+    rows = copy.execute("SELECT * FROM pairs WHERE key >= ? ORDER BY key LIMIT ?", (start, limit)).fetchall()
+    if rows != [_row(pair) for pair in page]:
+        raise AdminError(
+            f"the copy differs from etcd at revision {page.revision}, in the keys from {start!r}; "
+            "compare the members with `etcdctl endpoint hashkv --cluster`, then retry"
+        )
+
+
+def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -> list[Lease]:
+    """Return etcd's leases. One that has ended since its keys were copied gets the shortest TTL, to end here too."""
+    in_use = {lease_id for (lease_id,) in copy.execute("SELECT DISTINCT lease FROM pairs WHERE lease != 0")}
+    ids = sorted(in_use.union(source.leases.all()))
+    leases = []
+    for done, lease_id in enumerate(ids, start=1):
+        status = source.leases.time_to_live(lease_id)
+        leases.append(Lease(lease_id, max(TTL_MIN_S, 0 if status is None else status.granted_ttl)))
+        progress("copying leases", done, len(ids))
+    return leases
+
+
+def _build_state(state: Path, copy: sqlite3.Connection, leases: list[Lease], revision: int, progress: Progress) -> int:
+    """Create a state database from `copy`, check that a node would read the same from it, and return the key count."""
+    keys: int = copy.execute("SELECT count(*) FROM pairs").fetchone()[0]
+
+    def pairs(stage: str) -> Iterator[rpc.KeyValue]:
+        for done, row in enumerate(copy.execute("SELECT * FROM pairs ORDER BY mod_revision, key")):
+            if done % _PAGE_KEYS_MAX == 0:
+                progress(stage, done, keys)
+            yield rpc.KeyValue(**dict(zip(_COLUMNS, row, strict=True)))
+
+    with closing(open_state(state)) as connection:
+        Store(connection).import_keys(pairs("writing"), leases, revision)
+    with closing(open_state(state)) as connection:
+        store = Store(connection)
+        count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count
+        if (store.revision, count, store.leases()) != (revision, keys, leases) or any(
+            (pair.key, *store.get(pair.key)) != _row(pair) for pair in pairs("verifying the backup")
+        ):
+            raise AdminError("the backup differs from the keys that were copied; check this disk and retry")
+    return keys
+
+
+def _row(pair: KeyValue | rpc.KeyValue) -> tuple[bytes, bytes, int, int, int, int]:
+    return pair.key, pair.value, pair.create_revision, pair.mod_revision, pair.version, pair.lease

@@ -1,0 +1,121 @@
+"""`kv-admin import-etcd` copies a real etcd exactly, even while it is written to and compacted."""
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+
+import pytest
+from kvclient import Client, Compacted, KvError
+
+from kvstore.admin.import_etcd import import_etcd
+from kvstore.admin.restore import AdminError, restore
+from kvstore.state import Store, open_state
+from tests.client.etcd import etcd
+from tests.e2e.clusters import kv_admin
+from tests.e2e.nodes import machines
+from tests.state.helpers import get
+from tests.waiting import WAIT_S
+
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
+
+
+@pytest.fixture(scope="module")
+def source() -> Iterator[Client]:
+    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, pipelined=False) as client:
+        client.leases.grant(900, lease_id=7)
+        client.leases.grant(800, lease_id=8)  # has no keys
+        for number in range(60):
+            client.put(f"key/{number * 7 % 40:02}", str(number), lease=7 if number % 3 == 0 else 0)
+        for key, value in ((b"\0", b""), (b"\xff\xff", bytes(range(256)) * 5000), (b"deleted", b"")):
+            client.put(key, value)
+        client.delete("deleted")  # no key is left of the newest revision
+        yield client
+
+
+def restored(backup: Path) -> "closing[Store]":
+    restore(backup, backup.with_name("data"), bump_revision=0)
+    return closing(Store(open_state(backup.with_name("data") / "state.db")))
+
+
+def fields(pairs) -> list[tuple]:
+    return [(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in pairs]
+
+
+def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Path) -> None:
+    backup, expected = tmp_path / "etcd.db", source.get_prefix("")
+    summary = json.loads(kv_admin("import-etcd", source.endpoints[0], backup, "-o", "json"))
+    assert summary.pop("not_imported")
+    assert summary == {"revision": expected.revision, "keys": expected.count, "leases": 2, "source_changed": False}
+    assert backup.stat().st_mode & 0o777 == 0o600
+    with machines(tmp_path, 1) as nodes, Client(nodes[1].client, timeout=WAIT_S) as client:
+        restore(backup, nodes[1].directory, bump_revision=0)
+        nodes[1].start("--listen-peer", nodes[1].peer).wait_voting()
+        assert client.get_prefix("") == expected
+        assert [client.leases.time_to_live(lease).granted_ttl for lease in client.leases.all()] == [900, 800]
+        with pytest.raises(Compacted):
+            client.get("key/00", revision=expected.revision - 1)
+
+        client.put("key/00", "new")
+        with client.watch("key/00", start_revision=expected.revision + 1, prev_kv=True) as watch:
+            event, old = next(watch), source.get("key/00")
+        assert (event.revision, event.prev_kv, event.kv.version) == (expected.revision + 1, old, old.version + 1)
+        client.maintenance.compact(client.leases.revoke(7))
+        assert {kv.key for kv in client.get_prefix("")} == {kv.key for kv in expected if not kv.lease} | {b"key/00"}
+        kv_admin("check", nodes[1].directory)
+
+
+def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_path: Path) -> None:
+    numbers, keys_by_revision = count(), {}
+    source.put("ends meanwhile", "", lease=source.leases.grant(900, lease_id=9).id)
+
+    def disturb(stage: str, done: int, _total: int) -> None:
+        number = next(numbers)
+        if (stage, done) == ("copying leases", 1):
+            source.leases.revoke(9)
+        source.delete(f"key/{number:02}")
+        for key in (f"early/{number}", f"late/{number}", "\0"):
+            revision = source.put(key, str(number)).revision
+        source.maintenance.compact(revision)
+        keys_by_revision[revision] = fields(source.get_prefix(""))
+
+    summary = import_etcd(source, tmp_path / "etcd.db", progress=disturb)
+
+    assert summary.source_changed
+    with restored(tmp_path / "etcd.db") as store:
+        assert fields(store.range(get(b"\0", b"\0")).kvs) == keys_by_revision[store.revision]
+        assert store.lease(9).ttl_s == 2
+
+
+@pytest.mark.parametrize("deletes", [True, False], ids=["puts lost", "deletes lost"])
+def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatch, deletes: bool) -> None:
+    watch = source.watch
+    monkeypatch.setattr(
+        source, "watch", lambda key, prefix: watch(key, prefix=prefix, puts=not deletes, deletes=deletes)
+    )
+    source.put(b"\xff\xff\xff", "")
+
+    def disturb(stage: str, done: int, total: int) -> None:
+        if stage == "copying" and done == total:
+            source.put("other", "")
+            source.delete(b"\xff\xff\xff")
+            if not deletes:
+                source.put("other", "")
+
+    with pytest.raises(AdminError, match="differs from etcd"):
+        import_etcd(source, tmp_path / "etcd.db", progress=disturb)
+    assert not list(tmp_path.iterdir())
+
+
+def test_empty_source_existing_file_and_lost_source(tmp_path: Path) -> None:
+    backup = tmp_path / "etcd.db"
+    with etcd() as server, Client(server.endpoint, timeout=3, pipelined=False) as client:
+        import_etcd(client, backup)
+        with pytest.raises(AdminError, match="already exists"):
+            import_etcd(client, backup)
+        with pytest.raises(KvError):
+            import_etcd(client, tmp_path / "other.db", progress=lambda *_: server.kill())
+    assert list(tmp_path.iterdir()) == [backup]
+    with restored(backup) as store:
+        assert store.revision == 1

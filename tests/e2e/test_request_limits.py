@@ -1,0 +1,96 @@
+"""Each node enforces its own `--max-request-bytes` and `--max-txn-ops`, yet all replicas apply the same writes."""
+
+import asyncio
+import base64
+import json
+from collections.abc import Iterator
+
+import grpc
+import pytest
+from kvclient import AsyncClient, Client, Get, InvalidArgument, Put, PutResult
+from kvproto.etcd import rpc_pb2 as rpc
+
+from tests.e2e.clusters import STABLE_LEADER
+from tests.e2e.nodes import Node, machines
+from tests.waiting import WAIT_S
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+HIGH, DEFAULT, LOW = 1, 2, 3
+FLAGS = {
+    HIGH: (f"--max-request-bytes={32 << 20}", "--max-txn-ops=1000"),
+    DEFAULT: (),
+    LOW: ("--max-request-bytes=1000", "--max-txn-ops=4"),
+}
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Node]]:
+    with machines(tmp_path_factory.mktemp("limits"), 3) as nodes:
+        peers = ",".join(f"{number}={node.peer}" for number, node in nodes.items())
+        for number, node in nodes.items():
+            node.start("--id", number, "--peers", peers, *STABLE_LEADER, *FLAGS[number])
+        yield {number: node.wait_voting() for number, node in nodes.items()}
+
+
+def make_leader(nodes: dict[int, Node], number: int) -> None:
+    """Keep pipelined clients on a node: they follow the leader."""
+    nodes[number].call("KV/Range", rpc.RangeRequest(key=b"catch up"))
+    leader = nodes[number].call("Maintenance/Status", rpc.StatusRequest()).leader
+    nodes[leader].call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=number))
+
+
+def assert_replicas_agree(nodes: dict[int, Node]) -> None:
+    for node in nodes.values():
+        node.call("KV/Range", rpc.RangeRequest(key=b"catch up"))
+    assert len({node.call("Maintenance/HashKV", rpc.HashKVRequest()).hash for node in nodes.values()}) == 1
+
+
+@pytest.mark.parametrize("pipelined", [False, True])
+@pytest.mark.parametrize(("number", "limit"), [(HIGH, 1000), (DEFAULT, 128), (LOW, 4)])
+def test_transaction_limit(nodes: dict[int, Node], number: int, limit: int, pipelined: bool) -> None:
+    make_leader(nodes, number)
+    keys = [f"key/{index}" for index in range(limit + 1)]
+    with Client(nodes[number].client, timeout=WAIT_S, pipelined=pipelined) as client:
+        for operations in ([Put(key, "") for key in keys], [Get(key) for key in keys]):
+            assert client.txn().then(*operations[:limit]).commit().succeeded
+            with pytest.raises(InvalidArgument, match="too many operations"):
+                client.txn().then(*operations).commit()
+    assert_replicas_agree(nodes)
+
+
+@pytest.mark.parametrize("pipelined", [False, True])
+async def test_lowered_size_limit_applies_to_each_put_of_a_batch(nodes: dict[int, Node], pipelined: bool) -> None:
+    make_leader(nodes, LOW)
+    async with AsyncClient(nodes[LOW].client, timeout=WAIT_S, pipelined=pipelined) as client:
+        puts = (client.put("key", bytes(size)) for size in (900, 1100, 900))
+        results = await asyncio.gather(*puts, return_exceptions=True)
+    assert list(map(type, results)) == [PutResult, InvalidArgument, PutResult]
+
+
+def test_nospace_alarm_for_member_zero(nodes: dict[int, Node]) -> None:
+    node, alarms = nodes[DEFAULT], [rpc.AlarmMember(memberID=0, alarm="NOSPACE")]
+    for action in ("ACTIVATE", "ACTIVATE", "GET"):
+        assert node.call("Maintenance/Alarm", rpc.AlarmRequest(action=action, alarm="NOSPACE")).alarms == alarms
+    assert "ALARM NOSPACE" in node.http("/health")
+    with pytest.raises(grpc.RpcError, match="database space exceeded"):
+        nodes[LOW].put("value")
+    assert node.call("Maintenance/Alarm", rpc.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")).alarms == alarms
+    nodes[LOW].put("value")
+
+
+@pytest.mark.parametrize("size", [9_000_000, pytest.param((32 << 20) - 100, marks=pytest.mark.long)])
+def test_raised_size_limit(nodes: dict[int, Node], size: int) -> None:
+    with pytest.raises(grpc.RpcError, match="request is too large"):
+        nodes[DEFAULT].put("x" * 1_800_000)
+    body = json.dumps({"key": "YQ==", "value": base64.b64encode(bytes(4_000_000)).decode()})
+    assert nodes[HIGH].http("/v3/kv/put", body).startswith("200")
+    with (
+        Client(nodes[HIGH].client, timeout=WAIT_S, pipelined=False) as writer,
+        Client(nodes[LOW].client, timeout=WAIT_S) as reader,
+    ):
+        with reader.watch("large") as watch:
+            writer.put("large", bytes(size))
+            assert len(next(watch).value) == size
+        assert len(reader.get("large").value) == size
+    assert_replicas_agree(nodes)

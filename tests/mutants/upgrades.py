@@ -1,0 +1,28 @@
+"""Mutants that make replicas with different releases or flags apply a log entry differently."""
+
+from typing import Final
+
+from kvstore.api.base import Service
+from kvstore.state.apply import Executor
+from kvstore.state.cluster import Alarms
+from tests.mutants.mutant import Edit, Mutant
+
+_SCENARIO: Final = "tests/sim/test_scenarios.py::test_entry_carries_the_rules_under_which_every_replica_applies_it"
+
+MUTANTS: Final = (
+    Mutant(
+        "ignores the transaction limit in a log entry",
+        Edit(Executor._dispatch, "entry.txn_operations_max", "0"),
+        test=_SCENARIO,
+    ),
+    Mutant(
+        "accepts an alarm for member 0 that an earlier release rejected",
+        Edit(Alarms.apply, "allows_member_zero and ", ""),
+        test=_SCENARIO,
+    ),
+    Mutant(
+        "logs a transaction limit that some members cannot read",
+        Edit(Service.logged_txn_limit, "VERSION_ENTRY_OPTIONS", "0"),
+        test="tests/api/test_kv.py::test_raised_transaction_limit_waits_for_all_members_to_be_upgraded",
+    ),
+)

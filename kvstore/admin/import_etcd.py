@@ -1,8 +1,8 @@
 """Conversion of a running etcd into a kvstore backup, using only etcd's client API.
 
 Reading every page at one old revision would fail as soon as etcd compacts it, which Kubernetes does every five minutes.
-Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The keys
-collect in a temporary SQLite file, so memory does not grow with their number.
+Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The pairs
+collect in a temporary SQLite file. Only the index of key names, which a node needs too, is ever held in memory.
 
 A second pass compares that copy with etcd in the same way. The backup is built from the copy, and then read back.
 """
@@ -162,7 +162,7 @@ def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -
     leases = []
     for done, lease_id in enumerate(ids, start=1):
         status = source.leases.time_to_live(lease_id)
-        leases.append(Lease(lease_id, max(TTL_MIN_S, 0 if status is None else status.granted_ttl)))
+        leases.append(Lease(lease_id, max(TTL_MIN_S, 0 if status is None else status.granted_ttl_s)))
         progress("copying leases", done, len(ids))
     return leases
 

@@ -53,7 +53,7 @@ def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Pa
         restore(backup, nodes[1].directory, bump_revision=0)
         nodes[1].start("--listen-peer", nodes[1].peer).wait_voting()
         assert client.get_prefix("") == expected
-        assert [client.leases.time_to_live(lease).granted_ttl for lease in client.leases.all()] == [900, 800]
+        assert [client.leases.time_to_live(lease).granted_ttl_s for lease in client.leases.all()] == [900, 800]
         with pytest.raises(Compacted):
             client.get("key/00", revision=expected.revision - 1)
 
@@ -68,7 +68,7 @@ def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Pa
 
 def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_path: Path) -> None:
     numbers, keys_by_revision = count(), {}
-    source.put("ends meanwhile", "", lease=source.leases.grant(900, lease_id=9).id)
+    source.put("ends meanwhile", "", lease=source.leases.grant(900, lease_id=9).lease_id)
 
     def disturb(stage: str, done: int, _total: int) -> None:
         number = next(numbers)

@@ -30,7 +30,7 @@ def traced_connect(path, *arguments, **options):
 
 fcntl.F_FULLFSYNC, fcntl.fcntl, sqlite3.connect = 51, fake_fcntl, traced_connect
 socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
-del os.fsync, os.fdatasync, os.posix_fallocate, os.posix_fadvise, os.sched_getaffinity, os.eventfd, os.pipe2
+del os.fsync, os.fdatasync, os.posix_fallocate, os.posix_fadvise, os.eventfd, os.pipe2
 del socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT, socket.TCP_QUICKACK, socket.TCP_CORK, time.CLOCK_BOOTTIME
 
 from kvstore.cli.server import main

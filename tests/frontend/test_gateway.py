@@ -296,11 +296,12 @@ async def test_curl_large_body():
 
 async def test_reads_are_rejected_while_conversion_queue_is_full(monkeypatch):
     started, release = threading.Event(), threading.Event()
+    encode = json_codec.encode_message
 
-    def blocked_encode(_message) -> bytes:
+    def blocked_encode(message) -> bytes:
         started.set()
         release.wait(10)
-        return b"{}"
+        return encode(message)
 
     monkeypatch.setattr(json_codec, "encode_message", blocked_encode)
     monkeypatch.setattr(json_codec, "_QUEUED_BYTES_MAX", 50_000)

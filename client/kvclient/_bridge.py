@@ -5,6 +5,7 @@ thread or a gevent greenlet.
 """
 
 import asyncio
+import importlib
 import os
 import selectors
 import sys
@@ -257,7 +258,7 @@ class _GreenletLock:
     """A held lock that any thread may release, and that blocks only the greenlet that waits for it."""
 
     def __init__(self) -> None:
-        self._event = unpatched("gevent.event", "Event")()
+        self._event = importlib.import_module("gevent.event").Event()
         self._hub = sys.modules["gevent"].get_hub()
 
     def acquire(self, _blocking: bool, timeout_s: float) -> bool:

@@ -5,6 +5,7 @@ as values, and say whether the server can have seen the request.
 """
 
 import asyncio
+import logging
 import os
 import socket
 import ssl
@@ -43,11 +44,15 @@ SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data a
 
 _FRAME_HEADER_BYTES: Final = 9
 _MESSAGE_HEADER_BYTES: Final = 5
-_SETTINGS, _GOAWAY = 4, 7  # frame types
+_DATA, _SETTINGS, _GOAWAY = 0, 4, 7  # frame types
 _STREAM_ID_MAX: Final = 2**31 - 1
 _HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
     (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
 )
+
+# hpack logs every header, tokens included. An application that turns on debug logging globally does not want that.
+if logging.getLogger("hpack").level == logging.NOTSET:
+    logging.getLogger("hpack").setLevel(logging.INFO)
 
 
 class _Http2(H2Connection):
@@ -213,7 +218,7 @@ class Connection(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._closed: asyncio.Future[None] = self.loop.create_future()
         self._h2 = _new_http2()
-        self._read_buffer = memoryview(bytearray(128 * 1024))
+        self._read_buffer = memoryview(bytearray(256 * 1024))
         self._received = bytearray()
         self._streams: dict[int, Stream] = {}
         self._streams_max = 0
@@ -356,7 +361,7 @@ class Connection(asyncio.BufferedProtocol):
         h2, unsent = self._h2, stream.unsent
         with suppress(H2Error):  # the server has ended the stream, and that event is about to be handled
             while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
-                chunk = bytes(unsent[:size])
+                chunk = bytes(memoryview(unsent)[:size])
                 del unsent[:size]
                 h2.send_data(stream.id, chunk, end_stream=stream.is_request_complete and not unsent)
                 self._unanswered_bytes += len(chunk)
@@ -411,22 +416,8 @@ class Connection(asyncio.BufferedProtocol):
             self._flush()
 
     def _receive_frames(self) -> None:
-        """Pass complete frames to h2, except GOAWAY, after which h2 would reject the responses that are still due."""
-        received, end, goaways = self._received, 0, []
-        while end + _FRAME_HEADER_BYTES <= len(received):
-            size = int.from_bytes(received[end : end + 3])
-            if size > FRAME_BYTES_MAX:
-                raise ProtocolError(f"frame of {size} bytes")
-            frame_end = end + _FRAME_HEADER_BYTES + size
-            if frame_end > len(received):
-                break
-            if received[end + 3] == _GOAWAY and size >= 8:
-                goaways.append(bytes(received[end + _FRAME_HEADER_BYTES : frame_end]))
-                del received[end:frame_end]
-            else:
-                end = frame_end
-        frames = bytes(memoryview(received)[:end])
-        del received[:end]
+        frames, goaways, size_bytes = _split_frames(self._received)
+        del self._received[:size_bytes]
         for event in self._h2.receive_data(frames):
             self._on_event(event)
         for payload in goaways:
@@ -471,6 +462,37 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
     """Split `host:port`, removing the brackets from an IPv6 address."""
     host, _, port = endpoint.rpartition(":")
     return host.strip("[]"), int(port)
+
+
+def _split_frames(data: bytearray) -> tuple[bytearray, list[bytes], int]:
+    """Return the complete frames in `data` for h2, the payloads of GOAWAY frames, and the number of bytes consumed.
+
+    h2 must not see GOAWAY, after which it would reject the responses that are still due. It is also slow per frame, so
+    the 16 kB DATA frames in which servers send a large message are merged.
+    """
+    frames, goaways = bytearray(), []
+    view, start, previous = memoryview(data), 0, 0  # `previous` is the offset of the last frame in `frames`
+    while (body := start + _FRAME_HEADER_BYTES) <= len(data):
+        size = int.from_bytes(data[start : start + 3])
+        if size > FRAME_BYTES_MAX:
+            raise ProtocolError(f"frame of {size} bytes")
+        if (end := body + size) > len(data):
+            break
+        kind, flags = data[start + 3], data[start + 4]
+        if kind == _GOAWAY and size >= 8:
+            goaways.append(bytes(view[body:end]))
+        elif (
+            (kind, flags) == (_DATA, 0)
+            and frames.startswith(view[start + 3 : body], previous + 3)  # the same type, flags and stream
+            and (merged_size := len(frames) - previous - _FRAME_HEADER_BYTES + size) <= FRAME_BYTES_MAX
+        ):
+            frames[previous : previous + 3] = merged_size.to_bytes(3)
+            frames += view[body:end]
+        else:
+            previous = len(frames)
+            frames += view[start:end]
+        start = end
+    return frames, goaways, start
 
 
 def _describe(error: Exception) -> str:

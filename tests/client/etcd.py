@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from kvclient import Client, KvError
+from kvclient import Client, KvError, RequestRejected
 
 from kvstore.net.ports import free_base_port
 from tests.waiting import until_blocking
@@ -18,24 +18,27 @@ ETCD = shutil.which("etcd")
 class EtcdProcess:
     """An etcd process with its own ports and data directory. `kill` followed by `start` simulates a crash."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *flags: str, **certificates: Path) -> None:
+        self._certificates = certificates
         port = free_base_port(nodes=1)
         peer = f"http://127.0.0.1:{port + 1}"
         self.endpoint = f"127.0.0.1:{port}"
+        url = f"{'https' if certificates else 'http'}://{self.endpoint}"
         self._log = directory / "log"
         self._command = [
             *(str(ETCD), "--name", "one", "--data-dir", str(directory / "data")),
-            *("--listen-client-urls", f"http://{self.endpoint}", "--advertise-client-urls", f"http://{self.endpoint}"),
+            *("--listen-client-urls", url, "--advertise-client-urls", url),
             *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", f"one={peer}"),
             *("--heartbeat-interval", "10", "--election-timeout", "100"),
             *("--experimental-watch-progress-notify-interval", "100ms"),
+            *flags,
         ]
         self.start()
 
     def start(self) -> None:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
-        with Client(self.endpoint, timeout=0.5, pipelined=False) as client:
+        with Client(self.endpoint, timeout=0.5, pipelined=False, **self._certificates) as client:
             until_blocking(lambda: _is_serving(client))
 
     def kill(self) -> None:
@@ -46,15 +49,16 @@ class EtcdProcess:
 def _is_serving(client: Client) -> bool:
     try:
         client.get("a")
-    except KvError:
-        return False
+    except KvError as error:
+        return isinstance(error, RequestRejected)  # authentication is on
     return True
 
 
 @contextmanager
-def etcd() -> Iterator[EtcdProcess]:
+def etcd(*flags: str, **certificates: Path) -> Iterator[EtcdProcess]:
+    """Run etcd with extra flags. If they turn TLS on, `certificates` are the arguments that a `Client` needs."""
     with tempfile.TemporaryDirectory(prefix="etcd-") as directory:
-        process = EtcdProcess(Path(directory))
+        process = EtcdProcess(Path(directory), *flags, **certificates)
         try:
             yield process
         finally:

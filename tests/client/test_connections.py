@@ -1,0 +1,173 @@
+"""Connections to real servers: outages, host names, IPv6, flow control and limits on concurrent streams."""
+
+import asyncio
+import os
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+
+import pytest
+from kvclient import AsyncClient, Client, KvError, _grpc
+
+from kvstore.api import etcd_methods
+from kvstore.devcluster.cluster import LocalCluster
+from kvstore.frontend import Frontend
+from kvstore.net.ports import free_base_port
+from kvstore.testing.cluster import InProcessCluster
+from tests.client.etcd import etcd
+from tests.client.servers import WAIT_S, api_server, scripted_server, unused_endpoint
+from tests.client.test_faults import NO_LEADER
+from tests.tcp_proxy import TcpProxy
+
+
+def enter(manager) -> None:
+    with manager:
+        pass
+
+
+CALLS = {
+    "put": lambda client: client.put("a", "1"),
+    "get": lambda client: client.get("a"),
+    "put with ttl": lambda client: client.put("b", "1", ttl=60),
+    "lock": lambda client: enter(client.lock("job")),
+    "lease shorter than the outage": lambda client: enter(client.lease(ttl=2)),
+    "grant": lambda client: client.leases.grant(60),
+    "watch": lambda client: enter(client.watch("a")),
+    "members": lambda client: client.members(),
+}
+
+
+@pytest.mark.slow
+def test_every_call_outlasts_a_frozen_cluster(tmp_path):
+    def with_new_client(call) -> None:
+        with Client(cluster.endpoints, timeout=5) as client:
+            call(client)
+
+    with (
+        LocalCluster(tmp_path, base_port=free_base_port(nodes=3)) as cluster,
+        Client(cluster.endpoints, timeout=WAIT_S) as connected,
+        ThreadPoolExecutor(2 * len(CALLS)) as pool,
+    ):
+        connected.put("a", "1")
+        for node_id in cluster.node_ids:
+            cluster.pause(node_id)
+        calls = [pool.submit(with_new_client, call) for call in CALLS.values()]
+        calls += [pool.submit(call, connected) for name, call in CALLS.items() if name != "grant"]  # not idempotent
+        time.sleep(2.5)
+        for node_id in cluster.node_ids:
+            cluster.resume(node_id)
+        for call in calls:
+            call.result()
+
+
+def test_no_call_gives_up_before_its_timeout():
+    def seconds_until_error(call) -> float:
+        started_at = time.monotonic()
+        with pytest.raises(KvError, match=r"refused|timed out"):
+            call(client)
+        return time.monotonic() - started_at
+
+    with unused_endpoint() as endpoint, Client(endpoint, timeout=1) as client, ThreadPoolExecutor(len(CALLS)) as pool:
+        assert min(pool.map(seconds_until_error, CALLS.values())) > 0.9
+
+
+@pytest.mark.slow
+def test_calls_and_watches_leave_a_connection_that_drops_all_packets(monkeypatch):
+    monkeypatch.setattr(_grpc, "DEAD_AFTER_S", 10 * WAIT_S)  # leaves only the fast ways to recover
+
+    async def scenario(proxy: TcpProxy) -> None:
+        async with (
+            proxy.listening() as endpoint,
+            AsyncClient(endpoint, timeout=WAIT_S) as client,
+            client.watch("a") as watch,
+        ):
+            await client.put("b", "1")
+            proxy.connections[-1].stall_downstream()
+            proxy.black_hole_next = 1
+            await asyncio.gather(client.put("a", "1"), client.members(), client.put("c", "1", ttl=60))
+            assert (await watch.next(timeout=WAIT_S)).value == b"1"
+            assert ((await client.get("a")).version, len(await client.leases.all())) == (1, 1)
+
+    with InProcessCluster(nodes=1) as cluster:
+        asyncio.run(scenario(TcpProxy(cluster.endpoints[0])))
+
+
+@pytest.fixture
+def dns(monkeypatch) -> list[int]:
+    """Return the loopback ports that stand for the addresses of the name `cluster.test`."""
+    ports, getaddrinfo = [], socket.getaddrinfo
+
+    def resolve(host, *arguments, **options):
+        if host != "cluster.test":
+            return getaddrinfo(host, *arguments, **options)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)) for port in ports]
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    return ports
+
+
+def test_name_with_closed_silent_and_leaderless_addresses(connect, server, dns):
+    with (
+        unused_endpoint() as closed,
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        scripted_server(NO_LEADER) as leaderless,
+    ):
+        dns += [int(closed.split(":")[1]), silent.getsockname()[1], leaderless.port, server.port]
+        connect("cluster.test", timeout=WAIT_S).put("a", "1")
+    assert server.writes == 1
+
+
+def test_name_is_resolved_again_for_each_connection(connect, server, dns):
+    client = connect("cluster.test", timeout=WAIT_S)
+    with api_server() as old:
+        dns[:] = [old.port]
+        client.put("a", "1")
+    dns[:] = [server.port]
+    assert client.get("a") is None
+
+
+def test_ipv6(server, loop):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6 loopback address")
+
+    async def scenario() -> None:
+        frontend = Frontend(etcd_methods(server.replica))
+        port = frontend.listen("[::1]:0")
+        await frontend.start()
+        async with AsyncClient(f"[::1]:{port}", timeout=WAIT_S) as client:
+            await client.put("a", "1")
+        await frontend.stop(grace_s=0)
+
+    loop.run(scenario())
+    assert server.writes == 1
+
+
+def test_large_messages_pass_a_watch_that_is_not_read(client):
+    values = [os.urandom(1_000_000) for _ in range(6)]
+    with client.watch("", prefix=True) as watch:
+        for number, value in enumerate(values):
+            client.put(str(number), value, timeout=WAIT_S)
+        assert [kv.value for kv in client.get_prefix("", timeout=WAIT_S).kvs] == values
+        assert [watch.next(timeout=WAIT_S).value for _ in values] == values
+
+
+@pytest.mark.needs("etcd")
+def test_etcd_stream_limit_and_ping_policy(monkeypatch):
+    async def scenario(endpoint: str) -> None:
+        async with AsyncClient(endpoint, timeout=WAIT_S) as client, AsyncExitStack() as stack:
+            watches = [await stack.enter_async_context(client.watch("a")) for _ in range(10)]
+            connections = list(client._connections.pool().channels[endpoint].connections)
+            await asyncio.sleep(2)  # eight probes; etcd would disconnect at the fourth PING
+            await asyncio.gather(*(client.put("a", "1") for _ in range(20)))
+            for watch in watches:
+                assert (await watch.next(timeout=WAIT_S)).revision == 2
+            assert len(connections) >= 3
+            assert not any(connection.failure for connection in connections if connection._streams_max)
+
+    monkeypatch.setattr(_grpc, "PROBE_AFTER_S", 0)
+    monkeypatch.setattr(_grpc, "PROBE_TIMEOUT_S", WAIT_S)
+    with etcd("--max-concurrent-streams=4", "--experimental-watch-progress-notify-interval=1h") as process:
+        asyncio.run(scenario(process.endpoint))

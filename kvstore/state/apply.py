@@ -220,9 +220,8 @@ class Executor:
         revisions, leases = self._revisions, self._revisions.leases
         if leases.get(lease_id) is None:
             return False
-        for key, _, cost in revisions.heads_of_lease(lease_id):
-            revisions.delete(key)
-            yield cost
+        for keys in revisions.lease_pages(lease_id):
+            yield from revisions.delete(keys)
         leases.remove(lease_id)
         revisions.end_write()
         return True

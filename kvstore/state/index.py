@@ -9,8 +9,8 @@ and finding a page of them therefore take O(log n), however many were deleted.
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
-from itertools import accumulate, islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, chain, groupby, islice, repeat, starmap
 from typing import Final
 
 from sortedcontainers import SortedList
@@ -56,32 +56,34 @@ class KeyIndex:
         self._journal_start = 0
         self._journal_bytes = 0
 
-    def load(self, pages: Iterable[tuple[Sequence[bytes], list[bytes]]], *, in_background: bool = False) -> None:
+    def load(self, pages: Iterable[tuple[Sequence[bytes], Sequence[bytes]]], *, in_background: bool = False) -> None:
         """Fill an empty index.
 
         Args:
             pages: The keys and packed heads of all rows, oldest first.
             in_background: Insert keys one by one. That is slower than sorting them, which blocks all other threads.
         """
+        rows = chain.from_iterable(starmap(zip, pages))
+        if in_background:
+            for key, head in rows:
+                self.set(key, head)
+        else:
+            self._load_and_sort(rows)
+
+    def _load_and_sort(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         shards = self._shards
         keys: list[bytes] = []
         deleted_or_leased: dict[bytes, bytes] = {}
         head = _ZERO
-        for page in pages:
-            for key, head in zip(*page, strict=True):
-                shard = shards[hash(key) % _SHARDS]
-                if in_background:
-                    self.set(key, head)
-                    continue
-                if key in shard:
-                    deleted_or_leased.pop(key, None)
-                else:
-                    keys.append(key)
-                shard[key] = head
-                if head[_VERSION] == _ZERO or head[_LEASE] != _ZERO:
-                    deleted_or_leased[key] = head
-        if in_background:
-            return
+        for key, head in rows:
+            shard = shards[hash(key) % _SHARDS]
+            if key in shard:
+                deleted_or_leased.pop(key, None)
+            else:
+                keys.append(key)
+            shard[key] = head
+            if head[_VERSION] == _ZERO or head[_LEASE] != _ZERO:
+                deleted_or_leased[key] = head
         self.last_delete = int.from_bytes(head[_ROW])
         self._journal_start = self.last_delete + 1
         leased = [head[_LEASE] + key for key, head in deleted_or_leased.items() if head[_LEASE] != _ZERO]
@@ -151,6 +153,11 @@ class KeyIndex:
         page = _first(self._leased, Interval(prefix + start, end), size, False)
         return [entry[len(prefix) :] for entry in page[: _fitting(page)]]
 
+    def lease_ids(self) -> Iterator[int]:
+        """Yield the id of each lease that has keys."""
+        for packed, _ in groupby(entry[: len(_ZERO)] for entry in self._leased):
+            yield int.from_bytes(packed, signed=True)
+
     def __eq__(self, other: object) -> bool:
         names = ("memory_bytes", "_shards", "_live", "_deleted", "_leased")
         return isinstance(other, KeyIndex) and all(getattr(self, name) == getattr(other, name) for name in names)
@@ -182,6 +189,23 @@ class KeyIndex:
         if head[_LEASE] != old_lease:
             self._change_lease(key, old_lease, head[_LEASE])
 
+    def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
+        """Do `set` for live keys and their tombstones, whose rows are consecutive."""
+        if not keys:
+            return
+        shards, remove, add = self._shards, self._live.remove, self._deleted.add
+        for key, tombstone in zip(keys, tombstones, strict=True):
+            shard = shards[hash(key) % _SHARDS]
+            if (lease := shard.pop(key)[_LEASE]) != _ZERO:
+                self._change_lease(key, lease, _ZERO)
+            shard[key] = tombstone
+            remove(key)
+            add(key)
+        self.last_delete = last = int.from_bytes(tombstones[-1][_ROW])
+        self._journal += zip(range(last + 1 - len(keys), last + 1), keys, repeat(-1))
+        self._journal_bytes += sum(map(len, keys)) + len(keys) * _JOURNAL_ENTRY_BYTES
+        self._trim_journal()
+
     def _change_lease(self, key: bytes, old: bytes, new: bytes) -> None:
         if old != _ZERO:
             self._leased.remove(old + key)
@@ -196,6 +220,11 @@ class KeyIndex:
         if step < 0:
             self.last_delete = row
         self._journal_bytes += len(key) + _JOURNAL_ENTRY_BYTES
+        if self._journal_bytes > _JOURNAL_BYTES_MAX:
+            self._trim_journal()
+
+    def _trim_journal(self) -> None:
+        journal = self._journal
         while self._journal_bytes > _JOURNAL_BYTES_MAX:
             oldest = journal[: len(journal) // 8 + 1]
             del journal[: len(oldest)]

@@ -12,7 +12,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, compress
-from operator import itemgetter
+from operator import add, itemgetter
 from typing import Any, Final
 
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
@@ -29,7 +29,7 @@ _PAGE_BYTES = 1 << 20
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 _UNLIMITED: Final = 2**63
 
-_ROW_AND_VALUE_LENGTH: Final = struct.Struct(f">q{HEAD.size - 12}xI")  # the first and last fields of a packed head
+_ROW_AND_VALUE_LENGTH: Final = struct.Struct(">q40xI9x")  # two fields of a packed head
 _SORT_FIELDS: Final[dict[int, str]] = {
     RangeRequest.VERSION: "version",
     RangeRequest.CREATE: "create_revision",
@@ -167,7 +167,7 @@ class RangeScan:
         self._remaining -= len(keys)
         keys_only = self._request.keys_only
         rows, lengths = zip(*_ROW_AND_VALUE_LENGTH.iter_unpack(b"".join(heads)), strict=True)
-        sizes = map(len, keys) if keys_only else map(int.__add__, map(len, keys), lengths)
+        sizes = map(len, keys) if keys_only else map(add, map(len, keys), lengths)
         offsets = list(accumulate(sizes, initial=0))
         start = 0
         while start < len(keys):

@@ -27,18 +27,27 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
 ) -> bytes:
     """Encode a pair, or a tombstone if `version` is 0."""
     if not version:
-        fields = b"\x0a%b%b\x18%b" % (varint(len(key)), key, varint(revision))
-    else:
-        fields = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b" % (
-            varint(len(key)),
-            key,
-            varint(create_revision),
-            varint(revision),
-            varint(version),
-            b"\x30" + varint(lease % (1 << 64)) if lease else b"",
-            b"\x2a" + varint(len(value)) if value else b"",
-        )
+        return encode_tombstones([key], revision)[0]
+    fields = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b" % (
+        varint(len(key)),
+        key,
+        varint(create_revision),
+        varint(revision),
+        varint(version),
+        b"\x30" + varint(lease % (1 << 64)) if lease else b"",
+        b"\x2a" + varint(len(value)) if value else b"",
+    )
     return b"".join((b"\x12", varint(len(fields) + len(value)), fields, value))
+
+
+def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
+    """Encode the deletion of keys. As in etcd's events, only the key and the revision are set."""
+    suffix = b"\x18" + varint(revision)
+    prefixes = {}
+    for length in set(map(len, keys)):
+        tag = b"\x0a" + varint(length)
+        prefixes[length] = b"\x12" + varint(len(tag) + length + len(suffix)) + tag
+    return [prefixes[len(key)] + key + suffix for key in keys]
 
 
 def value_of(record: bytes, value_length: int) -> bytes:

@@ -18,7 +18,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue
 from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
 from kvstore.state.index import KeyIndex
 from kvstore.state.leases import LeaseTable
-from kvstore.state.records import encode_record, value_of
+from kvstore.state.records import encode_record, encode_tombstones, value_of
 from kvstore.state.rows import HEAD, MILESTONE_EVERY, Head, RowTable, make_head
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
@@ -29,7 +29,7 @@ _PAGE_BYTES = 1 << 20
 _CACHED_BOUNDS_MAX = 1024
 
 _ABSENT: Final = (b"", 0, 0, 0, 0)
-_pack, _unpack = HEAD.pack, HEAD.unpack
+_unpack = HEAD.unpack
 
 
 class Reader(Protocol):
@@ -137,7 +137,7 @@ class Revisions:
             (packed,) = finish(self._walk_back([packed], self._write_start))
         if not packed:
             return _ABSENT
-        row, revision, create_revision, version, lease, _, _, _, length = _unpack(packed)
+        row, revision, create_revision, version, lease, _, length, _, _ = _unpack(packed)
         if not version:
             return _ABSENT
         return self.rows.record(row)[-length:] if length else b"", create_revision, revision, version, lease
@@ -167,7 +167,7 @@ class Revisions:
         while positions:
             older: dict[int, int] = {}  # position -> the row to look at next
             for position in positions:
-                row, _, _, version, _, previous, milestone, _, _ = _unpack(heads[position])
+                row, _, _, version, _, previous, _, milestone, _ = _unpack(heads[position])
                 if row < rows_end:
                     if not version:
                         heads[position] = b""
@@ -200,12 +200,11 @@ class Revisions:
             keys, span = self.index.page(span, _PAGE_ROWS)
             yield keys
 
-    def heads_of_lease(self, lease_id: int) -> Iterator[tuple[bytes, Head, int]]:
-        """Yield (key, head, work units) for a lease's keys, in order. The caller may pause, or delete those keys."""
+    def lease_pages(self, lease_id: int) -> Iterator[list[bytes]]:
+        """Yield the keys of a lease in order, like `live_pages`."""
         start = b""
         while keys := self.index.lease_page(lease_id, start, _PAGE_ROWS):
-            for key, packed in zip(keys, self.index.heads(keys), strict=True):
-                yield key, make_head(_unpack(packed)), 1 + len(key) // BYTES_PER_UNIT
+            yield keys
             start = keys[-1] + b"\0"
 
     def lease_keys(self, lease_id: int) -> Work[list[bytes]]:
@@ -215,10 +214,11 @@ class Revisions:
         """
         _pin, rows_end = Pin(self, self.revision), self._write_start
         keys: dict[bytes, None] = {}
-        for key, head, cost in self.heads_of_lease(lease_id):
-            if head.row < rows_end:
-                keys[key] = None
-            yield cost
+        for attached in self.lease_pages(lease_id):
+            for key, packed in zip(attached, self.index.heads(attached), strict=True):
+                if _unpack(packed)[0] < rows_end:
+                    keys[key] = None
+                yield 1 + len(key) // BYTES_PER_UNIT
         for page in self._pages_by_id(range(rows_end, self.rows.end)):
             replaced = {head.previous: key for key, head in page if head.version != 1 and head.previous < rows_end}
             for previous in map(make_head, map(_unpack, self.rows.heads(list(replaced)))):
@@ -233,7 +233,7 @@ class Revisions:
             records = self.rows.records([head.row for _, head in page])
             yield [
                 (row, revision, key, value_of(record, length), created, version, lease)
-                for (key, (row, revision, created, version, lease, _, _, _, length)), record in zip(
+                for (key, (row, revision, created, version, lease, _, length, _, _)), record in zip(
                     page, records, strict=True
                 )
             ]
@@ -290,10 +290,19 @@ class Revisions:
         self._write_start, self.revision = self.rows.end, revisions[-1]
         return revisions
 
-    def delete(self, key: bytes) -> None:
-        """Append a tombstone for a live key."""
-        self._hash.add_row(self.rows.end, self.revision + 1, key, b"", 0, 0, 0)
-        self._append(key, b"", 0, self.revision + 1, (0, 0))
+    def delete(self, keys: list[bytes]) -> Work[None]:
+        """Append tombstones for a page of live keys."""
+        row, revision, append, add_to_hash = self.rows.end, self.revision + 1, self.rows.append, self._hash.add_row
+        tombstones = []
+        for key, old, record in zip(keys, self.index.heads(keys), encode_tombstones(keys, revision), strict=True):
+            previous, _, _, _, _, _, _, milestone, ordinal = _unpack(old)
+            milestone, ordinal = milestone if ordinal else previous, (ordinal + 1) % MILESTONE_EVERY
+            tombstones.append(append(key, (row, revision, 0, 0, 0, previous, 0, milestone, ordinal), record))
+            add_to_hash(row, revision, key, b"", 0, 0, 0)
+            row += 1
+        self.index.delete(keys, tombstones)
+        for key in keys:
+            yield 1 + len(key) // BYTES_PER_UNIT
 
     def import_pair(self, pair: KeyValue) -> None:
         """Append a row with the pair's own revisions and version, outside the log and the state hash."""
@@ -314,12 +323,12 @@ class Revisions:
         if old is None:
             previous = create_revision = version = milestone = ordinal = 0
         else:
-            previous, _, create_revision, version, _, _, milestone, ordinal, _ = _unpack(old)
+            previous, _, create_revision, version, _, _, _, milestone, ordinal = _unpack(old)
             if not ordinal:
                 milestone = previous
         create_revision, version = written = given or (create_revision or revision, version + 1)
         ordinal = (ordinal + 1) % MILESTONE_EVERY
-        head = (self.rows.end, revision, create_revision, version, lease, previous, milestone, ordinal, len(value))
-        self.index.set(key, _pack(*head))
-        self.rows.append(key, head, encode_record(key, value, create_revision, revision, version, lease))
+        head = (self.rows.end, revision, create_revision, version, lease, previous, len(value), milestone, ordinal)
+        record = encode_record(key, value, create_revision, revision, version, lease)
+        self.index.set(key, self.rows.append(key, head, record))
         return written

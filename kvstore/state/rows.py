@@ -4,7 +4,7 @@ A *row* is one change of one key. It holds the key, a few integers (its `Head`) 
 that responses are made of. Row ids increase with revisions. Rows never change, so the caches need no invalidation.
 
 Each row has two checksums, so that the key index can be loaded without reading any value. Both are CRC-32s that start
-from the row id. `record_checksum` covers the record. `head_checksum` covers the key, and has the integers added to it.
+from the row id. `record_checksum` covers the record. `head_checksum` covers the packed head and the key.
 Keys, heads and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 """
 
@@ -14,6 +14,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
 from itertools import islice
+from operator import lt
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -36,13 +37,15 @@ class Head(NamedTuple):
     version: int
     lease: int
     previous: int  # id of the key's preceding row, or 0
+    value_length: int
     milestone: int  # id of the key's last milestone, or 0
     ordinal: int  # rows of the key since that milestone; 0 if this row is one
-    value_length: int
 
 
-HEAD: Final = struct.Struct(">7qBI")
+HEAD: Final = struct.Struct(">6qIqB")
 """A packed `Head`, which takes a third of the memory. Packed heads compare like their row ids."""
+
+_pack, _unpack = HEAD.pack, HEAD.unpack
 
 make_head: Final = partial(tuple.__new__, Head)
 """Builds a `Head` from a tuple twice as fast as the constructor."""
@@ -61,11 +64,12 @@ class Change(NamedTuple):
 
 _make_change: Final = partial(tuple.__new__, Change)
 
+# These repeat fields of the packed head for SQL queries. No response depends on them, and `check_rows` verifies them.
+_SQL_FIELDS: Final = Head._fields[1:7]
 # The record comes last, because SQLite has to pass over a long column to reach those behind it.
 COLUMNS: Final[dict[str, type]] = {
-    **dict.fromkeys(("id", *Head._fields[1:], "head_checksum", "record_checksum"), int),
-    "key": bytes,
-    "record": bytes,
+    **dict.fromkeys(("id", *_SQL_FIELDS, "head_checksum", "record_checksum"), int),
+    **dict.fromkeys(("head", "key", "record"), bytes),
 }
 _WIDTH: Final = len(COLUMNS)
 
@@ -77,16 +81,11 @@ _ROWS_PER_INSERT = 64
 _RECORD_CACHE_BYTES = 48 << 20
 _HEAD_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # an integer, the header of a bytes object and a dict slot
-_LOAD_ROWS = 1024
+_LOAD_ROWS = 128
 
-# The order of the terms avoids an overflow.
-_KEY_CRC = (
-    "head_checksum - (revision - create_revision) - version - (lease >> 32) - (lease & 4294967295)"
-    " - previous - milestone - ordinal - value_length"
-)
-_HEADS = f"SELECT r.key, {_KEY_CRC}, r.id, {', '.join(Head._fields[1:])}"
+_HEADS = "SELECT r.id, head_checksum, head, r.key"
 _RECORDS = "SELECT r.id, record_checksum, record"
-_CHANGES = f"SELECT id, revision, key, version, previous, record, {_KEY_CRC}, record_checksum"
+_CHANGES = f"{_HEADS}, record_checksum, record"
 _BY_ID = "FROM revisions r WHERE id = ?"
 _BY_IDS = "FROM json_each(?) j CROSS JOIN revisions r ON r.id = j.value"
 _BETWEEN = "FROM revisions r WHERE id >= ? AND id < ? ORDER BY id"
@@ -127,30 +126,25 @@ class RowTable:
         self._records = _Cache(_RECORD_CACHE_BYTES)
         self._heads = _Cache(_HEAD_CACHE_BYTES)
 
-    def append(self, key: bytes, head: tuple[int, ...], record: bytes) -> None:
-        """Buffer a row. `head` has the fields of `Head`."""
-        row, revision, create_revision, version, lease, previous, milestone, ordinal, value_length = head
-        checksum = crc32(key, row) + (
-            revision - create_revision + version + previous + milestone + ordinal + value_length
-        )
-        if lease:
-            checksum += (lease >> 32) + (lease & 0xFFFFFFFF)
-        pending = self._pending
-        pending += head
-        pending += (checksum, crc32(record, row), key, record)
+    def append(self, key: bytes, head: tuple[int, ...], record: bytes) -> bytes:
+        """Buffer a row and return its packed head. `head` has the fields of `Head`."""
+        row, packed, pending = head[0], _pack(*head), self._pending
+        pending += head[:7]
+        pending += (crc32(key, crc32(packed, row)), crc32(record, row), packed, key, record)
         self.end = row + 1
         self._pending_bytes += len(record) + _PENDING_ROW_BYTES
         if self._pending_bytes >= _PENDING_BYTES_MAX:
             self.flush()
+        return packed
 
     def flush(self) -> None:
         """Write the buffered rows to SQLite, without committing."""
         if not self._pending:
             return
         columns = self._pending.copy()
-        for blobs in (slice(_WIDTH - 2, None, _WIDTH), slice(_WIDTH - 1, None, _WIDTH)):
+        for blob in range(_WIDTH - 3, _WIDTH):
             # sqlite3 searches for an adapter for each `bytes`, which takes longer than this copy.
-            columns[blobs] = map(bytearray, columns[blobs])
+            columns[blob::_WIDTH] = map(bytearray, columns[blob::_WIDTH])
         step = _WIDTH * _ROWS_PER_INSERT
         rest = len(columns) - len(columns) % step
         if rest:
@@ -202,7 +196,7 @@ class RowTable:
         if max(missing) >= self._stored_end:
             self.flush()
         with closing(self._select(_HEADS, missing)) as cursor:
-            loaded = {head.row: HEAD.pack(*head) for _, head in _verify_heads(cursor)}
+            loaded = {row: head for row, head, _ in _verify_heads(cursor)}
         _check_found(missing, loaded)
         self._heads.add(loaded)
         return [hit or loaded[row] for row, hit in zip(rows, cached, strict=True)]
@@ -223,7 +217,8 @@ class RowTable:
             self.flush()
         page = []
         with closing(self._connection.execute(f"{_HEADS} {_BETWEEN}", (start, end))) as cursor:
-            for key, head in _verify_heads(cursor):
+            for _, packed, key in _verify_heads(cursor):
+                head = make_head(_unpack(packed))
                 if head.row < start:
                     raise StateCorrupt(f"row {head.row} is out of order")
                 page.append((key, head))
@@ -238,24 +233,23 @@ class RowTable:
             with closing(self._connection.execute(f"{_CHANGES} {_BETWEEN}", (start, end))) as cursor:
                 yield from _verify_changes(cursor)
         for offset in range(max(start - self._stored_end, 0) * _WIDTH, (end - self._stored_end) * _WIDTH, _WIDTH):
-            row, revision, _, version, _, previous, _, _, _, _, _, key, record = self._pending[offset : offset + _WIDTH]
+            row, revision, _, version, _, previous, _, _, _, _, key, record = self._pending[offset : offset + _WIDTH]
             yield _make_change((row, revision, key, version, previous, record))
 
-    def all_heads(self) -> Iterator[tuple[Sequence[bytes], list[bytes]]]:
+    def all_heads(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
         """Yield the keys and packed heads of all rows, in pages, and finally check that no row was missing.
 
         This is most of a restart, so it works on whole columns, without a Python loop over the rows.
         """
         count = last = 0
         with closing(self._connection.execute(f"{_HEADS} FROM revisions r ORDER BY id")) as cursor:
-            while page := cursor.fetchmany(min(count + 1, _LOAD_ROWS)):
-                keys, checksums, rows, *integers = zip(*page, strict=True)
+            while page := cursor.fetchmany(_LOAD_ROWS):
+                rows, checksums, heads, keys = zip(*page, strict=True)
                 try:
-                    is_intact = tuple(map(crc32, keys, rows)) == checksums
-                    heads = list(map(HEAD.pack, rows, *integers))
-                except (TypeError, struct.error):
+                    is_intact = tuple(map(crc32, keys, map(crc32, heads, rows))) == checksums
+                except TypeError:
                     is_intact = False
-                if not is_intact or not all(map(int.__lt__, (last, *rows), rows)):
+                if not is_intact or not all(map(lt, (last, *rows), rows)):
                     raise StateCorrupt(f"checksum mismatch or wrong order in rows {rows[0]} to {rows[-1]}")
                 count, last = count + len(rows), rows[-1]
                 yield keys, heads
@@ -265,9 +259,12 @@ class RowTable:
 
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-    """Verify both checksums of the rows selected by `clause`, which starts with FROM."""
+    """Verify all columns of the rows selected by `clause`, which starts with FROM."""
     for _ in _verify_changes(connection.execute(f"{_CHANGES} {clause}", parameters)):
         pass
+    for columns in connection.execute(f"SELECT head, id, {', '.join(_SQL_FIELDS)} {clause}", parameters):
+        if _unpack(columns[0])[:7] != columns[1:]:
+            raise _mismatch(columns[1])
 
 
 def write_collected(connection: sqlite3.Connection, count: int) -> None:
@@ -279,23 +276,23 @@ def _read_collected(connection: sqlite3.Connection) -> int:
     return sum(int(value) for _, value in META.read(connection, "WHERE name = ?", _COLLECTED))
 
 
-def _verify_heads(cursor: sqlite3.Cursor) -> Iterator[tuple[bytes, Head]]:
-    for key, checksum, *head in cursor:
+def _verify_heads(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:
+    for row, checksum, head, key in cursor:
         # A flipped bit in SQLite's header of a row changes the types of its columns.
-        if type(key) is not bytes or crc32(key, head[0]) != checksum or {*map(type, head)} != {int}:
-            raise _mismatch(head[0])
-        yield key, make_head(head)
+        if not (type(head) is type(key) is bytes and crc32(key, crc32(head, row)) == checksum):
+            raise _mismatch(row)
+        yield row, head, key
 
 
 def _verify_changes(cursor: sqlite3.Cursor) -> Iterator[Change]:
-    for columns in cursor:
-        row, _, key, _, _, record, key_checksum, record_checksum = columns
+    for row, head_checksum, head, key, record_checksum, record in cursor:
         try:
-            if crc32(key, row) != key_checksum or crc32(record, row) != record_checksum:
+            if crc32(key, crc32(head, row)) != head_checksum or crc32(record, row) != record_checksum:
                 raise _mismatch(row)
         except TypeError:
             raise _mismatch(row) from None
-        yield _make_change(columns[:6])
+        _, revision, _, version, _, previous, _, _, _ = _unpack(head)
+        yield _make_change((row, revision, key, version, previous, record))
 
 
 def _check_found(rows: list[int], found: dict[int, bytes]) -> None:

@@ -104,6 +104,9 @@ class Store:
         if index is None:
             index = KeyIndex()
             index.load(self._rows.all_heads(), in_background=in_background)
+            granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
+            if not granted.issuperset(index.lease_ids()):
+                raise StateCorrupt("a key is attached to a missing lease")
         self.index = index
         self._applied_end = progress.applied_end
         if progress.hash_version == HASH_VERSION:

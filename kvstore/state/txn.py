@@ -184,12 +184,11 @@ def execute_delete_range(
     else:
         pages = [[request.key]] if revisions.live_head(request.key) else []
     for keys in pages:
-        for key in keys:
-            if with_previous and budget.response_bytes_left >= 0 and (head := revisions.head(key)):
+        for key in keys if with_previous else ():
+            if budget.response_bytes_left >= 0 and (head := revisions.head(key)):
                 response.MergeFromString(as_field_3(_previous_record(revisions, key, head, budget)))
                 yield 1 + head.value_length // BYTES_PER_UNIT
-            revisions.delete(key)
-            yield 1 + len(key) // BYTES_PER_UNIT
+        yield from revisions.delete(keys)
         deleted += len(keys)
     response.deleted = deleted
     response.header.revision = revisions.visible_revision

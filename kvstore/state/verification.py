@@ -163,7 +163,7 @@ def _plan(connection: sqlite3.Connection, *, with_history: bool) -> list[_TableS
     if "head" in tables:
         return [*(scan for scan in _TABLES if scan.table in tables), _OLD_LEASE_KEYS, _OLD_HISTORY, _OLD_HEADS]
     if not with_history:
-        return [*_TABLES, _TableScan("progress", ("id",), (_LEASES_EXIST,))]
+        return [*_TABLES]
     return [*_TABLES, _HISTORY, _TableScan("progress", ("id",), (_ROW_COUNT, _LEASES_EXIST))]
 
 

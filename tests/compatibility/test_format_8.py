@@ -9,9 +9,10 @@ Never regenerate `format-8.tar.xz`; add another archive for a new format. It was
 """
 
 import asyncio
+import itertools
 import tarfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -20,10 +21,16 @@ from kvclient import AsyncClient
 
 from kvstore.cli.admin import cli
 from kvstore.net.ports import free_base_port
+from kvstore.paxos.types import NodeId
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
+from kvstore.snapshot.create import compute_digest, copy_state
+from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store, open_state
-from tests.state.helpers import delete, run
+from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.schema import check_format
+from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader
+from tests.state.helpers import delete, get, run, verify
 from tests.waiting import WAIT_S
 
 LEASE = 2**62 + 1
@@ -112,3 +119,47 @@ def test_backup_restores(old: Path) -> None:
     admin("restore", old / "backup.db", "--data-dir", old / "new")
     asyncio.run(scenario())
     admin("check", old / "new")
+
+
+def test_migration_interrupted_anywhere_loses_nothing(old: Path) -> None:
+    """SQLite aborts the migration after more and more instructions, until one attempt gets through."""
+    views = ("SELECT * FROM history", "SELECT * FROM current_keys")
+    with closing(open_state(old / "node" / "state.db")) as connection:
+        before = [connection.execute(view).fetchall() for view in views]
+    for attempt in itertools.count():
+        with closing(open_state(old / "node" / "state.db")) as connection:
+            assert [connection.execute(view).fetchall() for view in views] == before
+            if check_format(connection)["format_version"] != "8":
+                verify(Store(connection))
+                break
+            connection.set_progress_handler(itertools.chain([0] * 100 * attempt, itertools.repeat(1)).__next__, 1)
+            with suppress(StateUnusable):
+                Store(connection)
+    assert attempt > 10
+
+
+@pytest.mark.parametrize("damage", ["UPDATE revisions SET value = x'00'", "DELETE FROM revisions WHERE lease != 0"])
+def test_corrupt_database_is_not_migrated(old: Path, damage: str) -> None:
+    with closing(open_state(old / "node" / "state.db")) as connection:
+        connection.execute(damage)
+        with pytest.raises(StateCorrupt):
+            Store(connection)
+        assert check_format(connection)["format_version"] == "8"
+
+
+def test_snapshot_of_an_old_peer_is_migrated(old: Path) -> None:
+    copy_state(old / "node" / "state.db", old / "snapshot")
+
+    async def fetch(_peer: int, destination: SnapshotDestination) -> None:
+        content = (old / "snapshot").read_bytes()
+        with (old / "snapshot").open("rb") as file:
+            destination.begin(SnapshotHeader(b"id", len(content), compute_digest(file)))
+        await destination.write(content)
+
+    async def run_now(install: Callable[[], bool]) -> bool:
+        return install()
+
+    with closing(Store(open_state(old / "state.db"))) as store:
+        asyncio.run(SnapshotFetcher(old / "state.db", store, fetch=fetch, run_exclusive=run_now).catch_up(NodeId(2)))
+        assert {kv.key: kv.value for kv in store.range(get(b"\0", b"\0")).kvs} == IN_BACKUP
+        verify(store)

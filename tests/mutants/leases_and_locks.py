@@ -61,7 +61,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "keeps the keys of a revoked lease", Edit(Executor._revoke, "in revisions.heads_of_lease(lease_id):", "in ():")
+        "keeps the keys of a revoked lease", Edit(Executor._revoke, "in revisions.lease_pages(lease_id):", "in ():")
     ),
     Mutant(
         "leaves an overwritten key attached to its old lease",

@@ -11,7 +11,9 @@ from kvstore.replica.writes import Proposals, RequestQueue, WritePipeline
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.budget import Budget
+from kvstore.state.index import KeyIndex
 from kvstore.state.revisions import Revisions
+from kvstore.state.rows import RowTable
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import StateHash
 from kvstore.state.store import Store
@@ -251,6 +253,21 @@ MUTANTS: Final = (
         test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),
     # MVCC
+    Mutant(
+        "counts the current keys at an older revision",
+        Edit(KeyIndex.count_before, "count - added", "count"),
+        test="tests/state/test_index.py::test_work_of_a_page_with_its_count_does_not_grow_with_the_range",
+    ),
+    Mutant(
+        "omits keys deleted since an older revision",
+        Edit(Revisions.page, "self.index.last_delete >= rows_end", "False"),
+        test="tests/state/test_index.py::test_work_of_a_page_with_its_count_does_not_grow_with_the_range",
+    ),
+    Mutant(
+        "loads an index that lacks rows",
+        Edit(RowTable.all_heads, "(count, last) != (expected, self.end - 1)", "False"),
+        test="tests/state/test_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
+    ),
     Mutant(
         "enforces limits on a batch from before they existed",
         Edit(Store._select_limits, "enforced=version > 0", "enforced=True"),

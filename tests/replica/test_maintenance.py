@@ -135,9 +135,10 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
         store.changes(from_revision=2, rows_max=9, bytes_max=99)
 
 
-def test_nospace_alarm_blocks_writes_until_disarmed() -> None:
+@pytest.mark.parametrize("quota", [{"quota_bytes": 400_000}, {"index_quota_bytes": 6000}])
+def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> None:
     no_space = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-    cluster = Cluster(quota_bytes=400_000)
+    cluster = Cluster(**quota)
     members = cluster.ready()
     for member in members:
         cluster.write(member, Entry(publish_member=PublishMember(node_id=member.node_id)))

@@ -1,0 +1,164 @@
+"""The in-memory key index and the encoded rows that it points to."""
+
+import sqlite3
+import tracemalloc
+from contextlib import closing, suppress
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from kvproto.etcd.rpc_pb2 import KeyValue
+
+from kvstore.state import Store
+from kvstore.state.errors import StateCorrupt, StateReplaced
+from kvstore.state.records import encode_record, value_of
+from kvstore.state.work import finish
+from tests.state.helpers import (
+    collect_garbage,
+    compact,
+    crash_and_reopen,
+    decode,
+    delete,
+    get,
+    grant,
+    new_store,
+    put,
+    revoke,
+    run_all,
+    verify,
+)
+
+ALL = (b"\0", b"\0")
+POSITIVE = st.integers(1, 2**63 - 1) | st.sampled_from([2**bits - less for bits in (7, 14, 21, 28) for less in (0, 1)])
+
+
+def filled(count: int) -> Store:
+    store = new_store()
+    run_all(store, *(put(b"key/%05d" % n, b"value %d" % n) for n in range(count)))
+    return store
+
+
+@given(
+    st.binary(min_size=1), st.sampled_from([0, 1, 128, 20_000]), POSITIVE, POSITIVE, st.integers(-(2**63), 2**63 - 1)
+)
+def test_record_parses_as_protobuf(key, length, revision, version, lease):
+    value = b"v" * length
+    record = encode_record(key, value, 1, revision, version, lease)
+    assert decode(record) == KeyValue(
+        key=key, value=value, create_revision=1, mod_revision=revision, version=version, lease=lease
+    )
+    assert value_of(record, length) == value
+    assert decode(encode_record(key + value, b"", 0, revision, 0, 0)) == KeyValue(
+        key=key + value, mod_revision=revision
+    )
+
+
+def test_work_of_a_page_with_its_count_does_not_grow_with_the_range():
+    costs = []
+    for count in (100, 3000):
+        store = filled(count)
+        old = store.revision
+        run_all(store, delete(b"key/00001"), delete(b"key/00090"), put(b"key/00002"), put(b"new"))
+        page, old_page = get(*ALL, limit=5), get(*ALL, limit=5, revision=old)
+        assert (store.range(page).count, store.range(old_page).count) == (count - 1, count)
+        assert [kv.value for kv in store.range(old_page).kvs] == [b"value %d" % n for n in range(5)]
+        costs.append([sum(store.range_in_steps(request)) for request in (page, old_page)])
+        assert store.range(old_page) == crash_and_reopen(store).range(old_page)
+    assert costs[0] == costs[1]
+
+
+def test_keys_of_adjacent_lease_ids_are_kept_apart(store):
+    ids = (-(2**63), -2, -1, 1, 2, 2**63 - 1)
+    run_all(store, *map(grant, ids), *(put(b"\xff%d" % id_, lease=id_) for id_ in ids))
+    store = crash_and_reopen(store)
+    assert [store.lease_keys(id_) for id_ in ids] == [[b"\xff%d" % id_] for id_ in ids]
+
+
+def test_memory_estimate_is_close_and_falls_after_compaction():
+    connection = filled(6000)._connection
+    tracemalloc.start()
+    try:
+        store = Store(connection)
+        allocated, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 0.7 < allocated / store.index.memory_bytes < 1.1
+    run_all(store, delete(*ALL), put(b"last"), compact(store.revision + 2))
+    while store.collect_garbage(rows_max=5000):
+        pass
+    assert store.index.memory_bytes < 1000
+
+
+def test_index_loaded_in_the_background_is_the_same():
+    store = filled(30)
+    run_all(store, grant(7), put(b"a", lease=7), delete(b"key/0001", b"key/0002"), put(b"key/00015"), compact(33))
+    collect_garbage(store)
+    loaded = Store(store._connection, in_background=True)
+    assert loaded.index == store.index
+    for revision in range(33, store.revision + 1):
+        request = get(*ALL, revision=revision, limit=12)
+        assert loaded.range(request) == store.range(request)
+
+
+def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
+    store = filled(10)
+    read = store.range_in_steps(get(*ALL, keys_only=True))
+    next(read)
+    assert store.detach()
+    store.attach(sqlite3.connect(":memory:"))
+    with pytest.raises(StateReplaced):
+        finish(read)
+
+
+def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
+    store = filled(10)
+    run_all(store, put(b"key/00000"), compact(12))
+    collect_garbage(store)
+    store._connection.execute("DELETE FROM revisions WHERE id = 5")
+    for notice in (crash_and_reopen, verify, lambda store: store.range(get(*ALL))):
+        with pytest.raises(StateCorrupt):
+            notice(store)
+
+
+@pytest.mark.parametrize("flips", [100, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("while_running", [False, True])
+def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
+    """No verification runs: loading the index and the reads themselves have to notice."""
+    store, rng = filled(70), Random(flips)
+    run_all(store, *(put(b"key/%05d" % n) for n in range(20)), delete(b"key/0003", b"key/0004"), compact(75))
+    collect_garbage(store)
+    reads = (
+        lambda store: store.range(get(*ALL)),
+        lambda store: store.range(get(*ALL, revision=80)),
+        lambda store: store.changes(from_revision=75, rows_max=999, bytes_max=1 << 20),
+        lambda store: store.changes(from_revision=85, rows_max=999, bytes_max=1 << 20),
+    )
+    expected, intact = [read(store) for read in reads], store._connection.serialize()
+    pages = [start for start in range(4096, len(intact), 4096) if start == 4096 or b"key/" in intact[start:][:4096]]
+    passed = 0
+    for _ in range(flips):
+        content = bytearray(intact)
+        content[rng.choice(pages) + rng.randrange(rng.choice([100, 4096]))] ^= 1 << rng.randrange(8)
+        with closing(sqlite3.connect(":memory:")) as connection, suppress(StateCorrupt):
+            connection.deserialize(content)
+            store.attach(connection, store.index if while_running else None)
+            for read, response in zip(reads, expected, strict=True):
+                with suppress(StateCorrupt):
+                    assert read(store) == response
+                    passed += 1
+    assert 0 < passed < flips * len(reads)
+
+
+def test_imported_keys_keep_their_revisions_and_leases(store):
+    pairs = [
+        KeyValue(key=b"a", value=b"1", create_revision=5, mod_revision=40, version=9, lease=7),
+        KeyValue(key=b"b", create_revision=40, mod_revision=40, version=1),
+    ]
+    store.import_keys(pairs, [(7, 60)], 100)
+    store = crash_and_reopen(store)
+    run_all(store, put(b"b"), revoke(7))
+    assert list(store.range(get(*ALL, revision=100)).kvs) == pairs
+    assert list(store.range(get(*ALL)).kvs) == [KeyValue(key=b"b", create_revision=40, mod_revision=101, version=2)]
+    collect_garbage(store)
+    verify(store)

@@ -83,12 +83,12 @@ _HEAD_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # an integer, the header of a bytes object and a dict slot
 _LOAD_ROWS = 128
 
-_HEADS = "SELECT r.id, head_checksum, head, r.key"
-_RECORDS = "SELECT r.id, record_checksum, record"
+_HEADS = "SELECT t.id, head_checksum, head, t.key"
+_RECORDS = "SELECT t.id, record_checksum, record"
 _CHANGES = f"{_HEADS}, record_checksum, record"
-_BY_ID = "FROM revisions r WHERE id = ?"
-_BY_IDS = "FROM json_each(?) j CROSS JOIN revisions r ON r.id = j.value"
-_BETWEEN = "FROM revisions r WHERE id >= ? AND id < ? ORDER BY id"
+_BY_ID = "FROM revisions t WHERE id = ?"
+_BY_IDS = "FROM json_each(?) j CROSS JOIN revisions t ON t.id = j.value"
+_BETWEEN = "FROM revisions t WHERE id >= ? AND id < ? ORDER BY id"
 _VALUES = f"({', '.join('?' * _WIDTH)})"
 _INSERT = f"INSERT OR FAIL INTO revisions VALUES {_VALUES}"  # noqa: S608 - constants; FAIL needs no statement journal
 _INSERT_MANY = _INSERT + f", {_VALUES}" * (_ROWS_PER_INSERT - 1)
@@ -204,7 +204,7 @@ class RowTable:
     def value_lengths(self, rows: list[int]) -> dict[int, int]:
         """Return which of the rows still exist, with unverified value lengths for estimating work."""
         self.flush()
-        return dict(self._select("SELECT r.id, ifnull(value_length + 0, 0)", rows))
+        return dict(self._select("SELECT t.id, ifnull(value_length + 0, 0)", rows))
 
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
         if len(rows) == 1:
@@ -242,7 +242,7 @@ class RowTable:
         This is most of a restart, so it works on whole columns, without a Python loop over the rows.
         """
         count = last = 0
-        with closing(self._connection.execute(f"{_HEADS} FROM revisions r ORDER BY id")) as cursor:
+        with closing(self._connection.execute(f"{_HEADS} FROM revisions t ORDER BY id")) as cursor:
             while page := cursor.fetchmany(_LOAD_ROWS):
                 rows, checksums, heads, keys = zip(*page, strict=True)
                 try:
@@ -259,7 +259,7 @@ class RowTable:
 
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-    """Verify all columns of the rows selected by `clause`, which starts with FROM."""
+    """Verify all columns of the rows selected by `clause`, which starts with `FROM revisions t`."""
     for _ in _verify_changes(connection.execute(f"{_CHANGES} {clause}", parameters)):
         pass
     for columns in connection.execute(f"SELECT head, id, {', '.join(_SQL_FIELDS)} {clause}", parameters):

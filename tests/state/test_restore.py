@@ -66,4 +66,4 @@ def test_checksum_covers_the_high_bits_of_revisions(column):
     run(store, put(b"c"))
     connection.execute(f"UPDATE revisions SET {column} = ? WHERE key = ?", (store.revision ^ 1 << 40, b"c"))
     with pytest.raises(StateCorrupt):
-        Store(connection).get(b"c")
+        verify(Store(connection))

@@ -116,16 +116,18 @@ def test_state_hash_does_not_depend_on_its_buffer_size(command, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [delete(*ALL), revoke(LEASE)], ids=["delete", "revoke"])
-def test_deleting_does_not_hold_all_keys_in_memory(command):
-    store = filled_store(2500, key_suffix=bytes(32 << 10))  # 78 MiB
+def test_deleting_does_not_copy_all_keys(command):
     tracemalloc.start()
     try:
+        store = filled_store(2500, key_suffix=bytes(32 << 10))  # 78 MiB
+        before, _ = tracemalloc.get_traced_memory()
+        tracemalloc.reset_peak()
         run(store, command)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
     assert store.range(get(*ALL, count_only=True)).count == 0
-    assert peak < 60 << 20
+    assert peak - before < 60 << 20
 
 
 def test_gc_of_large_values_takes_several_steps():

@@ -7,7 +7,7 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,10 +16,11 @@ from typing import Final, TypeVar
 import psutil
 from kvclient import Client, KvError
 
-from benchmarks import ROOT, BenchmarkError
+from benchmarks import ROOT, BenchmarkError, Json
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.members import next_node_id
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from kvstore.net.tls.authority import ensure_certificates
 
 _START_TIMEOUT_S: Final = 120.0
 _STOP_TIMEOUT_S: Final = 15.0
@@ -47,17 +48,16 @@ class Cluster(ABC):
         client: The store's asyncio client, a key of `benchmarks.load.clients.ASYNC_CLIENTS`.
         key_counts: The number of keys that workloads have prepared, by prefix.
         tls_context: What clients need to connect, if the cluster uses TLS.
-        token: What clients send to authenticate, if anything.
     """
 
     name: str
     client: str
     tls_context: ssl.SSLContext | None = None
-    token = ""
 
     def __init__(self, directory: Path, *, nodes: int = 3) -> None:
         self.node_ids = tuple(range(1, nodes + 1))
         self.key_counts: Counter[bytes] = Counter()
+        self._credentials: Json = {}
         self._directory = directory
         self._base_port = free_base_port(nodes=nodes)
 
@@ -108,7 +108,7 @@ class Cluster(ABC):
 
     def is_serving(self, node_id: int, *, timeout_s: float = 1.0) -> bool:
         """Return whether a linearizable read through a node succeeds."""
-        with Client(self.endpoint(node_id), timeout=timeout_s, pipelined=False) as client, suppress(KvError):
+        with self._connect([node_id], timeout_s) as client, suppress(KvError):
             client.get("key-000000000")
             return True
         return False
@@ -125,7 +125,7 @@ class Cluster(ABC):
 
     def read_revision(self, node_id: int, *, timeout_s: float = 5.0) -> int:
         """Return a node's current revision. Raise `KvError` if the node is unavailable."""
-        with Client(self.endpoint(node_id), timeout=timeout_s, pipelined=False) as client:
+        with self._connect([node_id], timeout_s) as client:
             status = client.status()[0]
         if status.error is not None:
             raise status.error
@@ -153,12 +153,15 @@ class Cluster(ABC):
                     totals[str(node_id)] += path.lstat().st_blocks * 512
         return totals
 
+    def _connect(self, node_ids: Iterable[int], timeout_s: float) -> Client:
+        return Client(map(self.endpoint, node_ids), timeout=timeout_s, pipelined=False, **self._credentials)
+
     def _port(self, node_id: int) -> int:
         return self._base_port + PORTS_PER_NODE * (node_id - 1)
 
     def _poll_leader(self) -> int | None:
-        with Client([self.endpoint(i) for i in self.node_ids], pipelined=False) as client:
-            statuses = zip(self.node_ids, client.status(timeout=1.0), strict=True)
+        with self._connect(self.node_ids, timeout_s=1.0) as client:
+            statuses = zip(self.node_ids, client.status(), strict=True)
         # A deposed leader may still report itself as leader, so take the highest ballot.
         leaders = [(s.ballot_round, i) for i, s in statuses if s.error is None and s.leader == s.member_id]
         return max(leaders)[1] if leaders else None
@@ -170,10 +173,16 @@ class KvStore(Cluster):
     name = "kvstore"
     client = "kvclient"
 
-    def __init__(self, directory: Path, *, nodes: int = 3, module: str = "kvstore.cli.server") -> None:
+    def __init__(
+        self, directory: Path, *, nodes: int = 3, module: str = "kvstore.cli.server", flags: tuple[str, ...] = ()
+    ) -> None:
         super().__init__(directory, nodes=nodes)
         self._cluster = LocalCluster(
-            directory, nodes=nodes, base_port=self._base_port, server_command=(sys.executable, "-m", module)
+            directory,
+            nodes=nodes,
+            base_port=self._base_port,
+            server_command=(sys.executable, "-m", module),
+            server_flags=flags,
         )
 
     def start(self) -> None:
@@ -214,6 +223,32 @@ class KvStore(Cluster):
         """Replace a dead node with an empty one, and wait until that votes and serves reads."""
         self._cluster.replace(node_id)
         self._cluster.wait_joined(node_id, timeout_s=_START_TIMEOUT_S)
+
+
+class SecureKvStore(KvStore):
+    """kvstore with mutual TLS on both ports and access control. The load comes from a user who is not root."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, flags=("--certs-dir", str(directory / "certs")))
+        certs = ensure_certificates(directory / "certs", nodes=self.node_ids, users=("root", "app"))
+        root, app = certs.client("root"), certs.client("app")
+        self._credentials = {"ca_cert": certs.ca.cert, "cert": root.cert, "key": root.key}
+        self.tls_context = ssl.create_default_context(cafile=certs.ca.cert)
+        self.tls_context.load_cert_chain(app.cert, app.key)
+        self.tls_context.set_alpn_protocols(["h2"])
+
+    def start(self) -> None:
+        """Start all nodes, wait for them, and enable access control."""
+        super().start()
+        self.wait_serving()
+        with self._connect(self.node_ids, _START_TIMEOUT_S) as client:
+            for name in ("root", "app"):
+                client.auth.add_user(name, None)
+                client.auth.add_role(name)
+                client.auth.grant_role(name, name)
+            for prefix in ("key-", "leased/", "missing", "objects/"):
+                client.auth.grant_permission("app", "readwrite", prefix, prefix=True)
+            client.auth.enable()
 
 
 class _SubprocessCluster(Cluster):

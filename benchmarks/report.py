@@ -90,8 +90,9 @@ def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
     table, runs = [["Name", "Measurement", "Result", "Target", "CPU per operation"], ["---"] * 5], set()
     for name, benchmark in suite.benchmarks.items():
         if result := results.get(name):
-            baseline = f" against etcd {result['versions']['etcd']}" if "etcd" in benchmark.requires else ""
-            runs.add(f"on {result['measured_at'][:10]} at `{result['commit']}`{baseline}")
+            runs.add(f"on {result['measured_at'][:10]} at `{result['commit']}`")
+            if "etcd" in benchmark.requires:
+                runs.add(f"with etcd {result['versions']['etcd']}")
             for index, row in enumerate(benchmark.summarize(result["data"])):
                 target = row.target + ("" if row.meets_target else ", **missed**")
                 table.append(["" if index else name, row.label, row.value, target, row.cpu])
@@ -99,7 +100,7 @@ def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
         return "Not measured."
     columns = [column for column in zip(*table, strict=True) if any(column[2:])]
     lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
-    return "\n".join([*lines, "", f"Measured {'; '.join(sorted(runs))}."])
+    return "\n".join([*lines, "", f"Measured {', '.join(sorted(runs))}."])
 
 
 def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
@@ -141,7 +142,7 @@ def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
 
 
 def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:
-    points = {}
+    points: dict[int, float] = {}
     for name, benchmark in keys.SUITE.benchmarks.items():
         if name in results and name.startswith("keys-"):
             data = results[name]["data"]

@@ -34,14 +34,9 @@ class _Call:
 
 
 class Channel(asyncio.Protocol):
-    """One connection. Methods are named as in "KV/Put", and a failed call raises `BenchmarkError`.
+    """One connection. Methods are named as in "KV/Put", and a failed call raises `BenchmarkError`."""
 
-    Args:
-        token: An authentication token to send with every call, if not empty.
-    """
-
-    def __init__(self, token: str = "") -> None:
-        self._metadata = [("token", token)] if token else []
+    def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._stream_ids = itertools.count(1, 2)
         self._calls: dict[int, _Call] = {}
@@ -60,6 +55,8 @@ class Channel(asyncio.Protocol):
         self, method: str, *requests: Message, on_message: Callable[[bytes], None] | None = None
     ) -> asyncio.Future[bytes]:
         """Start a call and return a future for its encoded response. With `on_message`, the call is a stream."""
+        if self._transport.is_closing():
+            raise BenchmarkError("connection lost")
         stream_id = next(self._stream_ids)
         call = self._calls[stream_id] = _Call(self._loop.create_future(), on_message, [])
         self._write(frames.frame(frames.HEADERS, frames.END_HEADERS, stream_id, self._encode_headers(method)))
@@ -178,7 +175,7 @@ class Channel(asyncio.Protocol):
         if block := self._request_headers.get(method):
             return block
         fields = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{method}"), (":authority", "kv")]
-        fields += [("content-type", "application/grpc"), ("te", "trailers"), *self._metadata]
+        fields += [("content-type", "application/grpc"), ("te", "trailers")]
         block = self._encoder.encode(fields)
         if len(block) == len(fields):  # Every field was already in the table.
             self._request_headers[method] = block

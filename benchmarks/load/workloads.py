@@ -27,7 +27,8 @@ from benchmarks.load.loops import summarize_latencies
 from benchmarks.settings import Settings
 
 _CONNECTIONS: Final = 4
-_ROUND_TIMEOUT_S: Final = 900
+_ROUND_TIMEOUT_S: Final = 900  # includes writing millions of keys
+_MEASUREMENT_TIMEOUT_S: Final = 60
 _OBJECT_BYTES: Final = 2_000
 """The value size that stands for a Kubernetes object."""
 _PAGE_KEYS: Final = 500
@@ -94,7 +95,7 @@ class Driver(ExitStack):
         """Open a connection that lasts until the end of the round."""
         host, port = self.cluster.endpoint(node_id).split(":")
         _, channel = await asyncio.get_running_loop().create_connection(
-            lambda: Channel(self.cluster.token), host, int(port), ssl=self.cluster.tls_context
+            Channel, host, int(port), ssl=self.cluster.tls_context
         )
         self.callback(channel.close)
         return channel
@@ -121,7 +122,7 @@ class Driver(ExitStack):
         if (existing := self.cluster.key_counts[data.prefix]) < data.count:
             await self.write(data, range(existing, data.count))
             self.cluster.key_counts[data.prefix] = data.count
-            await self.wait_applied()
+            self.cluster.wait_serving()  # A follower may need longer to catch up than one request can wait.
         return data
 
     async def wait_applied(self) -> int:
@@ -134,7 +135,7 @@ class Driver(ExitStack):
         """Return the rate and the CPU time per operation of `work`, which returns its number of operations."""
         await self.wait_applied()
         server_s, client_s, start = self.cluster.total_cpu_seconds(), time.process_time(), time.perf_counter()
-        count = await work
+        count = await asyncio.wait_for(work, _MEASUREMENT_TIMEOUT_S)
         elapsed_s, client_s = time.perf_counter() - start, time.process_time() - client_s
         await self.wait_applied()  # Work that followers have put off belongs to this round, not to the other store's.
         return {

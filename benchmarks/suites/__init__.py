@@ -2,13 +2,14 @@
 
 from typing import Final
 
-from benchmarks.suites import api, compare, keys, membership, scaling, storage
+from benchmarks.suites import api, compare, keys, membership, scaling, security, storage
 
 SUITES: Final = (
     compare.SUITE,
     keys.SUITE,
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,
+    security.SUITE,
     scaling.SUITE,
     api.SUITE,
     storage.SUITE,

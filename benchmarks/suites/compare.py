@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final, Literal
 
-from benchmarks import Json
+from benchmarks import BenchmarkError, Json
 from benchmarks.clusters import Cluster, DelayedKvStore, Etcd, KvStore
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
 from benchmarks.load import workloads
@@ -37,6 +37,8 @@ def _compare_libraries(
     def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
         cpu_s = cluster.total_cpu_seconds()
         result = generator.run(harness.settings.make_workload(operation, in_flight=in_flight))
+        if result["errors"]:
+            raise BenchmarkError(f"{cluster.name}: requests failed: {result['error_examples']}")
         workloads.run(workloads.Driver.wait_applied, cluster, harness.settings)
         return result | {"server_cpu_us": (cluster.total_cpu_seconds() - cpu_s) / max(1, result["completed"]) * 1e6}
 

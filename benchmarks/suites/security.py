@@ -1,0 +1,49 @@
+"""Benchmarks of kvstore with mutual TLS and access control, against kvstore without either."""
+
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+from benchmarks import Json
+from benchmarks.clusters import Cluster, KvStore, SecureKvStore
+from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
+from benchmarks.load import workloads
+
+
+def _clusters(harness: Harness) -> dict[str, Cluster]:
+    return {"secure": harness.shared_cluster(SecureKvStore), "plaintext": harness.shared_cluster(KvStore)}
+
+
+def _compare(
+    label: str, workload: Callable[[workloads.Driver], Awaitable[Json]], field: str, **target: float
+) -> Benchmark:
+    return Benchmark(
+        lambda harness: harness.compare_clusters(_clusters(harness), workload),
+        lambda data: [compare_rounds(label, data["secure"], data["plaintext"], field, **target)],
+    )
+
+
+def _measure_memory(harness: Harness) -> Json:
+    clusters = _clusters(harness)
+    for cluster in clusters.values():
+        harness.fill(cluster, harness.settings.listed_keys)
+    rss_bytes = {name: max(cluster.rss_bytes().values()) for name, cluster in clusters.items()}
+    return {"keys": harness.settings.listed_keys, **rss_bytes}
+
+
+def _summarize_memory(data: Json) -> Iterator[Row]:
+    label = f"Memory, {data['keys']:,} keys"
+    yield compare_samples(label, [data["secure"] / MB], [data["plaintext"] / MB], " MB", at_most=1.2)
+
+
+SUITE: Final = Suite(
+    "security",
+    "Measure the cost of mutual TLS and access control.",
+    {
+        # First, while both clusters hold the same data.
+        "secure-memory": Benchmark(_measure_memory, _summarize_memory),
+        "secure-failover": _compare("Write outage, leader killed", workloads.failover, "outage_ms", at_most=2),
+        "secure-put": _compare("Puts, 256 in flight", workloads.puts, "per_second", at_least=0.8),
+        "secure-get": _compare("Gets, 256 in flight", workloads.gets, "per_second", at_least=0.8),
+        "secure-mixed": _compare("Mixed reads, writes and watches", workloads.mixed, "per_second", at_least=0.8),
+    },
+)
